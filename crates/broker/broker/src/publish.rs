@@ -4,6 +4,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod broadcast;
+pub(crate) mod durability;
 pub(crate) mod fan_out;
 pub(crate) mod order;
 pub(crate) mod pending;

@@ -11,6 +11,7 @@ use model::render;
 use storage::{Appended, Committed, LogId, StoredRecord, SubmitError};
 
 use crate::context::message::stored_record;
+use crate::publish::durability::Visibility;
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::{AckKind, PendingPublish};
 
@@ -31,13 +32,6 @@ pub(crate) struct PendingBatch {
     pub(crate) visibility: Visibility,
     /// The position of the records, followed by that of their copy in a spool.
     pub(crate) result: Result<Committed, SubmitError>,
-}
-
-/// The time at which subscribers get a message that has a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Visibility {
-    BeforeCommit,
-    AtCommit,
 }
 
 impl PendingBatch {

@@ -8,6 +8,7 @@
 //! The phase is in the catalog. Everything here can be lost, because each step can be repeated.
 
 pub(crate) mod balance;
+pub(crate) mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,7 @@ use catalog::{Catalog, MovePhase};
 use storage::{LogId, Op, Table};
 
 use self::balance::Balancer;
+use self::run::{MoveActivity, MoveRun, MoveStage};
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::sharding::shards::TenantChannel;
@@ -24,10 +26,6 @@ use crate::sharding::shards::move_message::{MoveId, StepResult};
 
 /// Maximum number of a tenant's partitions that are copied at the same time.
 pub(crate) const RUNNING_MAX: usize = 4;
-
-/// The number of sweeps without progress after which a move raises an alarm.
-const STALLED_SWEEPS: u32 = 60;
-const TOO_FAST: &str = "the partition is written faster than it is copied; slow its producers down";
 
 /// The tables whose rows move with their partition.
 pub(crate) const MOVED_TABLES: [Table; 5] =
@@ -44,68 +42,6 @@ pub(crate) struct Moves {
     pub(crate) storing: BTreeSet<LogId>,
 }
 
-/// The progress of one move. It lasts until the write that ends the move has committed.
-#[derive(Debug, Default)]
-pub(crate) struct MoveRun {
-    pub(crate) stream: [u8; 16],
-    /// The number of the step or catalog write in flight. Earlier results are ignored.
-    awaited: Option<u64>,
-    /// The further operations of a catalog write that has not committed.
-    pub(crate) unsaved: Option<Vec<Op>>,
-    /// The end of the copy, as far as the home knows.
-    pub(crate) copied: u64,
-    /// The end of the original at the first read. Only the records below it are copied at a limited
-    /// rate, because the copy could otherwise never catch up.
-    pub(crate) backlog_end: Option<u64>,
-    /// The end of the original at the last read.
-    pub(crate) read_end: u64,
-    /// `true` if the copy cannot adopt further objects.
-    pub(crate) needs_records: bool,
-    /// The end of the frozen original.
-    pub(crate) frozen_end: Option<u64>,
-    /// The number of sweeps until the seal is given up, or else until the next one may begin.
-    pub(crate) sweeps_left: u8,
-    /// The lowest number of offsets by which the copy has been behind.
-    least_behind: Option<u64>,
-    /// The number of sweeps since the move last came closer to its end.
-    stalled_sweeps: u32,
-    pub(crate) problem: Option<String>,
-}
-
-impl MoveRun {
-    pub(crate) fn new(stream: [u8; 16]) -> Self {
-        Self { stream, ..Self::default() }
-    }
-
-    /// Returns `true` while the records from before the move are copied.
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.backlog_end.is_none_or(|end| self.copied < end)
-    }
-
-    pub(crate) fn set_copied(&mut self, end: u64) {
-        let behind = self.read_end.saturating_sub(end);
-        if self.has_backlog() || self.least_behind.is_none_or(|least| behind < least) {
-            (self.least_behind, self.stalled_sweeps) = (Some(behind), 0);
-        }
-        self.copied = end;
-    }
-
-    /// Counts a sweep. A move that only waits for its turn is not stalled.
-    pub(crate) fn sweep(&mut self) {
-        self.sweeps_left = self.sweeps_left.saturating_sub(1);
-        self.stalled_sweeps += u32::from(self.problem.is_some() || !self.has_backlog());
-    }
-
-    /// Returns the reason if the move has not come closer to its end for a long time.
-    pub(crate) fn stall(&self) -> Option<&str> {
-        (self.stalled_sweeps >= STALLED_SWEEPS).then(|| self.problem.as_deref().unwrap_or(TOO_FAST))
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.awaited.is_none()
-    }
-}
-
 /// Identifies a step or a catalog write of a [`MoveRun`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
@@ -117,24 +53,66 @@ impl Moves {
     /// Continues the moves of a recovered catalog. The first sweep ends their seals.
     pub(crate) fn restore(&mut self, catalog: &Catalog) {
         for stream in catalog.streams() {
-            let moving = stream.moves.all().iter().filter(|one| one.phase != MovePhase::Done);
-            self.runs.extend(moving.map(|one| (LogId(one.log), MoveRun::new(stream.id))));
+            for moving in stream.moves.all() {
+                let stage = match moving.phase {
+                    MovePhase::Copying => MoveStage::READY_TO_SEAL,
+                    MovePhase::Sealed => MoveStage::Sealed { sweeps_until_expiry: 0 },
+                    MovePhase::Done => continue,
+                };
+                self.runs.insert(LogId(moving.log), MoveRun::new(stream.id, stage));
+            }
         }
     }
 
-    /// Makes a run wait for one result.
-    pub(crate) fn begin(&mut self, log: LogId) -> Ticket {
+    /// Returns the number of moves that have a step in flight.
+    pub(crate) fn steps_in_flight(&self) -> usize {
+        self.runs
+            .values()
+            .filter(|run| matches!(run.activity, MoveActivity::Stepping { .. }))
+            .count()
+    }
+
+    /// Makes a run wait for the result of a step.
+    pub(crate) fn begin_step(&mut self, log: LogId) -> Ticket {
+        self.begin(log, |ticket| MoveActivity::Stepping { ticket })
+    }
+
+    /// Makes a run wait for a write of the catalog, which has these further operations.
+    pub(crate) fn begin_save(&mut self, log: LogId, ops: Vec<Op>) -> Ticket {
+        self.begin(log, |ticket| MoveActivity::Saving { ticket, ops })
+    }
+
+    fn begin(&mut self, log: LogId, activity: impl FnOnce(u64) -> MoveActivity) -> Ticket {
         self.last_ticket += 1;
         let number = self.last_ticket;
-        self.runs.entry(log).and_modify(|run| run.awaited = Some(number));
+        self.runs.entry(log).and_modify(|run| run.activity = activity(number));
         Ticket { log, number }
     }
 
-    /// Returns the run that has waited for a result.
-    pub(crate) fn end(&mut self, ticket: Ticket) -> Option<&mut MoveRun> {
-        let run = self.runs.get_mut(&ticket.log)?;
-        run.awaited.take_if(|number| *number == ticket.number)?;
+    /// Returns the run that has waited for a step, or `None` if it has moved on.
+    pub(crate) fn end_step(&mut self, ended: Ticket) -> Option<&mut MoveRun> {
+        let run = self.runs.get_mut(&ended.log)?;
+        if !matches!(run.activity, MoveActivity::Stepping { ticket } if ticket == ended.number) {
+            return None;
+        }
+        run.activity = MoveActivity::Idle;
         Some(run)
+    }
+
+    /// Ends a write of the catalog. Returns `true` if it has stored the current state of its move.
+    pub(crate) fn end_save(&mut self, ended: Ticket, is_stored: bool) -> bool {
+        let Some(run) = self.runs.get_mut(&ended.log) else { return false };
+        let MoveActivity::Saving { ticket, ops } = &mut run.activity else { return false };
+        if *ticket != ended.number {
+            return false;
+        }
+
+        run.activity = if is_stored {
+            MoveActivity::Idle
+        } else {
+            MoveActivity::SaveFailed { ops: std::mem::take(ops) }
+        };
+        is_stored
     }
 }
 
@@ -195,24 +173,4 @@ pub(crate) struct StepWrite {
     /// The result of a `Store`, or `None` for a `Freeze`.
     pub(crate) stored: Option<StepResult>,
     pub(crate) error: Option<RequestError>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn move_is_stalled_only_while_it_falls_behind_after_its_backlog() {
-        let mut run = MoveRun { backlog_end: Some(1_000), read_end: 1_000, ..MoveRun::default() };
-        for (written, expected) in
-            [(20, None), (20, Some(TOO_FAST)), (0, Some(TOO_FAST)), (0, None)]
-        {
-            for _ in 0..100 {
-                run.read_end += written;
-                run.set_copied(run.copied + 10);
-                run.sweep();
-            }
-            assert_eq!(run.stall(), expected);
-        }
-    }
 }

@@ -8,15 +8,16 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{AckLevel, ConnId, Message};
+use broker_api::{ConnId, Message};
 use storage::LogId;
 
 use super::builder::{WriteBuilder, pending_publish, spool_log};
-use super::persist::{has_copies, target_log};
+use super::persist::{has_copies, publish_facts, target_log};
 use super::reply::reject_publish;
 use super::route::{RoutedPublish, is_stored_in};
 use crate::broker::handle::BrokerHandle;
 use crate::context::sink::ConnectionSink;
+use crate::publish::durability::decide_durability;
 use crate::publish::pending::{
     PendingPublish, PublishOptions, PublishOrigin, QueueOrder, StorageState,
 };
@@ -53,7 +54,7 @@ impl BrokerHandle {
     ) -> Option<(ConnId, LogId)> {
         // The pattern names every option, so that a new one cannot be ignored by mistake.
         let PublishOptions {
-            ack_level,
+            ack_level: _,
             block_when_full,
             report_queue_drops: _,
             extras,
@@ -68,8 +69,14 @@ impl BrokerHandle {
         };
         let RoutedPublish { reply_to, message, route, dead_letter, targets, .. } = routed;
         let reply_to = (*reply_to)?;
-        let is_single_record = (routed.is_persistent() || route.stream.is_some())
-            && !message.record.retain
+
+        let facts = publish_facts(routed, options, route.stream.as_deref());
+        if !decide_durability(&facts).fits_batch(&facts) {
+            return None;
+        }
+
+        // The remaining conditions describe what a batch can store, and do not affect the guarantees.
+        let is_single_record = !message.record.retain
             && dead_letter.is_none()
             && extras.session_state.is_none()
             && extras.stream_write.is_none()
@@ -81,24 +88,21 @@ impl BrokerHandle {
         if !is_single_record {
             return None;
         }
+
         if !targets.accepted.is_empty() {
-            let waits = *ack_level == AckLevel::Stored || targets.must_store;
             // A batch does not keep the headers, which a blocked publish needs to be routed again.
             let can_retry = extras.routing_headers.is_empty() || !block_when_full;
-            let is_plain = waits && can_retry && !has_copies(routed, options);
-            return Some((reply_to.conn, is_plain.then(|| queued_log(cx, routed)).flatten()?));
+            if !can_retry || has_copies(routed, options) {
+                return None;
+            }
+            return Some((reply_to.conn, queued_log(cx, routed)?));
         }
+
         let checks_each_record = match &route.stream {
             Some(stream) => stream.checks_each_record,
             None => cx.shared.default_discards_new.load(Ordering::Relaxed),
         };
-        let waits_for_commit = match ack_level {
-            AckLevel::Routed => false,
-            AckLevel::Stored => true,
-            AckLevel::Captured => route.stream.is_some(),
-        };
         let is_plain = !checks_each_record
-            && (waits_for_commit || reply_to.request_id.is_none())
             && extras.routing_headers.is_empty()
             && route.queues.is_empty()
             && route.conditional.is_empty()
@@ -107,6 +111,7 @@ impl BrokerHandle {
         if !is_plain {
             return None;
         }
+
         // A route with a subject belongs to that subject alone.
         let neighbor = self.batch.last().filter(|last| {
             Arc::ptr_eq(&last.route, route)

@@ -3,10 +3,9 @@
 //! The record, its queue references, the retained message and the publisher's session state are one
 //! atomic write. For a dead letter, the same write settles the original.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{AckLevel, ConnId, Message, RequestError, Rollup, StreamViolation, StreamWrite};
+use broker_api::{ConnId, Message, RequestError, Rollup, StreamViolation, StreamWrite};
 use bytes::Bytes;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
@@ -18,18 +17,19 @@ use super::record_rules::check_can_fit;
 use super::reply::reject_publish;
 use super::route::RoutedPublish;
 use crate::auth::permissions::{describe_permission, is_reserved, resource_of};
-use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
 use crate::context::ids::SessionId;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::drops::{DropKind, DropSite, count_drops};
-use crate::publish::batch::Visibility;
+use crate::publish::durability::{
+    Capture, PublishDurability, PublishFacts, Queuing, Sender, Visibility, WriteTime,
+    decide_durability,
+};
 use crate::publish::pending::{
     AckKind, PendingPublish, PublishOptions, PublishOrigin, RetainedWrite,
 };
-use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::{Route, shared_route};
@@ -47,9 +47,7 @@ pub(super) struct PlannedWrite {
     pub(super) write: WriteBuilder,
     /// The worker that handles the commit.
     pub(super) worker: u16,
-    pub(super) visibility: Visibility,
-    /// The publisher is answered only after the commit.
-    pub(super) reply_waits: bool,
+    pub(super) durability: PublishDurability,
 }
 
 impl BrokerHandle {
@@ -66,18 +64,17 @@ impl BrokerHandle {
             reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
             return None;
         };
-        let (reply_to, will_client) = (routed.reply_to, options.will_client);
-        let (conn, persistent) = (reply_to.map(|to| to.conn), routed.is_persistent());
-        let QueueTargets { must_wait, must_store, .. } = routed.targets;
+        let reply_to = routed.reply_to;
+        let conn = reply_to.map(|to| to.conn);
+
         let shared = shared_route(&routed.route, &routed.chained_routes);
-        let scheduled = options.scheduled();
         let publisher = || self.partitioning_hash(conn, &options);
         let (log, mode) = target_log(cx, &routed.message, shared, publisher);
         let log = log.map(|log| chosen_log(shared, &options).unwrap_or(log));
-        // The scheduler waits for the write, so it must not be a lazy one.
-        let mode = if scheduled.is_some() { WriteMode::Durable } else { mode };
+        let stream = log.and(shared.stream.as_deref());
+        let mut facts = publish_facts(&routed, &options, stream);
+
         let due_message = options.due.is_some().then(|| routed.message.clone());
-        let captured = shared.stream.is_some() && log.is_some();
         let kind = match routed.dead_letter {
             Some(_) => CrossScopeWrite::DeadLetter,
             None => CrossScopeWrite::Publish,
@@ -102,8 +99,12 @@ impl BrokerHandle {
                 return None;
             }
         };
-        let (ops, conditions) = (&mut write.ops, options.extras.stream_write.as_deref());
-        ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), conditions));
+
+        // The other effects of the publish are part of the same write.
+        let ops = &mut write.ops;
+        if facts.capture != Capture::None && conn.is_none() {
+            ops.extend(replaced_op(log, options.extras.stream_write.as_deref()));
+        }
         let retained = retained.map(|(exchange, subject)| {
             let authorizer = &cx.shared.authorizer;
             let principal = options.principal.clone().or_else(|| authorizer.principal(conn?));
@@ -125,32 +126,39 @@ impl BrokerHandle {
             pending.queues_mut().dead_letter = Some(dead);
         }
         ops.extend(options.due.as_ref().map(DueSource::remove_op));
-        let session = self.session_of(conn.filter(|_| pending.route.may_reach_sessions()));
-        pending.session = session.or(will_client.map(|client| client.session));
-        let delay_ms = if persistent { 0 } else { write_delay_ms(&pending) };
-        let is_stored = persistent || (captured && delay_ms == 0);
-        let (worker, visibility) = begin_delivery(cx, &mut pending, retained, is_stored);
-        let awaits_commit = visibility == Visibility::AtCommit && !ops.is_empty();
-        if awaits_commit {
-            prevent_overtaking(ops);
-        } else if delay_ms > 0
-            && let Some(Op::Append(append)) = ops.first_mut()
-        {
-            append.rules.get_or_insert_default().delay_ms = delay_ms;
+
+        let session = if pending.route.may_reach_sessions() { self.session_of(conn) } else { None };
+        pending.session = session.or(options.will_client.map(|client| client.session));
+
+        // Nothing can reject the message from here on, so a retained one can take its place in the order.
+        let log = pending.record.log();
+        let mut worker =
+            log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
+        if let Some((exchange, subject, principal)) = retained {
+            let waits = decide_durability(&facts).visibility == Visibility::AtCommit;
+            let (order, waits_on) =
+                cx.shared.retained.begin_write(&exchange, &subject, waits.then_some(worker));
+            pending.extras_mut().retained = Some(RetainedWrite { order, principal });
+            facts.follows_retained = !waits && waits_on.is_some();
+            if log.is_none() {
+                worker = waits_on.unwrap_or(worker);
+            }
         }
-        if must_wait || (awaits_commit && pending.queue_count() > 0) {
+
+        let durability = decide_durability(&facts);
+        set_write_time(&mut write, durability.write);
+        let awaits_commit = durability.visibility == Visibility::AtCommit && !write.ops.is_empty();
+        if awaits_commit {
+            prevent_overtaking(&mut write.ops);
+        }
+        if facts.follows_queued || (awaits_commit && pending.queue_count() > 0) {
             self.reserve_slot(&mut pending);
         }
-        // A write for which a transient message waits must not be a lazy one.
-        if !is_stored && (must_wait || awaits_commit) {
-            write.mode = WriteMode::Durable;
-        }
-        let reply_waits =
-            options.ack_level == AckLevel::Stored || pending.ack == AckKind::Position || must_store;
-        if !ops.is_empty() && are_needed_after_write(&options) {
+
+        if !write.ops.is_empty() && are_needed_after_write(&options) {
             pending.extras_mut().options = Some(options);
         }
-        Some(PlannedWrite { pending, write, worker, visibility, reply_waits })
+        Some(PlannedWrite { pending, write, worker, durability })
     }
 
     /// Checks that a publisher can replace all records of a stream.
@@ -358,12 +366,56 @@ impl BrokerHandle {
     }
 }
 
-/// Returns the time for which the write of a non-persistent message may wait. It is 0 if a reply or a
-/// queue depends on the write.
-fn write_delay_ms(pending: &PendingPublish) -> u32 {
-    let can_wait =
-        pending.queues.is_none() && pending.reply_to.is_some_and(|to| to.request_id.is_none());
-    pending.stream().filter(|_| can_wait).map_or(0, |stream| stream.options.flush_interval_ms)
+/// Collects the inputs of [`decide_durability`]. `stream` is the stream that captures the message.
+#[inline(always)]
+pub(super) fn publish_facts(
+    routed: &RoutedPublish,
+    options: &PublishOptions,
+    stream: Option<&TargetStream>,
+) -> PublishFacts {
+    let sender = match routed.reply_to {
+        _ if options.scheduled().is_some() => Sender::Scheduler,
+        Some(reply_to) if reply_to.request_id.is_some() => Sender::Client,
+        Some(_) => Sender::SilentClient,
+        None => Sender::Server,
+    };
+    let capture = match stream {
+        Some(stream) => Capture::Stream { flush_interval_ms: stream.options.flush_interval_ms },
+        None => Capture::None,
+    };
+
+    let targets = &routed.targets;
+    let queues = if targets.must_store {
+        Queuing::StoresAll
+    } else if !targets.accepted.is_empty() || targets.rejected || routed.dead_letter.is_some() {
+        Queuing::Ordinary
+    } else {
+        Queuing::None
+    };
+
+    PublishFacts {
+        sender,
+        ack_level: options.ack_level,
+        is_persistent: routed.message.record.is_persistent(),
+        capture,
+        queues,
+        follows_queued: targets.must_wait,
+        follows_retained: false,
+    }
+}
+
+fn set_write_time(write: &mut WriteBuilder, time: WriteTime) {
+    match time {
+        WriteTime::Configured => {}
+        WriteTime::NextSync => write.mode = WriteMode::Durable,
+        WriteTime::Deferred { delay_ms } => {
+            let Some(Op::Append(append)) = write.ops.first_mut() else {
+                debug_assert!(false, "the write of a captured message begins with its record");
+                return;
+            };
+            append.rules.get_or_insert_default().delay_ms = delay_ms;
+        }
+    }
 }
 
 /// Returns the log of the partition that the producer of a delayed message has chosen.
@@ -385,33 +437,6 @@ fn are_needed_after_write(options: &PublishOptions) -> bool {
         || options.due.is_some()
         || options.origin.republished() > 0
         || options.extras.stream_write.as_deref().is_some_and(is_conditional)
-}
-
-/// Gives a retained message its place among those of its subject. Returns the worker that handles
-/// the commit of a message, and the time of its delivery.
-///
-/// A non-persistent message is delivered without waiting for the disk, with two exceptions. If a
-/// stream captures it (`must_wait`), its offset must not be visible before the commit. A retained
-/// message must not overtake an earlier one with the same subject.
-fn begin_delivery(
-    cx: &RequestContext<'_>,
-    pending: &mut PendingPublish,
-    retained: Option<(Exchange, Subject, Option<Arc<Principal>>)>,
-    must_wait: bool,
-) -> (u16, Visibility) {
-    let log = pending.record.log();
-    let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
-    let mut delivering = must_wait.then_some(worker);
-    if let Some((exchange, subject, principal)) = retained {
-        let order;
-        (order, delivering) = cx.shared.retained.begin_write(&exchange, &subject, delivering);
-        pending.extras_mut().retained = Some(RetainedWrite { order, principal });
-    }
-    match delivering {
-        Some(delivering) if log.is_none() => (delivering, Visibility::AtCommit),
-        Some(_) => (worker, Visibility::AtCommit),
-        None => (worker, Visibility::BeforeCommit),
-    }
 }
 
 /// Keeps a write that only clears a retained message behind the queued writes. The engine lets a

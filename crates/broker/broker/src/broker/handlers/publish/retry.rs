@@ -17,7 +17,7 @@ use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::limits::LimitEvent;
-use crate::publish::batch::Visibility;
+use crate::publish::durability::Visibility;
 use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, PublishOrigin, QueueOrder};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;

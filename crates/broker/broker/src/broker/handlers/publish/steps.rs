@@ -13,7 +13,8 @@ use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::drops::{DropKind, DropSite, count_drops};
-use crate::publish::batch::{PendingBatch, Visibility};
+use crate::publish::batch::PendingBatch;
+use crate::publish::durability::{ReplyTime, Visibility};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers, shared_route};
@@ -84,7 +85,8 @@ impl BrokerHandle {
             return self.persist_with_copies(cx, reply_to, routed, options);
         }
         let Some(plan) = self.plan_write(cx, routed, options) else { return };
-        let PlannedWrite { mut pending, mut write, worker, visibility, reply_waits } = plan;
+        let PlannedWrite { mut pending, mut write, worker, durability } = plan;
+        let visibility = durability.visibility;
         if write.ops.is_empty() {
             if count_receivers(&pending.route, pending.chained_routes(), 0) > 0 {
                 self.deliver_or_hold(cx, &pending);
@@ -97,7 +99,7 @@ impl BrokerHandle {
                 self.broker.lock().delivery_handler().fill_queues(cx, &mut pending);
             }
         }
-        if !reply_waits {
+        if durability.reply == ReplyTime::AfterRouting {
             reply_to_publisher(cx, &pending);
             pending.reply_to = pending.reply_to.map(|to| ReplyTo::silent(to.conn));
         }

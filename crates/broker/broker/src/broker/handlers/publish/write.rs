@@ -11,7 +11,7 @@ use super::builder::WriteBuilder;
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
 use crate::event::{BrokerEvent, EventKind, OrderEvent};
-use crate::publish::batch::Visibility;
+use crate::publish::durability::Visibility;
 use crate::publish::write::{PendingWrite, WriteEffect};
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;

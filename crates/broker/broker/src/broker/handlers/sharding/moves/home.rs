@@ -12,17 +12,14 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops};
 use crate::event::BrokerEvent;
 use crate::request_context::RequestContext;
-use crate::sharding::moves::{MoveEvent, MoveRun, RUNNING_MAX, StepCaller, Ticket};
+use crate::sharding::moves::run::{MoveActivity, MoveRun, MoveStage};
+use crate::sharding::moves::{MoveEvent, RUNNING_MAX, StepCaller, Ticket};
 use crate::sharding::relay::rows::{floor_ops, position_op};
 use crate::sharding::shards::message::{Answer, Query, Report};
 use crate::sharding::shards::move_message::{MoveId, MoveStep, StepResult};
 use crate::sharding::shards::placement::stays_at_home;
 use crate::sharding::shards::reports::LogReport;
 use crate::sharding::shards::seals::Seal;
-
-/// The number of sweeps after which a seal is given up, and the number until the next attempt.
-const SEALED_SWEEPS: u8 = 3;
-const RETRY_SWEEPS: u8 = 10;
 
 const SEAL_EXPIRED: &str = "the last step took too long and will be repeated; check that both shards \
      have a leader, and that no Kafka transaction stays open";
@@ -97,7 +94,7 @@ impl BrokerState {
                 partition: stream.logs.iter().position(|own| *own == log.0)? as u32,
                 from,
                 to: stream.moves.current(log.0).map_or(from, |moving| moving.to),
-                remaining: bounds.end.saturating_sub(run.copied.max(bounds.first)),
+                remaining: bounds.end.saturating_sub(run.copied().max(bounds.first)),
                 problem: run.stall().or(run.problem.as_deref()).map(str::to_owned),
             })
         };
@@ -123,7 +120,7 @@ impl BrokerState {
             phase: MovePhase::Copying,
             is_manual: client.is_some(),
         };
-        self.moves.runs.insert(log, MoveRun::new(stream));
+        self.moves.runs.insert(log, MoveRun::new(stream, MoveStage::READY_TO_SEAL));
         self.set_move(cx, log, Some(moving), Vec::new(), client.unwrap_or(ReplyTo::NOBODY));
     }
 
@@ -169,15 +166,17 @@ impl BrokerState {
         shards.add_stream(&stream);
         self.relay_handler().on_spread_stream_stored(cx, &stream);
         self.catalog.insert(StreamRow::Stream(stream));
-        self.moves
-            .runs
-            .entry(log)
-            .and_modify(|run| (run.unsaved, run.frozen_end) = (Some(ops), None));
-        self.save_move(cx, log, reply_to);
+        self.save_move(cx, log, ops, reply_to);
     }
 
     /// Stores the row of a stream. Its views are stored again, so that routers learn their shards.
-    fn save_move(&mut self, cx: &RequestContext<'_>, log: LogId, reply_to: ReplyTo) {
+    fn save_move(
+        &mut self,
+        cx: &RequestContext<'_>,
+        log: LogId,
+        further_ops: Vec<Op>,
+        reply_to: ReplyTo,
+    ) {
         let Some(stream) = self.stream_of_run(log) else { return };
         let views =
             self.catalog.views().filter(|view| view.log == log.0).cloned().map(StreamRow::View);
@@ -187,12 +186,11 @@ impl BrokerState {
         ops.extend(catalog_ops(
             views.map(|view| (view.key(), Some(view.encode()))).chain([stream.row()]),
         ));
-        ops.extend(
-            self.moves.runs.get(&log).and_then(|run| run.unsaved.clone()).unwrap_or_default(),
-        );
+        ops.extend(further_ops.iter().cloned());
         // This stores the counter from which the id of the copy was taken.
         allocate_log(&mut self.catalog, &mut ops);
-        let ticket = self.moves.begin(log);
+
+        let ticket = self.moves.begin_save(log, further_ops);
         submit(cx, ops, move |error| {
             MoveEvent::Saved { ticket, reply_to, is_stored: error.is_none() }.into()
         });
@@ -210,8 +208,10 @@ impl BrokerState {
             reply_to,
             if is_stored { Reply::Done } else { Reply::Error(RequestError::UnknownOutcome) },
         );
-        let Some(run) = self.moves.end(ticket).filter(|_| is_stored) else { return };
-        run.unsaved = None;
+        if !self.moves.end_save(ticket, is_stored) {
+            return;
+        }
+
         let (log, shards) = (ticket.log, &cx.shared.shards);
         if let Some(stream) = self.stream_of_run(log).cloned()
             && shards.seals.is_paused(log)
@@ -229,27 +229,43 @@ impl BrokerState {
 
     /// Begins the next step of a move, unless it must wait.
     pub(super) fn advance_move(&mut self, cx: &RequestContext<'_>, log: LogId) {
-        let Some(run) = self.moves.runs.get(&log).filter(|run| run.is_idle()) else { return };
-        if run.unsaved.is_some() && self.stream_of_run(log).is_some() {
-            return self.save_move(cx, log, ReplyTo::NOBODY);
+        let Some(run) = self.moves.runs.get(&log) else { return };
+        match &run.activity {
+            MoveActivity::Stepping { .. } | MoveActivity::Saving { .. } => return,
+            MoveActivity::SaveFailed { ops } if self.stream_of_run(log).is_some() => {
+                let ops = ops.clone();
+                return self.save_move(cx, log, ops, ReplyTo::NOBODY);
+            }
+            // The run of a deleted stream has nothing to store, and ends below.
+            MoveActivity::SaveFailed { .. } | MoveActivity::Idle => {}
         }
+
         let shards = &cx.shared.shards;
         let Some(moving) = self.current_move(log) else {
             self.moves.runs.remove(&log);
             return;
         };
-        let is_sealed = moving.phase == MovePhase::Sealed;
-        let must_wait = if is_sealed {
+        debug_assert_eq!(run.stage.is_sealed(), moving.phase == MovePhase::Sealed);
+
+        let must_wait = if run.stage.is_sealed() {
             self.transactions.logs.contains_key(&log)
         } else {
-            let is_copying = |other: &&MoveRun| !other.is_idle() && other.unsaved.is_none();
-            self.moves.runs.values().filter(is_copying).nth(RUNNING_MAX - 1).is_some()
+            self.moves.steps_in_flight() >= RUNNING_MAX
                 || (run.has_backlog() && !shards.shard_channels.admit_part())
         };
-        let step = match run.frozen_end {
-            _ if must_wait => return,
-            None if is_sealed => MoveStep::Freeze,
-            until => MoveStep::Read { from: run.copied, until, shares_objects: !run.needs_records },
+        if must_wait {
+            return;
+        }
+
+        let read = |until| MoveStep::Read {
+            from: run.copied(),
+            until,
+            shares_objects: !run.needs_records,
+        };
+        let step = match run.stage {
+            MoveStage::Copying { .. } => read(None),
+            MoveStage::Sealed { .. } => MoveStep::Freeze,
+            MoveStage::Frozen { end, .. } => read(Some(end)),
         };
         self.send_move_step(cx, moving, shards.shard_of(log), step);
     }
@@ -269,7 +285,7 @@ impl BrokerState {
             return;
         }
         let id = MoveId { stream: run.stream, log: moving.log, copy: moving.copy };
-        let caller = StepCaller::Own(self.moves.begin(log));
+        let caller = StepCaller::Own(self.moves.begin_step(log));
         if shard == shards.own() {
             return self.run_step(cx, caller, id, step);
         }
@@ -290,12 +306,12 @@ impl BrokerState {
         result: Result<StepResult, RequestError>,
     ) {
         let (log, moving) = (ticket.log, self.current_move(ticket.log));
-        let Some((run, moving)) = self.moves.end(ticket).zip(moving) else { return };
+        let Some((run, moving)) = self.moves.end_step(ticket).zip(moving) else { return };
         match result {
             // The next sweep tries again.
-            Err(error) => (run.problem, run.frozen_end) = (Some(error.to_string()), None),
+            Err(error) => run.on_step_failed(error.to_string()),
             Ok(StepResult::Frozen(end)) => {
-                run.frozen_end = Some(end);
+                run.on_frozen(end);
                 self.advance_move(cx, log);
             }
             Ok(StepResult::NotAdopted) => {
@@ -303,21 +319,20 @@ impl BrokerState {
                 self.advance_move(cx, log);
             }
             Ok(StepResult::Read(part)) => {
-                run.read_end = part.end;
-                run.backlog_end.get_or_insert(part.end);
-                let step = MoveStep::Store { from: run.copied, part };
+                run.on_read(part.end);
+                let step = MoveStep::Store { from: run.copied(), part };
                 self.send_move_step(cx, moving, moving.to, step);
             }
             Ok(StepResult::Stored { end, is_complete: true }) => {
                 self.complete_move(cx, moving, end)
             }
             Ok(StepResult::Stored { end, .. }) => {
-                run.set_copied(end);
-                if end < run.read_end || moving.phase == MovePhase::Sealed {
+                run.on_stored(end);
+                if !run.has_caught_up() || run.stage.is_sealed() {
                     run.problem = None;
                     self.advance_move(cx, log);
-                } else if run.sweeps_left == 0 {
-                    run.sweeps_left = SEALED_SWEEPS;
+                } else if run.stage == MoveStage::READY_TO_SEAL {
+                    run.stage = MoveStage::NEW_SEAL;
                     let sealed = PartitionMove { phase: MovePhase::Sealed, ..moving };
                     self.set_move(cx, log, Some(sealed), Vec::new(), ReplyTo::NOBODY);
                 }
@@ -359,9 +374,10 @@ impl BrokerState {
                 {
                     tracing::warn!(shard = %moving.to, "cancelling a move to a shard that is nearly full or being removed");
                     self.set_move(cx, log, None, Vec::new(), ReplyTo::NOBODY);
-                } else if moving.phase == MovePhase::Sealed && run.sweeps_left == 0 {
+                } else if run.stage.is_seal_expired() {
                     tracing::warn!(shard = %moving.to, "failed to complete a move: {SEAL_EXPIRED}");
-                    (run.sweeps_left, run.problem) = (RETRY_SWEEPS, Some(SEAL_EXPIRED.to_owned()));
+                    run.stage = MoveStage::AFTER_EXPIRED_SEAL;
+                    run.problem = Some(SEAL_EXPIRED.to_owned());
                     let copying = PartitionMove { phase: MovePhase::Copying, ..moving };
                     self.set_move(cx, log, Some(copying), Vec::new(), ReplyTo::NOBODY);
                 }
