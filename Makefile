@@ -25,7 +25,7 @@ CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_feat
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
-CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq end_to_end
+CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq stream_settings end_to_end
 # It also runs these tests of other files, which take a real client through the remaining features.
 CORE_CASES := agents/test_agents.py::test_run_retries_a_step_and_passes_outputs_on \
 	integration/test_connectors.py::test_webhook_delivers_a_batch_again_after_a_kill_before_its_commit \

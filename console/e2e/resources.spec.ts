@@ -36,7 +36,7 @@ test("a stream is created, edited, purged and deleted", async ({ page, server, a
   await submitDialog(button(row(page, "shop.orders"), "Edit"), { "Maximum age": "90" });
   expect(await api("GET", "/streams/shop.orders")).toMatchObject({
     partitions: 2,
-    retention: { max_age_ms: 90 * 60_000 },
+    settings: { max_age_ms: 90 * 60_000 },
   });
 
   await server.publish("orders/eu", "one shirt");
@@ -47,6 +47,23 @@ test("a stream is created, edited, purged and deleted", async ({ page, server, a
   await submitDialog(button(page, "Delete"));
   await expect(row(page, "_default")).toBeVisible();
   await expect(row(page, "shop.orders")).toHaveCount(0);
+});
+
+test("the form of a stream has every setting, and keeps those that are not edited", async ({ page, api }) => {
+  await api("PUT", "/streams/jobs", { settings: { retention_policy: "work_queue", dedup_window_ms: 5000 } });
+  const { settings } = (await api("GET", "/streams/jobs")) as { settings: object };
+  await page.goto("/streams");
+  await button(row(page, "jobs"), "Edit").click();
+  const form = page.getByRole("dialog").locator("form");
+  await form.getByText("More settings").click();
+  for (const name of Object.keys(settings)) await expect(form.locator(`[name=${name}]`)).toBeVisible();
+
+  await fill(form, { "Allow direct gets": true, "Republish to": "done.>" });
+  await form.locator("[type=submit]").click();
+  await expect(form).toHaveCount(0);
+  expect(await api("GET", "/streams/jobs")).toMatchObject({
+    settings: { ...settings, allow_direct: true, republish_destination: "done.>" },
+  });
 });
 
 test("a rejected form shows the reason, and a cancelled deletion changes nothing", async ({ page, api }) => {

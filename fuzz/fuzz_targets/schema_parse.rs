@@ -8,9 +8,7 @@
 use std::any::Any;
 use std::time::Instant;
 
-use broker_api::{
-    ConnId, Coordinator, Effects, Now, Request, RequestId, Requester, ServiceRequest,
-};
+use broker_api::{ConnId, Coordinator, Effects, Now, RequestId, Requester};
 use libfuzzer_sys::fuzz_target;
 use schema_registry::{AnalysisJob, ApiError, ApiRequest, Registry, RegistryCoordinator};
 
@@ -38,7 +36,7 @@ fuzz_target!(|data: &[u8]| {
         let text = String::from_utf8_lossy(text);
         let body = serde_json::json!({ "schemaType": format, "schema": text }).to_string();
         let Ok(outcome) = post("/subjects/s/versions", &body) else { continue };
-        if let Some(Request::Service(ServiceRequest::Coordinator(write))) = outcome.write {
+        if let Some(write) = outcome.write {
             let now = Now { instant: Instant::now(), unix_ms: 0 };
             let conn = ConnId { worker: 0, slot: 0, generation: 0 };
             let from = Requester { conn, request_id: RequestId(0) };

@@ -91,7 +91,7 @@ def test_a_record_is_decoded_in_each_language(server, schemas, kind, writer):
     topic, api = f"{kind}-{writer}".lower(), Api(server)
     url = "http://{}:{}/schema-registry/contexts/.{}".format(*server.address("http"), topic)
     record = run(writer, url, kind, topic, "write", schemas[kind], json.dumps(ORDER))
-    assert api.request("PUT", f"streams/{topic}", {"retention": {"schema": f":.{topic}:{topic}-value"}})[0] == 201
+    assert api.request("PUT", f"streams/{topic}", {"settings": {"schema": f":.{topic}:{topic}-value"}})[0] == 201
     with RawClient(server.address("kafka")) as wire:
         assert produce(wire, topic, batch([(None, bytes.fromhex(record), [])])).error_code == 0
     assert [json.loads(item["decoded"]) for item in api.get(f"streams/{topic}/records")["items"]] == [ORDER]

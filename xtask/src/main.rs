@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line tool")]
 
 mod conformance;
+mod error_text;
 mod forbidden_text;
 mod kafka_messages;
 mod layers;
@@ -11,6 +12,7 @@ mod paths;
 mod purity;
 mod scan;
 mod sources;
+mod statics;
 mod storage_proof;
 mod tidy;
 
@@ -20,8 +22,9 @@ use std::process::ExitCode;
 const USAGE: &str = "\
 usage: cargo xtask <command>
 
-  ci-static       check crate and module layers, purity, module comments, file sizes and names,
-                  and the tests that the storage and MQTT conformance pages name
+  ci-static       check crate and module layers, purity, statics, module comments, file sizes and names,
+                  comparisons with the text of an error, and the tests that the storage and
+                  MQTT conformance pages name
   conformance     write the MQTT conformance page from the given files of test output
   kafka-messages  generate the messages of kafka-codec from Kafka's definitions
 ";

@@ -18,7 +18,8 @@ pub(crate) fn is_test_file(path: &str) -> bool {
     path.ends_with("/tests.rs") || path.contains("/tests/")
 }
 
-/// Splits the code before the test module into tokens. Comments and strings are skipped.
+/// Splits the code before the test module into tokens. Comments are skipped, and a string becomes
+/// one quotation mark.
 pub(crate) fn tokens(source: &str) -> Vec<Token> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let mut tokens = Vec::new();

@@ -5,7 +5,7 @@
 /// The source with comments blanked out; lines keep their numbers.
 ///
 /// With `keep_strings`, a string literal is kept if it could be a key or a name. A literal with a
-/// space is a message, and is always blanked.
+/// space is a message, and is always blanked. One quotation mark remains in its place.
 pub(crate) fn code_only(source: &str, keep_strings: bool) -> String {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
@@ -41,10 +41,14 @@ pub(crate) fn code_only(source: &str, keep_strings: bool) -> String {
 /// The part of a source before its test module, if it has one.
 pub(crate) fn before_tests(source: &str) -> &str {
     // A declaration such as `mod tests;` can be followed by more code, so only a block counts.
-    let is_block =
-        |start: usize| source[start..].lines().nth(1).is_some_and(|line| line.contains('{'));
-    let mut starts = source.match_indices("#[cfg(test)]\nmod ").map(|(start, _)| start);
-    &source[..starts.find(|start| is_block(*start)).unwrap_or(source.len())]
+    let is_block = |start: usize| {
+        let item = source[start..].lines().nth(1);
+        item.is_some_and(|line| line.starts_with("mod ") && line.contains('{'))
+    };
+    let attributes =
+        source.match_indices("#[cfg(test)]").chain(source.match_indices("#[cfg(all(test,"));
+    let first = attributes.map(|(start, _)| start).filter(|start| is_block(*start)).min();
+    &source[..first.unwrap_or(source.len())]
 }
 
 /// The words of an identifier: `NatsServerInfo` and `nats_server_info` are nats, server, info.
@@ -76,7 +80,12 @@ pub(crate) fn identifiers(line: &str) -> impl Iterator<Item = &str> {
 
 fn literal(out: &mut String, rest: &str, length: usize, keep: bool) {
     let text = &rest[..length];
-    if keep && !text.contains(' ') { out.push_str(text) } else { blank(out, text) }
+    if keep && !text.contains(' ') {
+        out.push_str(text)
+    } else {
+        out.push('"');
+        blank(out, &text[1..])
+    }
 }
 
 fn blank(out: &mut String, text: &str) {
@@ -165,8 +174,8 @@ mod tests {
 
     #[test]
     fn strings_can_be_left_out() {
-        assert_eq!(code_only("f(\"nats\")", false), "f(      )");
-        assert_eq!(code_only("f(\"a b\", \"c\")", true), "f(     , \"c\")");
+        assert_eq!(code_only("f(\"nats\")", false), "f(\"     )");
+        assert_eq!(code_only("f(\"a b\", \"c\")", true), "f(\"    , \"c\")");
     }
 
     #[test]
@@ -185,6 +194,7 @@ mod tests {
     #[test]
     fn the_test_module_is_cut_off() {
         assert_eq!(before_tests("a\n#[cfg(test)]\nmod tests {}"), "a\n");
+        assert_eq!(before_tests("a\n#[cfg(all(test, unix))]\nmod tests {}"), "a\n");
         let declaration = "#[cfg(test)]\nmod tests;\nfn a() {}";
         assert_eq!(before_tests(declaration), declaration);
     }

@@ -3,7 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::{conformance, forbidden_text, layers, module_layers, purity, sources, storage_proof};
+use crate::{
+    conformance, error_text, forbidden_text, layers, module_layers, purity, sources, statics,
+    storage_proof,
+};
 
 /// Returns one line per problem.
 pub(crate) fn findings(root: &Path) -> Vec<String> {
@@ -18,6 +21,8 @@ pub(crate) fn findings(root: &Path) -> Vec<String> {
         found.extend(purity::findings(path, text));
         if path.ends_with(".rs") {
             found.extend(sources::findings(path, text));
+            found.extend(statics::findings(path, text));
+            found.extend(error_text::findings(path, text));
             rust_files.push((path.clone(), text.clone()));
         }
     }

@@ -38,10 +38,10 @@ ROLES = {
 }
 USERS = {"gateway": "devices", "shop": "services", "ada": "operators", "wei": "operators"}
 RESOURCES = [
-    ("/streams/telemetry", {"filters": ["factory/#"], "partitions": 3, "retention": {"max_age_ms": 7 * DAY_MS}}),
-    ("/streams/orders", {"filters": ["orders/#"], "partitions": 4, "retention": {"max_age_ms": 30 * DAY_MS}}),
-    ("/streams/clicks", {"partitions": 2, "durability": "async", "retention": {"max_age_ms": DAY_MS}}),
-    ("/streams/stock", {"partitions": 1, "retention": {"max_age_ms": 7 * DAY_MS}}),
+    ("/streams/telemetry", {"filters": ["factory/#"], "partitions": 3, "settings": {"max_age_ms": 7 * DAY_MS}}),
+    ("/streams/orders", {"filters": ["orders/#"], "partitions": 4, "settings": {"max_age_ms": 30 * DAY_MS}}),
+    ("/streams/clicks", {"partitions": 2, "durability": "async", "settings": {"max_age_ms": DAY_MS}}),
+    ("/streams/stock", {"partitions": 1, "settings": {"max_age_ms": 7 * DAY_MS}}),
     ("/queues/payments.dead", {}),
     ("/queues/payments", {"dead_letter_queue": "payments.dead"}),
     ("/queues/shipping", {"max_messages": 100_000}),

@@ -1,5 +1,6 @@
 import { resourcesEn } from "./resources.en";
 import { rulesEn } from "./rules.en";
+import { streamSettingsEn } from "./streamSettings.en";
 import { workflowsEn } from "./workflows.en";
 
 /** The English texts. Their type is the contract for every other language. */
@@ -443,16 +444,9 @@ export const en = {
       async: "Asynchronous",
       memory: "In memory",
     },
-    maxAge: "Maximum age",
     maxBytes: "Maximum size",
-    maxRecords: "Maximum records",
-    maxPerSubject: "Maximum records per subject",
-    cleanup: "Cleanup policy",
-    cleanups: {
-      delete: "Delete",
-      compact: "Compact",
-      both: "Compact and delete",
-    },
+    settings: streamSettingsEn,
+    moreSettings: "More settings",
     tabs: {
       records: "Records",
       search: "Search",

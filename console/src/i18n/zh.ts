@@ -1,6 +1,7 @@
 import type { en } from "./en";
 import { resourcesZh } from "./resources.zh";
 import { rulesZh } from "./rules.zh";
+import { streamSettingsZh } from "./streamSettings.zh";
 import { workflowsZh } from "./workflows.zh";
 
 /** The Simplified Chinese texts. A missing or extra text fails the type check. */
@@ -428,16 +429,9 @@ export const zh: typeof en = {
       async: "异步落盘",
       memory: "仅内存",
     },
-    maxAge: "保留时长",
     maxBytes: "最大容量",
-    maxRecords: "最大记录数",
-    maxPerSubject: "每个主题的最大记录数",
-    cleanup: "清理策略",
-    cleanups: {
-      delete: "删除",
-      compact: "压缩",
-      both: "压缩并删除",
-    },
+    settings: streamSettingsZh,
+    moreSettings: "更多设置",
     tabs: {
       records: "记录",
       search: "搜索",

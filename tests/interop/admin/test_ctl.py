@@ -34,10 +34,10 @@ def test_stream_create_alter_purge_and_delete(ctl, token):
     assert "not found" not in ctl.run("stream", "create", token, "--filter", f"{token}/x", code=6).splitlines()[0]
     shown = ctl.json("stream", "show", token)
     assert (shown["filters"], shown["partitions"], len(shown["partition_details"])) == ([f"{token}/#"], 2, 2)
-    assert shown["retention"]["max_age_ms"] == 7 * 86_400_000
+    assert shown["settings"]["max_age_ms"] == 7 * 86_400_000
 
     ctl.run("stream", "alter", token, "--max-bytes", "1GiB", "--max-age", "none")
-    retention = ctl.json("stream", "show", token)["retention"]
+    retention = ctl.json("stream", "show", token)["settings"]
     assert (retention["max_age_ms"], retention["max_bytes"]) == (None, 1 << 30)
     ctl.run("stream", "alter", token, code=2)
     ctl.run("stream", "alter", token, "--max-age", "soon", code=2)

@@ -533,7 +533,7 @@ def test_message_size_is_accepted_only_if_such_a_message_is(robustmq, token):
     with pytest.raises(KafkaException, match="limits.max_message_bytes"):
         set_configs(admin, "topic", token, {"max.message.bytes": str(too_large)})
     for request in (
-        ("PUT", f"streams/{token}2", {"retention": {"max_message_bytes": too_large}}),
+        ("PUT", f"streams/{token}2", {"settings": {"max_message_bytes": too_large}}),
         ("PATCH", f"streams/{token}", {"max_message_bytes": too_large}),
         ("PUT", f"kv/{token}", {"max_value_bytes": too_large}),
     ):

@@ -11,7 +11,7 @@ from harness.waiting import wait_until
 
 REFERENCE = ROOT / "docs/reference/limits.md"
 # The ways in which the source names a limit for an error, the log and the metric.
-NAMED_LIMIT = re.compile(r'(?:Error::[Ll]imit|\bexceeds|reached_limits::report)\(\s*"([^";]+)')
+NAMED_LIMIT = re.compile(r'(?:Error::limit|\bexceeds|reached_limits::report)\(\s*"([^";]+)')
 
 
 def settings():
@@ -23,7 +23,10 @@ def test_reference_lists_all_named_limits():
     page = REFERENCE.read_text().replace("`", "")
     sources = (path.read_text().split("\nmod tests {")[0] for path in ROOT.glob("crates/*/*/src/**/*.rs"))
     named = {f"| {limit} |" for source in sources for limit in NAMED_LIMIT.findall(source)}
+    variants = re.findall(r'=> "([^";]+)', (ROOT / "crates/shared/broker-api/src/limit.rs").read_text())
     assert named
+    assert variants
+    named |= {f"| {limit} |" for limit in variants}
     rows = [*sorted(named), *(f"| {limit} | {setting} |" for limit, setting in settings())]
     assert [row for row in rows if row not in page] == [], "add these rows to docs/reference/limits.md"
 

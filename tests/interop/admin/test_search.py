@@ -117,7 +117,7 @@ def test_search_finds_only_committed_records(robustmq, api, token):
 def test_expression_reads_payloads_by_their_schema(robustmq, api, token):
     schema = {"type": "record", "name": "Order", "fields": [{"name": "total", "type": "int"}]}
     assert api.request("POST", f"schemas/{token}", {"format": "AVRO", "schema": json.dumps(schema)})[0] < 300
-    create(api, token, retention={"schema": token})
+    create(api, token, settings={"schema": token})
     produce(robustmq, token, [(None, bytes([2 * total]), []) for total in (1, 50)])
     (step,) = steps(api, token, expression="value.total > 10")
     assert [json.loads(item["decoded"]) for item in step["items"]] == [{"total": 50}]

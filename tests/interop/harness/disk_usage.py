@@ -11,7 +11,7 @@ def check_parts(api, replicas):
     def send(method, path, body):
         assert api.request(method, path, body)[0] < 300
 
-    send("PUT", "streams/short", {"partitions": 1, "retention": {"max_records": 1}})
+    send("PUT", "streams/short", {"partitions": 1, "settings": {"max_records": 1}})
     send("PUT", "streams/long", {"partitions": 3, "filters": ["long/#"]})
     send("PUT", "streams/memory", {"durability": "memory"})
     send("PUT", "queues/held", {})

@@ -49,7 +49,7 @@ def registry(server):
 
 
 def require_schema(server):
-    body = {"filters": ["out/#"], "retention": {"schema": "out-value"}}
+    body = {"filters": ["out/#"], "settings": {"schema": "out-value"}}
     assert Api(server).request("PUT", "streams/out", body)[0] == 201
 
 

@@ -136,7 +136,7 @@ def test_a_stream_checks_and_shows_records_with_the_ids_of_its_context(own_serve
     registry(own_server).register_schema("other", INT)
     registry(own_server, ".eu").register_schema("names-value", STRING)
     api, record = Api(own_server), b"\0\0\0\0\1\2x"
-    assert api.request("PUT", "streams/checked", {"retention": {"schema": ":.eu:names-value"}})[0] == 201
+    assert api.request("PUT", "streams/checked", {"settings": {"schema": ":.eu:names-value"}})[0] == 201
     assert api.request("PUT", "streams/names", {})[0] == 201
     with RawClient(own_server.address("kafka")) as wire:
         assert produce(wire, "checked", batch([(None, record[:-1], [])])).error_code

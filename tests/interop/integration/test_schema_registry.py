@@ -65,7 +65,7 @@ def test_a_value_is_read_back_after_a_crash(own_server, kind):
 def test_a_stream_accepts_only_payloads_of_its_schema(own_server, kind):
     value, write, _ = codecs(kind, own_server)
     data = write(value, SerializationContext("orders", "value"))
-    assert Api(own_server).request("PUT", "streams/orders", {"retention": {"schema": "orders-value"}})[0] == 201
+    assert Api(own_server).request("PUT", "streams/orders", {"settings": {"schema": "orders-value"}})[0] == 201
     producer = Producer({"bootstrap.servers": "{}:{}".format(*own_server.address("kafka"))})
     errors = []
     for payload in (data, data[:5] + b"\xff" * 20):
@@ -105,7 +105,7 @@ def require(server, name, kind=None, text=None):
     """Creates a stream that requires the schema of the same name, and registers that."""
     if kind:
         registry(server).register_schema(name, Schema(text, kind))
-    assert Api(server).request("PUT", f"streams/{name}", {"retention": {"schema": name}})[0] == 201
+    assert Api(server).request("PUT", f"streams/{name}", {"settings": {"schema": name}})[0] == 201
 
 
 def rejection_of(server, topic, payload):

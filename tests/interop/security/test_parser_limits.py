@@ -49,7 +49,7 @@ def jobs(server, result):
 
 def require(server, name, schema):
     assert Api(server).request("POST", f"schemas/{name}", {"format": "JSON", "schema": json.dumps(schema)})[0] == 200
-    assert Api(server).request("PUT", f"streams/{name}", {"retention": {"schema": name}})[0] == 201
+    assert Api(server).request("PUT", f"streams/{name}", {"settings": {"schema": name}})[0] == 201
 
 
 def rejection_of(server, topic, *values):

@@ -189,7 +189,7 @@ def test_default_stream_keeps_altered_limits_until_configuration_changes(start):
     ctl = Ctl(server.directory, server)
 
     def limits():
-        retention = ctl.json("stream", "show", "_default")["retention"]
+        retention = ctl.json("stream", "show", "_default")["settings"]
         return retention["max_age_ms"], retention["max_bytes"]
 
     disk = os.statvfs(server.data)

@@ -52,7 +52,7 @@ class Site(Server):
 
     def fill(self):
         for name, age_ms in (("cold", 0), ("hot", 86_400_000)):
-            assert self.api.request("PUT", f"streams/{name}", {"retention": {"local_max_age_ms": age_ms}})[0] == 201
+            assert self.api.request("PUT", f"streams/{name}", {"settings": {"local_max_age_ms": age_ms}})[0] == 201
         with Client(self.address("mqtt"), **SESSION) as device:
             device.subscribe("plant/#", 1)
         self.write(range(COUNT))

@@ -151,7 +151,7 @@ def test_local_retention_of_a_stream_overrides_the_default(tiered):
     server = tiered({"tier.local_max_age": "1h"})
     client = AdminClient({"bootstrap.servers": "{}:{}".format(*server.address("kafka"))})
     client.create_topics([NewTopic("brief", 1, config={"local.retention.ms": "0"})])["brief"].result()
-    assert Api(server).get("streams/brief")["retention"]["local_max_age_ms"] == 0
+    assert Api(server).get("streams/brief")["settings"]["local_max_age_ms"] == 0
     Writer(server, "events").write(COUNT)
     Writer(server, "brief").write(COUNT)
     wait_until(lambda: stored(server, "local") < 12 << 20, "the second stream leaves the disk", 30)
@@ -257,7 +257,7 @@ def test_jetstream_api_and_rollups_work_during_an_outage(s3, tiered):
 def test_waiting_for_the_store_does_not_delay_local_reads(s3, tiered):
     server = filled(tiered())
     _, api = admin(server)
-    assert api.request("PUT", "streams/hot", {"retention": {"local_max_age_ms": 3_600_000}})[0] == 201
+    assert api.request("PUT", "streams/hot", {"settings": {"local_max_age_ms": 3_600_000}})[0] == 201
     Writer(server, "hot").write(COUNT)
     # After a restart, a read of a local data file needs a reader thread too.
     server.kill_and_restart()

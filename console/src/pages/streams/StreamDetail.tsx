@@ -15,6 +15,7 @@ import { StreamSearch } from "../messages/Search";
 import { LargestSubjects } from "./DiskUsage";
 import { hasShards, streamActions } from "./dialogs";
 import { CapturedSubjects } from "./Streams";
+import { settingFacts } from "./settings";
 
 type Props = { stream: Schema<"Stream"> };
 const text = t.streams;
@@ -134,20 +135,10 @@ function Partitions({ stream }: Props) {
   );
 }
 
-function StreamSettings({ stream: { durability, retention } }: Props) {
+function StreamSettings({ stream: { durability, settings } }: Props) {
   return (
     <div className="card-body">
-      <Facts
-        facts={[
-          [text.durability, text.durabilities[durability]],
-          [text.maxAge, format.limit(retention.max_age_ms, format.duration)],
-          [text.maxBytes, format.limit(retention.max_bytes, format.bytes)],
-          [text.maxRecords, format.limit(retention.max_records, format.number)],
-          [text.maxPerSubject, format.limit(retention.max_per_subject, format.number)],
-          [t.common.whenFull, t.common.discards[retention.discard ?? "old"]],
-          [text.cleanup, text.cleanups[retention.cleanup ?? "delete"]],
-        ]}
-      />
+      <Facts facts={[[text.durability, text.durabilities[durability]], ...settingFacts(settings)]} />
     </div>
   );
 }

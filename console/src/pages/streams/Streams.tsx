@@ -42,11 +42,11 @@ const columns: Column<Stream>[] = [
   { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes), layout: "number", sort: "bytes" },
   { ...sizeColumn(t.disk.pinned, "pinned_bytes"), secondary: true },
   {
-    header: text.maxAge,
+    header: text.settings.max_age_ms.number,
     secondary: true,
-    cell: ({ retention }) => format.limit(retention.max_age_ms, format.duration),
+    cell: ({ settings }) => format.limit(settings.max_age_ms, format.duration),
     layout: "number",
-    sort: "retention.max_age_ms",
+    sort: "settings.max_age_ms",
   },
   { header: text.durability, secondary: true, cell: ({ durability }) => text.durabilities[durability] },
 ];

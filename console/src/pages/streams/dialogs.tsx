@@ -1,48 +1,13 @@
 import { ArrowRightLeft, Eraser } from "lucide-react";
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
-import { BYTE_UNITS, TIME_UNITS } from "@/lib/format";
 import { setParams } from "@/lib/url";
 import type { Action } from "@/ui/Button";
 import { FieldRow, type FormValues, NumberField, SelectField, TextArea, TextField } from "@/ui/Form";
 import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
+import { readSettings, SettingFields } from "./settings";
 
 const text = t.streams;
-
-function RetentionFields({ retention = {} }: { retention?: Schema<"Retention"> }) {
-  return (
-    <>
-      <FieldRow>
-        <NumberField name="maxAge" label={text.maxAge} units={TIME_UNITS} value={retention.max_age_ms} />
-        <NumberField name="maxBytes" label={text.maxBytes} units={BYTE_UNITS} value={retention.max_bytes} />
-      </FieldRow>
-      <FieldRow>
-        <NumberField name="maxRecords" label={text.maxRecords} value={retention.max_records} />
-        <NumberField name="maxPerSubject" label={text.maxPerSubject} value={retention.max_per_subject} />
-      </FieldRow>
-      <FieldRow>
-        <SelectField
-          name="discard"
-          label={t.common.whenFull}
-          options={t.common.discards}
-          defaultValue={retention.discard}
-        />
-        <SelectField name="cleanup" label={text.cleanup} options={text.cleanups} defaultValue={retention.cleanup} />
-      </FieldRow>
-    </>
-  );
-}
-
-function readRetention(form: FormValues): Schema<"Retention"> {
-  return {
-    max_age_ms: form.number("maxAge"),
-    max_bytes: form.number("maxBytes"),
-    max_records: form.number("maxRecords"),
-    max_per_subject: form.number("maxPerSubject"),
-    discard: form.choice("discard", t.common.discards),
-    cleanup: form.choice("cleanup", text.cleanups),
-  };
-}
 
 export function CreateStreamDialog() {
   const create = (form: FormValues) =>
@@ -52,7 +17,7 @@ export function CreateStreamDialog() {
         filters: form.lines("filters"),
         partitions: form.number("partitions") ?? undefined,
         durability: form.choice("durability", text.durabilities),
-        retention: readRetention(form),
+        settings: readSettings(form),
       },
     });
   return (
@@ -63,17 +28,17 @@ export function CreateStreamDialog() {
         <NumberField name="partitions" label={text.partitions} placeholder={t.common.default} />
         <SelectField name="durability" label={text.durability} options={text.durabilities} />
       </FieldRow>
-      <RetentionFields />
+      <SettingFields />
     </FormDialog>
   );
 }
 
-function EditStreamDialog({ stream: { name, retention } }: { stream: Schema<"Stream"> }) {
-  const save = (form: FormValues) => api.patch("/streams/{name}", { path: { name }, body: readRetention(form) });
+function EditStreamDialog({ stream: { name, settings } }: { stream: Schema<"Stream"> }) {
+  const save = (form: FormValues) => api.patch("/streams/{name}", { path: { name }, body: readSettings(form) });
   return (
     <FormDialog title={t.common.editNamed(name)} submit={save}>
       <p className="muted">{text.editHint}</p>
-      <RetentionFields retention={retention} />
+      <SettingFields settings={settings} />
     </FormDialog>
   );
 }

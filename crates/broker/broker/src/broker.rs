@@ -16,8 +16,7 @@ pub(crate) mod state;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
-use broker_api::{Durability, Now, Retention, SecureRandom, ShardId};
-use catalog::Catalog;
+use broker_api::{BlockedReason, Durability, Now, Retention, SecureRandom, ShardId};
 use hashbrown::HashSet;
 use model::budget::MemoryAccount;
 use storage::{Engine, LogId};
@@ -36,13 +35,13 @@ use crate::context::loader::Loader;
 use crate::context::metrics::{BrokerStats, Counters, set};
 use crate::context::reserved_logs::DELAYED;
 use crate::context::sink::NullSink;
-use crate::context::tables::{OpenError, SPOOL, each_row, table};
+use crate::context::tables::{OpenError, SPOOL, table};
 use crate::context::write_scope::ScopeChecker;
 use crate::coordinators::Coordinators;
 use crate::event::EventSender;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
-use crate::log_owners::{LogOwner, log_owners};
+use crate::log_owners::{LogOwner, load_catalog, log_owners};
 use crate::peers::Peers;
 use crate::pins::{ConsumerBacklog, DroppedRecords};
 use crate::presence::Presence;
@@ -135,8 +134,7 @@ impl Broker {
         if !shards.is_home() {
             engine = Self::prepare_host(engine, &mut options, &shards);
         }
-        let mut catalog = Catalog::new();
-        each_row(&*engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
+        let mut catalog = load_catalog(&*engine)?;
         shards.restore(&catalog);
         let policy = restore_policy(&*engine)?;
         let bans = restore_bans(&*engine)?;
@@ -456,7 +454,7 @@ impl Broker {
     }
 
     /// Returns the reason why publishing is blocked, or `None` if it is not.
-    pub fn blocked_reason(&self) -> Option<&'static str> {
+    pub fn blocked_reason(&self) -> Option<BlockedReason> {
         self.shared.resources.blocked_reason()
     }
 

@@ -75,6 +75,8 @@ pub(crate) struct SharedConsumers {
     saturated: HashSet<ConsumerId>,
     /// The logs whose consumers have changes to write.
     changed_logs: BTreeSet<LogId>,
+    /// The logs whose interest retention waits for sessions. The sweep removes stale entries.
+    keeping_unread: BTreeSet<LogId>,
     /// The events that the handler has yet to publish.
     advisories: Vec<ConsumerAdvisory>,
     configs: Interner<ConsumerConfig>,
@@ -192,7 +194,8 @@ impl SharedConsumers {
     fn update_partition(&mut self, log: LogId) {
         let partition = self.by_log.get(&log);
         let needs_commits = partition.is_some_and(|partition| partition.needs_commits());
-        let limited = partition.filter(|partition| partition.has_limited_interest());
+        let limited = partition
+            .filter(|partition| partition.has_limited_interest() && !partition.rules.keeps_unread);
         let interest = limited.map(|partition| partition.interested.clone());
         if partition.is_some_and(|partition| partition.is_unused()) {
             self.by_log.remove(&log);

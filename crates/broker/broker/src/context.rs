@@ -103,7 +103,7 @@ pub(crate) trait Context {
     /// in both cases.
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {
         if let Reply::Error(RequestError::Limit(limit)) = reply {
-            model::reached_limits::report(limit);
+            model::reached_limits::report(limit.name());
         }
         if let Some(request_id) = reply_to.request_id {
             self.sink().reply(reply_to.conn, request_id, reply);

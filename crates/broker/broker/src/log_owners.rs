@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catalog::Catalog;
 use storage::{Engine, LogId, Table};
 
-use crate::context::tables::{OpenError, each_row, table};
+use crate::context::tables::{OpenError, TableScanner, table};
 
 /// The table whose rows [`log_owners`] takes.
 pub const CATALOG_TABLE: Table = table::CATALOG;
@@ -24,7 +24,12 @@ pub enum LogOwner {
 
 pub(crate) fn load_catalog(engine: &dyn Engine) -> Result<Catalog, OpenError> {
     let mut catalog = Catalog::new();
-    each_row(engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
+    for (key, value) in TableScanner::new(engine, table::CATALOG).flatten() {
+        if let Some(name) = Catalog::outdated_stream(&key, &value) {
+            return Err(OpenError::OutdatedStream(String::from_utf8_lossy(&name).into_owned()));
+        }
+        catalog.restore(&key, value).map_err(|_| OpenError::Row(table::CATALOG))?;
+    }
     Ok(catalog)
 }
 

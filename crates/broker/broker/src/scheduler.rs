@@ -11,7 +11,7 @@ pub(crate) mod message;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::RequestError;
+use broker_api::{Limit, RequestError};
 use model::log_throttle::LogThrottle;
 use storage::{Op, ReadError, WriteMode};
 
@@ -182,7 +182,7 @@ impl Scheduler {
                      raise limits.max_delayed_bytes"
                 );
             }
-            return Err(RequestError::Limit("bytes of delayed messages"));
+            return Err(RequestError::Limit(Limit::BytesOfDelayedMessages));
         }
         Ok(())
     }

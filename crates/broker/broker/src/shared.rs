@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use broker_api::{ConnId, CurrentNode, Login, Protocol, ShardNotice};
+use broker_api::{ConnId, CurrentNode, Limit, Login, Protocol, ShardNotice};
 use bytes::Bytes;
 use model::record::Exchange;
 use model::subject::Subject;
@@ -330,7 +330,7 @@ impl SharedState {
         let used = all.saturating_sub(ignored);
         let connections = SharedCapacity { used, free: capacity.saturating_sub(used), tenants };
         match connections.is_exhausted_for(own.saturating_sub(ignored)) {
-            true => Err(broker_api::RequestError::Limit("connections per tenant")),
+            true => Err(broker_api::RequestError::Limit(Limit::ConnectionsPerTenant)),
             false => Ok(()),
         }
     }

@@ -12,6 +12,7 @@ mod meta_copy;
 pub(crate) mod overview;
 pub(crate) mod reconcile;
 mod shares;
+mod storage_admin;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -23,7 +23,8 @@ use broker::{
     BrokerHandle, BrokerHost, ConnectionSink, HostedDispatcher, RateLimit, TenantDispatcher,
 };
 use broker_api::{
-    ConnId, Delivery, Notice, PeerInfo, Reply, Request, RequestError, RequestId, Scope, ShardId,
+    Call, ConnId, Delivery, Notice, PeerInfo, Reply, ReplyReader, Request, RequestError, RequestId,
+    Scope, ShardId,
 };
 use security::{Action, Identity};
 use tokio::sync::{Notify, oneshot};
@@ -199,20 +200,20 @@ pub struct LocalClient {
     waker: Arc<Notify>,
 }
 
-/// The future of the reply to [`LocalClient::send`]. A successful result is never an error reply. If
-/// the client is dropped first, the result is [`RequestError::UnknownOutcome`].
+/// The future of the result of [`LocalClient::send`]. If the client is dropped first, the result is
+/// [`RequestError::UnknownOutcome`].
 #[derive(Debug)]
-pub struct PendingReply(oneshot::Receiver<Reply>);
+pub struct PendingReply<T = Reply> {
+    receiver: oneshot::Receiver<Reply>,
+    reader: ReplyReader<T>,
+}
 
-impl Future for PendingReply {
-    type Output = Result<Reply, RequestError>;
+impl<T> Future for PendingReply<T> {
+    type Output = Result<T, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx).map(|reply| match reply {
-            Ok(Reply::Error(error)) => Err(error),
-            Ok(reply) => Ok(reply),
-            Err(_) => Err(RequestError::UnknownOutcome),
-        })
+        let reply = std::task::ready!(Pin::new(&mut self.receiver).poll(cx));
+        Poll::Ready(self.reader.read(reply.map_err(|_| RequestError::UnknownOutcome)?))
     }
 }
 
@@ -365,9 +366,14 @@ impl LocalClient {
     ///
     /// # Errors
     ///
-    /// Returns [`CallError`] if the request is rejected or times out. A successful result is never
-    /// an error reply.
-    pub async fn request(&self, request: Request) -> Result<Reply, CallError> {
+    /// Returns [`CallError`] if the request is rejected or times out.
+    pub async fn request<T>(&self, call: impl Into<Call<T>>) -> Result<T, CallError> {
+        let (request, reader) = call.into().into_parts();
+        Ok(reader.read(self.execute(request).await?)?)
+    }
+
+    /// The part of [`Self::request`] that is compiled only once.
+    async fn execute(&self, request: Request) -> Result<Reply, CallError> {
         let resumes_at = self.charge_rates(&request)?;
         let reply = tokio::time::timeout(REQUEST_TIMEOUT, self.send(request)).await;
         if let Some(at) = resumes_at {
@@ -378,11 +384,16 @@ impl LocalClient {
 
     /// Sends a request to the broker at once, and returns the future of its reply. The broker executes
     /// requests in the order of these calls. The future has no time limit, which suits long polls.
-    pub fn send(&self, request: Request) -> PendingReply {
+    pub fn send<T>(&self, call: impl Into<Call<T>>) -> PendingReply<T> {
+        let (request, reader) = call.into().into_parts();
+        PendingReply { receiver: self.submit(request), reader }
+    }
+
+    fn submit(&self, request: Request) -> oneshot::Receiver<Reply> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.clients.lock();
         let sink = &mut state.sink;
-        let Some(client) = sink.find(self.conn) else { return PendingReply(receiver) };
+        let Some(client) = sink.find(self.conn) else { return receiver };
         let requests = [(None, request)];
         // The server's own clients, such as the publisher of its statistics, have no address.
         if client.peer.remote.is_some() {
@@ -395,13 +406,13 @@ impl LocalClient {
         let request = sink.round_trip.request(request);
         #[cfg(feature = "cluster")]
         let Some(request) = state.route(self.conn, token, request) else {
-            return PendingReply(receiver);
+            return receiver;
         };
         let (dispatcher, sink) = state.of_client();
         dispatcher.request(read_clocks(), self.conn, Some(token), request, sink);
         #[cfg(feature = "cluster")]
         state.forward_moved();
-        PendingReply(receiver)
+        receiver
     }
 
     /// Sets the size in bytes of the unread events above which further events are dropped. The

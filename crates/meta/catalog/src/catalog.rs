@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use broker_api::{
-    BindTarget, Binding, Durability, ExchangeDeclaration, RequestError, Retention,
+    BindTarget, Binding, Durability, ExchangeDeclaration, Limit, RequestError, Retention,
     STREAM_METADATA_BYTES_MAX, ShardId, StreamDeclaration, StreamOptions, is_site_buffer,
 };
 use bytes::Bytes;
@@ -172,6 +172,18 @@ pub struct Catalog {
     memory: usize,
 }
 
+/// The fields of a row that [`Catalog::outdated_stream`] reads.
+#[derive(wire::Wire)]
+struct OutdatedStream {
+    name: Bytes,
+    retention: OutdatedRetention,
+}
+
+#[derive(wire::Wire)]
+struct OutdatedRetention {
+    interest_based: bool,
+}
+
 /// The first byte of a row key, which identifies the kind of row.
 mod kind {
     pub(super) const STREAM: u8 = b's';
@@ -187,6 +199,16 @@ impl Catalog {
     /// Creates an empty catalog.
     pub fn new() -> Self {
         Self { next_log: 1, ..Self::default() }
+    }
+
+    /// Returns the name of the stream in a row that has the former setting `interest_based`.
+    /// [`Self::restore`] would skip that field, and so change the stream's retention unnoticed.
+    pub fn outdated_stream(key: &[u8], value: &Bytes) -> Option<Bytes> {
+        if key.first() != Some(&kind::STREAM) {
+            return None;
+        }
+        let stream: OutdatedStream = row::decode(value.clone()).ok()?;
+        stream.retention.interest_based.then_some(stream.name)
     }
 
     /// Loads one stored row into the catalog.
@@ -529,7 +551,7 @@ impl Catalog {
         for filter in filters.iter().filter(|_| !is_site_buffer(name)) {
             steps += self.overlap_steps(filter);
             if steps > OVERLAP_STEPS_MAX {
-                return Err(RequestError::Limit("comparisons with the filters of other streams"));
+                return Err(RequestError::Limit(Limit::FilterComparisons));
             }
             if let Some(other) = self.streams_overlapping(filter).into_iter().find(conflicts) {
                 return Err(RequestError::Overlap(other.name.clone()));
@@ -724,10 +746,10 @@ impl Catalog {
 /// Fails if the metadata is too large or the first offset is out of range.
 pub fn check_options(options: &StreamOptions) -> Result<(), RequestError> {
     if options.metadata.len() > STREAM_METADATA_BYTES_MAX {
-        return Err(RequestError::Limit("metadata bytes per stream"));
+        return Err(RequestError::Limit(Limit::MetadataBytesPerStream));
     }
     if options.copied_filters.len() > COPIED_FILTERS_MAX {
-        return Err(RequestError::Limit("copied subjects per stream"));
+        return Err(RequestError::Limit(Limit::CopiedSubjectsPerStream));
     }
     if options.first_offset > FIRST_OFFSET_MAX { Err(RequestError::InvalidNumber) } else { Ok(()) }
 }

@@ -4,6 +4,7 @@
 //! routes           the handlers, one module per resource
 //! context          authenticates a request and gives access to the broker
 //! cluster_access   authorizes the requests that a cluster node answers without a kernel
+//! answered_by      the shard that a route declares
 //! home             forwards the requests about a tenant to its home shard
 //! browser          the session cookie, CSRF protection and response headers
 //! extract          extractors for bodies and query strings
@@ -21,8 +22,9 @@
 //! monitoring       /varz, /connz, /jsz, /healthz and the $SYS requests; small builds omit them
 //! objects          uploads and downloads of objects; small builds omit them
 //! key_value        the reads and writes of a key-value bucket; small builds omit them
-//! jetstream        requests to the JetStream API for the caller
-//! declarations     declares queues, exchanges and bindings over AMQP; small builds omit it
+//! executor         sends the requests of a protocol's functions as the caller
+//! jetstream        manages JetStream consumers and key-value buckets
+//! declarations     declares queues, exchanges and bindings; small builds omit it
 //! schema_text      formats and compares schemas; small builds omit it
 //! gateway          /mcp and /a2a; small builds omit them
 //! schemas          /schema-registry; small builds omit it
@@ -35,10 +37,14 @@
 //! openapi          the OpenAPI document, generated from the routes; small builds omit it
 //! ```
 //!
-//! A handler sends broker requests on behalf of the caller with `ApiContext::request`, so that the
-//! broker authorizes them. For an operation that is not a broker request, the handler first calls
-//! `ApiContext::require_describe` or `ApiContext::require_alter`.
+//! A handler reaches the broker in one of two ways (`docs/internals/broker.md`):
+//!
+//! 1. It sends requests through the caller's local client, so that the broker authorizes them. It
+//!    uses `ApiContext::request`, or passes an `Executor` to a protocol that has rules of its own.
+//! 2. It calls a typed method of `BrokerHandle`, `Broker` or `Tenants`. Unless that method takes the
+//!    caller's connection, it first calls `ApiContext::require_describe` or `require_alter`.
 
+mod answered_by;
 mod audit_hook;
 mod body_access;
 mod browser;
@@ -51,6 +57,7 @@ mod dead_letters;
 mod declarations;
 mod encoding;
 mod error;
+mod executor;
 mod extract;
 mod fair_pool;
 #[cfg(feature = "standard")]
@@ -85,6 +92,7 @@ mod search_expression;
 mod sorting;
 mod subject_scan;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::Code;
@@ -92,16 +100,19 @@ use axum::Router;
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
-use axum::middleware::from_fn;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
 use super::ServerStatus;
+use answered_by::AnsweredBy;
 use context::ApiContext;
 pub(super) use cursors::CursorTable;
 use error::{ApiResult, HttpError};
 pub(super) use fair_pool::FairPool;
 pub(super) use history::HistoryStore;
 pub use history::sampler::start_history;
+#[cfg(feature = "standard")]
+use home::with_forwarding;
 #[cfg(feature = "standard")]
 pub use monitoring::system_service;
 #[cfg(feature = "standard")]
@@ -119,32 +130,59 @@ pub(super) use routes::connections::home::{
 #[cfg(feature = "standard")]
 pub(crate) use routes::daily_usage::daily_usage_of;
 use routes::resources;
-pub(super) use routes::search::SCANNED as SEARCHED_RECORDS;
 pub use sandbox::serve_sandbox_job;
 
 /// The prefix of all paths.
 const ROOT: &str = "/api/v1";
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";
 
+/// Routes that the same shard answers.
+type RouteGroup = (AnsweredBy, Router<Arc<ServerStatus>>);
+
+fn route_groups(status: &Arc<ServerStatus>) -> Vec<RouteGroup> {
+    let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+    for route in resources() {
+        by_shard.entry(route.answered_by).or_default().push(route.operation);
+    }
+
+    let mut groups = Vec::new();
+    for (answered_by, operations) in by_shard {
+        let sort = from_fn_with_state(status.clone(), sorting::sort_list);
+        groups.push((answered_by, serve(operations).layer(sort)));
+    }
+
+    #[cfg(feature = "standard")]
+    {
+        groups.extend([openapi::routes(), routes::nested_names(), schemas::routes()]);
+        groups.extend(monitoring::routes());
+        groups.extend(gateway::routes(status));
+    }
+    groups
+}
+
 /// Returns the router of the admin API.
 pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
-    let sort = axum::middleware::from_fn_with_state(status.clone(), sorting::sort_list);
-    let router = serve(resources()).layer(sort);
-    #[cfg(feature = "standard")]
-    let router = router.merge(monitoring::router());
-    #[cfg(feature = "standard")]
-    let router = router.merge(routes::nested_names());
-    #[cfg(feature = "standard")]
-    let router = router.merge(gateway::router(status));
-    #[cfg(feature = "standard")]
-    let router = router.merge(schemas::router());
-    let audit = || axum::middleware::from_fn_with_state(status.clone(), audit_hook::observe);
-    let router = router.layer(audit());
-    #[cfg(feature = "standard")]
-    let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), home::route));
+    let audit = || from_fn_with_state(status.clone(), audit_hook::observe);
+    let mut router = Router::new();
+    for (answered_by, group) in route_groups(status) {
+        // Forwarding is the outer layer, so that only the shard that answers audits and sorts.
+        router = router.merge(with_forwarding(group.layer(audit()), status, answered_by));
+    }
+
+    // RabbitMQ's API runs on shard 0, and each route that it calls finds its own shard.
     #[cfg(feature = "standard")]
     let router = router.clone().merge(management::router(router).layer(audit()));
     router.layer(from_fn(browser::response_headers))
+}
+
+/// Returns the routes unchanged, because this build has no cluster.
+#[cfg(not(feature = "standard"))]
+fn with_forwarding(
+    routes: Router<Arc<ServerStatus>>,
+    _: &Arc<ServerStatus>,
+    _: AnsweredBy,
+) -> Router<Arc<ServerStatus>> {
+    routes
 }
 
 /// Returns a 400 response with this message.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use broker::Tenants;
 use bytes::Bytes;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use storage::Engine;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -146,12 +146,12 @@ impl Definitions {
 
     /// Returns `true` if a leader of the cluster has imported the same text completely. The next one
     /// does not repeat that, so a failover undoes no later change. Blocks.
-    pub fn is_imported(&self, engine: &dyn Engine) -> bool {
-        self.has_digest(engine, Part::Resources)
+    pub fn is_imported(&self, tenants: &Tenants) -> bool {
+        self.has_digest(tenants, Part::Resources)
     }
 
-    fn has_digest(&self, engine: &dyn Engine, part: Part) -> bool {
-        broker::server_value(engine, part.digest_name()).is_some_and(|it| it == self.digest())
+    fn has_digest(&self, tenants: &Tenants, part: Part) -> bool {
+        tenants.server_value(part.digest_name()).is_some_and(|it| it == self.digest())
     }
 
     /// Imports the files on the leader of a cluster. `is_importing` is cleared when clients need not
@@ -179,7 +179,7 @@ impl Definitions {
 
     /// Repeats the import of each part while a change of a leader can be the cause of its rejections.
     async fn import_repeatedly(&self, status: &Arc<ServerStatus>, front: &ClusterFront) {
-        let Some(engine) = status.services().map(|services| services.engine.clone()) else {
+        let Some(tenants) = status.services().map(|services| services.tenants.clone()) else {
             return;
         };
         let topology = front.services.config.node().topology.clone();
@@ -187,8 +187,9 @@ impl Definitions {
         // Each part that remains, with the number of rejections in its last attempt.
         let mut pending: Vec<(Part, Option<usize>)> = Vec::new();
         for part in [Part::Users, Part::Permissions, Part::Resources] {
-            let (own, engine) = (self.clone(), engine.clone());
-            if !spawn_blocking(move || own.has_digest(&*engine, part)).await.unwrap_or(false) {
+            let own = self.clone();
+            let tenants = tenants.clone();
+            if !spawn_blocking(move || own.has_digest(&tenants, part)).await.unwrap_or(false) {
                 pending.push((part, None));
             }
         }
@@ -201,7 +202,7 @@ impl Definitions {
                 if part == Part::Resources {
                     is_complete = rejected == 0;
                 } else if is_final {
-                    self.store_digest(engine.clone(), part).await;
+                    self.store_digest(tenants.clone(), part).await;
                 }
                 if !is_final {
                     pending.push((part, Some(rejected)));
@@ -212,13 +213,13 @@ impl Definitions {
             poll_until(|| next.is_available(front)).await;
         }
         if is_complete && pending.is_empty() {
-            self.store_digest(engine, Part::Resources).await;
+            self.store_digest(tenants, Part::Resources).await;
         }
     }
 
-    async fn store_digest(&self, engine: Arc<dyn Engine>, part: Part) {
+    async fn store_digest(&self, tenants: Arc<Tenants>, part: Part) {
         let digest = Bytes::from(self.digest());
-        let store = move || broker::put_server_value(&*engine, part.digest_name(), digest);
+        let store = move || tenants.put_server_value(part.digest_name(), digest);
         if let Ok(Err(error)) = spawn_blocking(store).await {
             tracing::warn!(%error, "the next leader will import the definitions again");
         }

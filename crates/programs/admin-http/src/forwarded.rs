@@ -139,7 +139,7 @@ async fn serve_stream(
             send(&mut stream, &find_connections_by_id(services, &ids).await).await
         }
         AdminRequest::AcceptClock => {
-            status.services().ok_or(io::ErrorKind::NotConnected)?.engine.accept_clock();
+            status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.accept_clock();
             send(&mut stream, &true).await
         }
         AdminRequest::RenewCaptures => {
@@ -149,8 +149,10 @@ async fn serve_stream(
         }
         AdminRequest::TierFault => {
             let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
-            let fault =
-                tokio::task::spawn_blocking(move || node::monitor::shard_tier_fault(&tenants));
+            let stores = status.state.object_storage.clone();
+            let fault = tokio::task::spawn_blocking(move || {
+                node::monitor::shard_tier_fault(&stores, &tenants)
+            });
             send(&mut stream, &fault.await?).await
         }
         AdminRequest::DailyUsage(range) => {

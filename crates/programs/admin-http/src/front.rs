@@ -27,7 +27,6 @@ use super::health::NotReady;
 use super::{NodeServices, ServerStatus};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
 use node::cluster::shards::Shards;
-use node::registry::object_storage;
 
 /// The time for which a request waits for a leader. A failover takes less.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -106,7 +105,7 @@ impl ClusterFront {
         secrets: &[String],
         serves_clients: bool,
     ) -> Arc<Self> {
-        let shards = Arc::<Shards>::default();
+        let shards = Arc::new(Shards::new(services.state.object_storage.clone()));
         shards.add_shard_conns(0, shard_conns.clone());
         let front = Arc::new(Self {
             shards,
@@ -211,8 +210,9 @@ impl ClusterFront {
     /// Keeps asking the data shards for the faults of the object tier, if one is configured. A shard
     /// that does not answer keeps its last fault.
     pub async fn collect_tier_faults(self: Arc<Self>) {
+        let stores = &self.services.state.object_storage;
         let mut faults = BTreeMap::<u16, String>::new();
-        while object_storage::tier().is_some() {
+        while stores.tier().is_some() {
             sleep(TIER_FAULT_INTERVAL).await;
             let view = self.node.view().borrow().clone();
             let shards: Vec<_> =
@@ -224,7 +224,7 @@ impl ClusterFront {
                 let fault = answer.unwrap_or_else(|_| last.remove(&shard));
                 faults.extend(fault.map(|fault| (shard, fault)));
             }
-            object_storage::set_reported_faults(faults.clone());
+            stores.set_reported_faults(faults.clone());
         }
     }
 
@@ -449,15 +449,16 @@ impl ClusterFront {
             let announcement: Announcement = timeout(WATCH_TIMEOUT, receive(&mut stream)).await??;
             let is_first = self.announcement.borrow().is_none();
             if is_first && self.services.config.current().config.cluster.has_storage() {
-                node::registry::secrets::report_wrong_key(&announcement.key_check);
+                self.services.state.secrets.report_wrong_key(&announcement.key_check);
             }
             self.announcement.send_replace(Some(announcement));
         }
     }
 }
 
-/// Returns `true` if every node answers this path itself.
-fn is_answered_locally(path: &str) -> bool {
+/// Returns `true` if every node answers this path itself. A test compares this with the routes that
+/// declare `AnsweredBy::Node`.
+pub(super) fn is_answered_locally(path: &str) -> bool {
     matches!(path, "/metrics" | "/api/v1/version" | "/api/v1/cluster")
         || path.starts_with("/health/")
         || path.starts_with("/api/v1/cluster/")

@@ -100,7 +100,10 @@ impl ServerStatus {
             return front.readiness();
         }
         let services = self.services().ok_or_else(|| NotReady::Other("starting".to_owned()))?;
-        services.broker.blocked_reason().map_or(Ok(()), |it| Err(NotReady::PublishingBlocked(it)))
+        services
+            .broker
+            .blocked_reason()
+            .map_or(Ok(()), |it| Err(NotReady::PublishingBlocked(it.text())))
     }
 
     /// A node that is still starting does not know its shards.

@@ -57,8 +57,8 @@ use broker_api::ShardId;
 use driver::otel::Tracer;
 use driver::{Counters, LocalClients};
 use model::budget::MemoryBudget;
-use storage::Engine;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 #[cfg(feature = "standard")]
 pub use api::openapi;
@@ -83,6 +83,7 @@ pub use metrics::sys_topic_values;
 use node::auth::AuthService;
 use node::monitor::{HealthMonitor, LocalStorage};
 use node::net::tls::CertificateStore;
+use node::registry::ServerState;
 use node::registry::services::RunningServices;
 use node::reload::ConfigManager;
 
@@ -119,8 +120,9 @@ pub struct Services {
     pub local_clients: Arc<LocalClients>,
     /// Authenticates HTTP requests.
     pub auth: Arc<AuthService>,
-    /// The storage engine.
-    pub engine: Arc<dyn Engine>,
+    /// The data that a backup copies, or `None` if the storage engine has no backups.
+    #[cfg(feature = "standard")]
+    pub backup_source: Option<Arc<dyn storage_object::backup::BackupSource>>,
     /// The services that run beside the broker.
     pub running: RunningServices,
     /// The cluster's id.
@@ -135,9 +137,11 @@ impl std::ops::Deref for Services {
     }
 }
 
-/// The components that exist as long as the process, with or without a kernel.
+/// The components that exist as long as the server, with or without a kernel.
 #[derive(Debug)]
 pub struct NodeServices {
+    /// The protocols, links, keys and object stores of this server.
+    pub state: Arc<ServerState>,
     /// The storage of this node.
     pub storage: LocalStorage,
     /// The driver's counters.
@@ -185,6 +189,9 @@ impl NodeServices {
 pub struct ServerStatus {
     version: &'static str,
     stage: AtomicU8,
+    state: Arc<ServerState>,
+    /// Ends the runtimes of [`serve`].
+    is_stopped: watch::Sender<bool>,
     /// In a cluster, it is set only in the status of a kernel.
     services: OnceLock<Services>,
     #[cfg(feature = "standard")]
@@ -204,7 +211,7 @@ pub struct ServerStatus {
     nodes: metrics::nodes::NodeHistory,
     /// It is set only in the status of a kernel, and only with `history.enabled`.
     history: OnceLock<api::HistoryStore>,
-    sandbox: node::os::sandbox::Sandbox,
+    sandbox: Arc<node::os::sandbox::Sandbox>,
     #[cfg(feature = "standard")]
     objects: metrics::ObjectCounters,
     #[cfg(feature = "standard")]
@@ -216,6 +223,8 @@ pub struct ServerStatus {
 model::thread_safe!(ServerStatus {
     version,
     stage,
+    state,
+    is_stopped,
     services,
     #[cfg(feature = "standard")]
     cluster,
@@ -244,6 +253,7 @@ impl ServerStatus {
         version: &'static str,
         budget: &Arc<MemoryBudget>,
         max_connections: usize,
+        state: Arc<ServerState>,
     ) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let services = OnceLock::new();
@@ -251,6 +261,8 @@ impl ServerStatus {
         Arc::new(Self {
             version,
             stage,
+            state,
+            is_stopped: watch::Sender::new(false),
             services,
             #[cfg(feature = "standard")]
             cluster: OnceLock::new(),
@@ -264,7 +276,7 @@ impl ServerStatus {
             other_shards: metrics::totals::OtherShards::new(started_ms),
             nodes: metrics::nodes::NodeHistory::default(),
             history: OnceLock::new(),
-            sandbox: node::os::sandbox::Sandbox::new(budget),
+            sandbox: Arc::new(node::os::sandbox::Sandbox::new(budget)),
             #[cfg(feature = "standard")]
             objects: metrics::ObjectCounters::default(),
             #[cfg(feature = "standard")]
@@ -301,7 +313,7 @@ impl ServerStatus {
         false
     }
 
-    /// Returns the status of each kernel that is open in this process.
+    /// Returns the status of each kernel that is open on this server.
     fn kernels(self: &Arc<Self>) -> Vec<Arc<Self>> {
         #[cfg(feature = "standard")]
         if let Some(front) = self.cluster.get() {
@@ -316,7 +328,7 @@ impl ServerStatus {
         self.services().map(|services| services.tenants.exclusive_stats()).unwrap_or_default()
     }
 
-    /// Returns the local clients of this process that do not belong to shard 0.
+    /// Returns the local clients of this server that do not belong to shard 0.
     fn data_shard_clients(&self) -> Vec<Arc<LocalClients>> {
         #[cfg(feature = "standard")]
         if let Some(front) = self.cluster.get() {
@@ -343,8 +355,13 @@ impl ServerStatus {
     #[cfg(feature = "standard")]
     #[expect(clippy::missing_panics_doc, reason = "a new status has a single owner")]
     pub fn for_kernel(&self, budget: &Arc<MemoryBudget>) -> Arc<Self> {
-        let fresh = Arc::into_inner(Self::new(self.version, budget, self.max_connections))
-            .expect("the status is not shared yet");
+        let fresh = Arc::into_inner(Self::new(
+            self.version,
+            budget,
+            self.max_connections,
+            self.state.clone(),
+        ))
+        .expect("the status is not shared yet");
         Arc::new(Self {
             stage: AtomicU8::new(Stage::Ready as u8),
             cluster: self.cluster.clone(),
@@ -352,6 +369,7 @@ impl ServerStatus {
             responses: self.responses.clone(),
             requests: self.requests.clone(),
             connections: self.connections.clone(),
+            sandbox: self.sandbox.clone(),
             ..fresh
         })
     }
@@ -361,13 +379,22 @@ impl ServerStatus {
         self.stage.store(stage as u8, Ordering::Release);
     }
 
+    /// Ends the HTTP server, the services and the health monitor of a server that has shut down. It does
+    /// not wait for their threads.
+    pub fn stop(&self) {
+        self.is_stopped.send_replace(true);
+        if let Some(node) = self.node() {
+            node.monitor.stop();
+        }
+    }
+
     /// Returns `true` if clients are served, even if publishing is blocked.
     pub fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Ready as u8
     }
 }
 
-/// Serves HTTP on listening sockets until the process exits. A socket with a certificate store uses
+/// Serves HTTP on listening sockets until [`ServerStatus::stop`]. A socket with a certificate store uses
 /// TLS. Returns the runtime of the handlers, on which the local clients and the services also run.
 ///
 /// # Errors
@@ -378,7 +405,7 @@ pub fn serve(
     sockets: Vec<(TcpListener, Option<Arc<CertificateStore>>)>,
     config: &config::Config,
 ) -> io::Result<Handle> {
-    let handlers = start_runtime("services")?;
+    let handlers = start_runtime("services", status.clone())?;
     if sockets.is_empty() {
         return Ok(handlers);
     }
@@ -386,7 +413,7 @@ pub fn serve(
     #[cfg(feature = "standard")]
     let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), front::forward));
     let server = HttpServer { status, router, handlers };
-    let runtime = start_runtime("http")?;
+    let runtime = start_runtime("http", server.status.clone())?;
     let _entered = runtime.enter();
     for (socket, certificates) in sockets {
         socket.set_nonblocking(true)?;
@@ -397,8 +424,8 @@ pub fn serve(
     Ok(server.handlers)
 }
 
-/// Starts a runtime on a thread that runs until the process exits.
-fn start_runtime(name: &str) -> io::Result<Handle> {
+/// Starts a runtime on a thread that runs until [`ServerStatus::stop`].
+fn start_runtime(name: &str, status: Arc<ServerStatus>) -> io::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .thread_stack_size(pipeline::STACK_BYTES)
         .enable_all()
@@ -407,7 +434,10 @@ fn start_runtime(name: &str) -> io::Result<Handle> {
     let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
     thread.name(name.to_owned()).spawn(move || {
         let _scope = storage::NonBlocking::enter();
-        runtime.block_on(std::future::pending::<()>());
+        let mut is_stopped = status.is_stopped.subscribe();
+        // The status has the sender, so the wait cannot fail.
+        drop(runtime.block_on(is_stopped.wait_for(|is_stopped| *is_stopped)));
+        runtime.shutdown_background();
     })?;
     Ok(handle)
 }

@@ -167,7 +167,7 @@ impl ServerCollector {
         out.gauge("ready", help, status.readiness().is_ok())?;
         process_usage(out)?;
         #[cfg(feature = "standard")]
-        object_storage::encode(out)?;
+        object_storage::encode(out, &status.state.object_storage)?;
         out.gauge("http_connections", "Open HTTP connections.", status.connections.count() as u64)?;
         let help =
             "HTTP requests that failed because their user had no memory or connections left.";
@@ -186,17 +186,15 @@ impl ServerCollector {
             cluster::encode(out, front)?;
         }
         let help = "Logins that were refused because their address or user had failed too often.";
-        out.counter("logins_throttled_total", help, node::auth::throttled_logins())?;
+        out.counter("logins_throttled_total", help, status.state.throttled_logins.get())?;
         certificates(out, node)?;
         protocols(out, &protocol_totals(node))?;
         topics(out, node)?;
-        leaf_links::encode(out)?;
-        for (name, help, value) in node::registry::protocols::counters() {
-            out.counter(name, help, value)?;
-        }
+        leaf_links::encode(out, &status.state.leaf_links)?;
+        protocol_counters(out, node)?;
         reached_limits(out)?;
-        sandbox_jobs(out)?;
-        searches(out)?;
+        sandbox_jobs(out, status)?;
+        searches(out, status)?;
         workers(out, node)?;
         memory(out, node)?;
         storage(out, node)?;
@@ -216,23 +214,30 @@ impl ServerCollector {
         out.gauge("publishing_blocked", help, tenants.publishing_blocked)?;
         // In a cluster, only the leader of shard 0 has the remaining metrics.
         let Some(services) = status.services() else { return Ok(()) };
-        imports::encode(out)?;
+        imports::encode(out, &status.state.imports)?;
         #[cfg(feature = "standard")]
         status.management.encode(out)?;
         totals::encode(out, status, services)
     }
 }
 
-fn sandbox_jobs(out: &mut MetricsEncoder<'_>) -> fmt::Result {
+/// Emits the metrics that only one protocol counts.
+fn protocol_counters(out: &mut MetricsEncoder<'_>, node: &NodeServices) -> fmt::Result {
+    let settings = node.config.node();
+    let mut counters = node.state.protocols.0.iter().flat_map(|it| it.counters(&settings));
+    counters.try_for_each(|(name, help, value)| out.counter(name, help, value))
+}
+
+fn sandbox_jobs(out: &mut MetricsEncoder<'_>, status: &ServerStatus) -> fmt::Result {
     let help = "Jobs that parsed schemas or expressions in a child process.";
     let mut family = out.counters("sandbox_jobs_total", help)?;
-    let mut counts = node::os::sandbox::job_counts().into_iter();
+    let mut counts = status.sandbox.job_counts().into_iter();
     counts.try_for_each(|(result, count)| family.sample(&[("result", result)], count))
 }
 
-fn searches(out: &mut MetricsEncoder<'_>) -> fmt::Result {
+fn searches(out: &mut MetricsEncoder<'_>, status: &ServerStatus) -> fmt::Result {
     let help = "Records that searches have examined.";
-    let count = crate::api::SEARCHED_RECORDS.load(Ordering::Relaxed);
+    let count = status.state.searched_records.get();
     out.counter("search_records_total", help, count)
 }
 

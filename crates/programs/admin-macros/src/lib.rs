@@ -1,19 +1,20 @@
 //! The attribute that declares a route of the admin API.
 
 use proc_macro2::{TokenStream, TokenTree};
-use quote::{ToTokens, quote};
+use quote::{ToTokens, format_ident, quote};
 use syn::{FnArg, GenericArgument, ItemFn, LitStr, PathArguments, ReturnType, Signature, Type};
 
-/// Declares the method and the path of a handler, and expands to `#[utoipa::path]`.
+/// Declares the method and the path of a handler, and the shard that answers it in a cluster. It
+/// expands to `#[utoipa::path]` and to the constant `ANSWERED_BY_<HANDLER>`.
 ///
 /// ```text
-/// #[route(put, "/roles/{name}")]
+/// #[route(put, "/roles/{name}", AnsweredBy::Meta)]
 /// async fn put(Path(name): Path<String>, Body(to): Body<RoleSpec>) -> ApiResult<Json<Role>>
 /// ```
 ///
 /// The OpenAPI operation follows from the signature. `ListQuery` and `PlainQuery` give the query
 /// parameters, `Body` gives the request body, and `Json` gives the response body. The status is 200
-/// with a response body, and 204 without one. These options can follow the path:
+/// with a response body, and 204 without one. These options can follow the shard:
 ///
 /// - `PARAMETER = "text"` describes a path parameter. The default above is "The role's name."
 /// - `status`, `body`, `description` and `content_type` describe the response.
@@ -47,6 +48,13 @@ fn expand(options: TokenStream, handler: &Signature) -> syn::Result<TokenStream>
         return Err(syn::Error::new(handler.ident.span(), "the route needs a method and a path"));
     };
     let path: LitStr = syn::parse2(path.to_token_stream())?;
+    let is_shard =
+        |part: &&[TokenTree]| matches!(part, [TokenTree::Ident(name), ..] if name == "AnsweredBy");
+    let Some(shard) = parts.next().filter(is_shard) else {
+        let text = "the path must be followed by the shard that answers, such as AnsweredBy::Home";
+        return Err(syn::Error::new(path.span(), text));
+    };
+    let constant = format_ident!("ANSWERED_BY_{}", handler.ident.to_string().to_uppercase());
     let mut options = Options(parts.filter(|part| !part.is_empty()).collect());
 
     let mut params = path_parameters(&path.value(), &mut options);
@@ -60,6 +68,7 @@ fn expand(options: TokenStream, handler: &Signature) -> syn::Result<TokenStream>
     let responses = responses.unwrap_or_else(|| response(handler, deleted, &mut options));
     let others = options.0.iter().map(|option| option.iter().cloned().collect::<TokenStream>());
     Ok(quote! {
+        const #constant: AnsweredBy = #(#shard)*;
         #[utoipa::path(#method, path = #path, params #params, #body responses #responses, #(#others),*)]
     })
 }

@@ -17,6 +17,8 @@
 //!  show         the effective configuration and the reference page
 //!  spelling     parses subjects and filters in MQTT and NATS spelling
 //! ```
+//!
+//! [`stream_settings`] converts the settings of a stream for the broker.
 
 mod history;
 mod load;
@@ -29,6 +31,7 @@ mod secret;
 mod sections;
 mod show;
 pub mod spelling;
+pub mod stream_settings;
 mod tables;
 mod tasks;
 mod validate;
@@ -40,7 +43,7 @@ use std::path::PathBuf;
 
 use schema::section;
 
-pub use admin_api::{Discard, RetentionPolicy};
+pub use admin_api::Discard;
 pub use history::{ConfigHistory, HistoryEntry, ValueChange};
 pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
 pub use managed::ManagedSettings;
@@ -79,7 +82,7 @@ pub use sections::protocols::{
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
 pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
 pub use sections::storage::StorageConfig;
-pub use sections::stream::{DefaultStreamConfig, StreamConfig};
+pub use sections::stream::{DefaultStreamConfig, SettingValues, StreamConfig};
 pub use sections::sync::SyncConfig;
 pub use sections::tls::{ClientCertificates, TlsConfig, TlsVersion};
 pub use sections::tracing::TracingConfig;

@@ -199,7 +199,7 @@ impl Target {
 
     fn field<'a>(&self, config: &'a mut Config) -> Option<&'a mut dyn Field> {
         match self {
-            Self::Key(key) => Some((key.field_mut)(config)),
+            Self::Key(key) => Some((key.field_mut)(config, key.name)),
             Self::Listen(index, transport) => Some(&mut config.listen.get_mut(*index)?[*transport]),
         }
     }

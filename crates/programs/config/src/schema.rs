@@ -75,8 +75,8 @@ macro_rules! section {
                     // Each line of a comment starts with a space.
                     description: concat!($($description),+).trim_ascii_start(),
                     expected: <$type as $crate::ConfigValue>::EXPECTED,
-                    field: |root| &values(root).$field,
-                    field_mut: |root| &mut values_mut(root).$field,
+                    field: |root, _| &values(root).$field,
+                    field_mut: |root, _| &mut values_mut(root).$field,
                 }),+]
             };
         }
@@ -95,8 +95,9 @@ pub struct Key<T> {
     pub description: &'static str,
     /// A description of the valid values.
     pub expected: &'static str,
-    pub(crate) field: fn(&T) -> &dyn Field,
-    pub(crate) field_mut: fn(&mut T) -> &mut dyn Field,
+    /// Returns the field. It gets the name of the key, so that several keys can share a function.
+    pub(crate) field: for<'a> fn(&'a T, &str) -> &'a dyn Field,
+    pub(crate) field_mut: for<'a> fn(&'a mut T, &str) -> &'a mut dyn Field,
 }
 
 impl<T> std::fmt::Debug for Key<T> {
@@ -113,17 +114,17 @@ impl<T> Key<T> {
 
     /// Stores a TOML value. Returns `false` if the value is invalid.
     pub(crate) fn read(&self, root: &mut T, value: &DeValue<'_>) -> bool {
-        (self.field_mut)(root).read(value)
+        (self.field_mut)(root, self.name).read(value)
     }
 
     /// Formats the current value as TOML.
     pub(crate) fn show(&self, root: &T) -> String {
-        (self.field)(root).show()
+        (self.field)(root, self.name).show()
     }
 
     /// Compares the values of two configurations, including secrets.
     pub(crate) fn is_same(&self, one: &T, other: &T) -> bool {
-        (self.field)(one).is_same((self.field)(other))
+        (self.field)(one, self.name).is_same((self.field)(other, self.name))
     }
 }
 

@@ -8,7 +8,9 @@ use super::schema::path;
 use super::sections::protocols::EXAMPLE;
 use super::tables;
 use super::value::ConfigValue;
-use super::{Config, Endpoints, PROFILES, ProtocolSection, ReloadMode, StreamConfig, ValueSource};
+use super::{
+    Config, Endpoints, PROFILES, ProtocolSection, ReloadMode, StreamConfig, TableKeys, ValueSource,
+};
 
 /// Formats the effective configuration as TOML. A comment gives the source of each value that is
 /// not a default.
@@ -26,7 +28,7 @@ pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
     for stream in &loaded.config.streams {
         text.push('\n');
         line_with_origin(&mut text, "[[stream]]", &stream.source);
-        for key in StreamConfig::KEYS {
+        for key in StreamConfig::ROWS {
             let _ = writeln!(text, "{} = {}", key.name, key.show(&stream.values));
         }
     }
@@ -79,7 +81,7 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
     };
     let is_declared = |stream: &&StreamConfig| {
         let is_same =
-            |one: &StreamConfig| StreamConfig::KEYS.iter().all(|key| key.is_same(one, stream));
+            |one: &StreamConfig| StreamConfig::ROWS.iter().all(|key| key.is_same(one, stream));
         config.streams.iter().any(|table| is_same(&table.values))
     };
     let keys = all(sections).into_iter().filter(differs).map(|(section, name)| path(section, name));

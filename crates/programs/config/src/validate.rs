@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use broker_api::{Cleanup, ClientRules, Compaction, PER_SUBJECT_MAX, Retention, StreamDeclaration};
+use broker_api::{ClientRules, StreamDeclaration};
 use bytes::Bytes;
 use driver::TOPICS_MAX;
 use driver::otel::Endpoint;
@@ -12,11 +12,9 @@ use model::limits::{Limits, MESSAGE_BYTES_MAX, PARTITIONS_MAX};
 use super::load::LoadedConfig;
 use super::sections::protocols;
 use super::sections::stream::is_stream_name;
-use super::value::{Addresses, OptionalLimit};
-use super::{
-    Config, ConfigError, Discard, Endpoints, ProtocolSection, RetentionPolicy, StreamConfig, Table,
-};
-use crate::spelling;
+use super::value::Addresses;
+use super::{Config, ConfigError, Endpoints, ProtocolSection, StreamConfig, Table};
+use crate::{spelling, stream_settings};
 
 /// The key of the message size limit.
 const MAX_MESSAGE_BYTES: &str = "limits.max_message_bytes";
@@ -443,79 +441,21 @@ fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigE
     }
     let filter =
         |text: &String| spelling::filter(text).map_err(|message| invalid("filters", message));
-    Ok(StreamDeclaration {
+    let mut declaration = StreamDeclaration {
         name: Bytes::copy_from_slice(stream.name.as_bytes()),
         filters: stream.filters.iter().map(filter).collect::<Result<_, _>>()?,
         partitions: stream.partitions,
-        retention: retention(stream).map_err(|(key, message)| invalid(key, message))?,
         durability: stream.durability,
-        options: broker_api::StreamOptions::default(),
-        dry_run: false,
-    })
-}
+        ..StreamDeclaration::default()
+    };
 
-/// Returns the retention settings of a stream, or the invalid key and the reason.
-fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)> {
-    let max_records = count("max_records", &stream.max_records)?;
-    let max_per_subject = count("max_per_subject", &stream.max_per_subject)?;
-    let max_per_subject = max_per_subject
-        .map(|max| {
-            let fits = u32::try_from(max).ok().filter(|max| (1..=PER_SUBJECT_MAX).contains(max));
-            fits.ok_or_else(|| {
-                ("max_per_subject", format!("expected 1 to {PER_SUBJECT_MAX}, found {max}"))
-            })
-        })
-        .transpose()?;
-    let limits =
-        stream.max_age.0.is_some() || stream.max_bytes.0.is_some() || max_records.is_some();
-    let bounded = stream.max_bytes.0.is_some() || max_records.is_some();
-    let discard_new = stream.discard == Discard::New;
-    if discard_new && !bounded {
-        let message = "\"new\" requires max_bytes or max_records; set one of them";
-        return Err(("discard", message.to_owned()));
+    let settings = stream.settings.to_settings();
+    if let Some(bytes) = settings.max_message_bytes
+        && to_usize(bytes) > MESSAGE_BYTES_MAX
+    {
+        return Err(invalid("max_message_bytes", format!("expected up to 256MiB, found {bytes}")));
     }
-    let max_message_bytes = stream
-        .max_message_bytes
-        .0
-        .map(|size| {
-            let bytes = u32::try_from(size.0).ok();
-            bytes.filter(|bytes| *bytes as usize <= MESSAGE_BYTES_MAX).ok_or_else(|| {
-                ("max_message_bytes", format!("expected up to 256MiB, found {}", size.0))
-            })
-        })
-        .transpose()?;
-    Ok(Retention {
-        max_age_ms: stream.max_age.0.map(|span| span.0),
-        max_bytes: stream.max_bytes.0.map(|size| size.0),
-        max_records,
-        max_per_subject,
-        discard_new,
-        interest_based: stream.retention_policy == RetentionPolicy::Interest,
-        cleanup: match (stream.compact, limits) {
-            (false, _) => Cleanup::Delete,
-            (true, false) => Cleanup::Compact,
-            (true, true) => Cleanup::Both,
-        },
-        compaction: Compaction {
-            delete_retention_ms: stream.delete_retention.0.map(|span| span.0),
-            ..Compaction::default()
-        },
-        max_message_bytes,
-        max_pinned_bytes: stream.max_pinned_bytes.0.map(|size| size.0),
-        max_pinned_age_ms: stream.max_pinned_age.0.map(|span| span.0),
-        local_max_age_ms: stream.local_max_age.0.map(|span| span.0),
-        local_max_bytes: stream.local_max_bytes.0.map(|size| size.0),
-        rules: None,
-    })
-}
-
-/// Validates an optional record count, which must not be 0.
-fn count(
-    key: &'static str,
-    OptionalLimit(count): &OptionalLimit<u32>,
-) -> Result<Option<u64>, (&'static str, String)> {
-    match count {
-        Some(0) => Err((key, "expected a number of at least 1, or \"none\"".to_owned())),
-        other => Ok(other.map(u64::from)),
-    }
+    stream_settings::apply(&settings, &mut declaration)
+        .map_err(|error| invalid(error.field.trim_end_matches("_ms"), error.problem))?;
+    Ok(declaration)
 }

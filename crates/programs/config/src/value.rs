@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use admin_api::{Discard, RetentionPolicy};
+use admin_api::Discard;
 use broker::BalanceStrategy;
 use broker_api::Durability;
 use toml::de::DeValue;
@@ -163,7 +163,7 @@ fn in_units(number: u64, units: &[(&str, u64)]) -> String {
     }
 }
 
-fn integer(value: &DeValue<'_>) -> Option<u64> {
+pub(crate) fn integer(value: &DeValue<'_>) -> Option<u64> {
     let number = value.as_integer()?;
     u64::from_str_radix(&number.as_str().replace('_', ""), number.radix()).ok()
 }
@@ -313,7 +313,6 @@ impl ConfigValue for f64 {
 keyword_value!(EngineKind, Journal = "journal", Memory = "memory", RocksDb = "rocksdb");
 keyword_value!(LogFormat, Text = "text", Json = "json");
 keyword_value!(Discard, Old = "old", New = "new");
-keyword_value!(RetentionPolicy, Limits = "limits", Interest = "interest");
 keyword_value!(Durability, Durable = "durable", Async = "async", Memory = "memory");
 
 impl ConfigValue for BalanceStrategy {

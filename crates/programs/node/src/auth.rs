@@ -44,6 +44,7 @@ use bytes::Bytes;
 use security::{AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash};
 use tokio::sync::oneshot;
 
+use crate::registry::ServerState;
 use builtin::BuiltinAuthenticator;
 use config::{AuthConfig, CertificateUser, SecurityConfig};
 #[cfg(feature = "standard")]
@@ -60,7 +61,7 @@ pub use external::oidc::{OidcError, OidcFlow};
 pub use operator_mode::TrustedAccounts;
 #[cfg(feature = "standard")]
 pub use single_sign_on::SingleSignOn;
-pub use throttle::{LoginThrottle, ThrottleDecision, ThrottleKeys, Verifier, throttled_logins};
+pub use throttle::{LoginThrottle, ThrottleDecision, ThrottleKeys, Verifier};
 
 /// Maximum duration of an authentication attempt.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -249,11 +250,12 @@ impl AuthService {
         security: &SecurityConfig,
         config: &AuthConfig,
         trusted_accounts: Arc<TrustedAccounts>,
+        state: &ServerState,
     ) -> Result<Arc<Self>, AuthConfigError> {
         let system = |error: std::io::Error| AuthConfigError::new("login", &error.to_string());
         let path = &config.password_file.path;
         let file = (!path.is_empty()).then(|| PasswordFile::open(path.as_ref())).transpose();
-        let throttle = Arc::<LoginThrottle>::default();
+        let throttle = Arc::new(LoginThrottle::new(state.throttled_logins.clone()));
         let pool = |name, threads, capacity| {
             AttemptPool::new(name, threads, capacity, |(chain, attempt)| chain.advance(attempt))
         };
@@ -261,7 +263,8 @@ impl AuthService {
             roles: security.external_roles.clone(),
             certificate: security.certificate_user,
             tenant: security.certificate_tenant,
-            builtin: BuiltinAuthenticator::new(secret, throttle.clone()).map_err(system)?,
+            builtin: BuiltinAuthenticator::new(secret, throttle.clone(), state.secrets.clone())
+                .map_err(system)?,
             file: file
                 .map_err(|error| AuthConfigError::new("password_file.path", &error.to_string()))?,
             trusted_accounts,
@@ -626,8 +629,9 @@ mod tests {
     impl Fixture {
         fn new(credentials: Vec<Credential>) -> Self {
             let (security, config) = (SecurityConfig::default(), AuthConfig::default());
+            let state = ServerState::open(&config::Config::default()).unwrap();
             let service =
-                AuthService::start(1, "server".into(), &security, &config, Arc::default());
+                AuthService::start(1, "server".into(), &security, &config, Arc::default(), &state);
             let mut policy = AccessPolicy::default();
             policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
             Self { service: service.unwrap(), policy }

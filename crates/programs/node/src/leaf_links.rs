@@ -10,10 +10,10 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{Now, Peer, Protocol};
+use broker_api::{Now, Peer};
 use driver::{BridgedPeer, InjectConnection, ListenerInfo, Outgoing};
 use leafnode::{
-    Dialed, LeafLinkEnd, Leafnode, Login, RemoteOptions, RemoteStatus, Settings, SubjectRules,
+    Dialed, LeafLinkEnd, LeafLinks, Leafnode, Login, RemoteOptions, RemoteStatus, SubjectRules,
 };
 use security::Identity;
 use service::ServiceContext;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use self::redial::Redial;
 use self::transport::{Established, Reached};
-use crate::registry::leaf_links::links;
+use crate::registry::ServerState;
 use crate::registry::services::ServiceStartError;
 use config::{Config, RemoteConfig, RemoteUrl, Secret};
 
@@ -33,12 +33,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which the last bytes of a session are still relayed.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Applies the settings of links. It must be called before the first connection is accepted.
-pub fn configure(config: &Config) {
-    let ping_interval = Duration::from_millis(config.leafnode.ping_interval.0);
-    links().configure(Settings { isolate: config.leafnode.isolate, ping_interval });
-}
-
 /// Starts to connect to the configured hub.
 ///
 /// # Errors
@@ -47,13 +41,15 @@ pub fn configure(config: &Config) {
 pub fn connect(
     config: &Config,
     context: &ServiceContext,
-    protocols: &[Box<dyn Protocol>],
+    state: &ServerState,
     workers: &Arc<dyn InjectConnection>,
 ) -> Result<(), ServiceStartError> {
+    let protocols = &state.protocols.0;
     let protocol =
         protocols.iter().position(|protocol| protocol.name() == leafnode::NAME).unwrap_or_default();
     if let Some((label, config)) = config.remote() {
-        let remote = Remote::new(label, config, protocol, workers.clone());
+        let remote =
+            Remote::new(label, config, protocol, workers.clone(), state.leaf_links.clone());
         context
             .spawn(remote.map_err(|text| ServiceStartError(format!("[leafnode]: {text}")))?.run());
     }
@@ -70,6 +66,7 @@ struct Remote {
     /// The index of the protocol in the registry.
     protocol: usize,
     workers: Arc<dyn InjectConnection>,
+    links: Arc<LeafLinks>,
     last_error: Option<String>,
 }
 
@@ -79,6 +76,7 @@ impl Remote {
         config: RemoteConfig,
         protocol: usize,
         workers: Arc<dyn InjectConnection>,
+        links: Arc<LeafLinks>,
     ) -> Result<Self, String> {
         let rules = |allow: &[String], deny: &[String]| -> Result<SubjectRules, String> {
             let allow = Some(RemoteConfig::filters(allow)?).filter(|list| !list.is_empty());
@@ -101,9 +99,9 @@ impl Remote {
             transport::tls_config(&config)?;
         }
         let url = config.urls.first().cloned().unwrap_or_default();
-        links().set_remote(label, RemoteStatus { url, error: None });
+        links.set_remote(label, RemoteStatus { url, error: None });
         let (config, options) = (Arc::new(config), Arc::new(options));
-        Ok(Self { config, options, urls, attempts: 0, protocol, workers, last_error: None })
+        Ok(Self { config, options, urls, attempts: 0, protocol, workers, links, last_error: None })
     }
 
     async fn run(mut self) {
@@ -159,7 +157,7 @@ impl Remote {
         let login = spawn_blocking(move || read_login(&config)).await;
         let login = login.map_err(|error| error.to_string())??;
         let status = RemoteStatus { url: reached.url.text.clone(), error: self.last_error.clone() };
-        links().set_remote(self.options.label, status);
+        self.links.set_remote(self.options.label, status);
         let (remote, local) = reached.addresses;
         let (greeting, is_websocket) = (reached.greeting.clone(), reached.url.is_websocket);
         let established = timeout(HANDSHAKE_TIMEOUT, reached.establish(&self.config)).await;
@@ -169,9 +167,9 @@ impl Remote {
         let on_end = Arc::new(move |end: LeafLinkEnd| drop(ended.try_send(end)));
         let dialed =
             Dialed { options: self.options.clone(), login, greeting, is_websocket, on_end };
-        let open = Arc::new(move |now: Now, peer: Peer| {
-            Leafnode(links().clone()).open_outgoing(now, peer, dialed.clone())
-        });
+        let protocol = Leafnode(self.links.clone());
+        let open =
+            Arc::new(move |now: Now, peer: Peer| protocol.open_outgoing(now, peer, dialed.clone()));
         let outgoing = Some(Outgoing { identity: self.identity(), is_encrypted, open });
         let peer =
             BridgedPeer { remote, local, certificate: None, first_stream_prefix: None, outgoing };
@@ -210,7 +208,7 @@ impl Remote {
             tracing::warn!("not connected to the hub {url}: {error}; retrying");
         }
         self.last_error = Some(error.clone());
-        links().set_remote(self.options.label, RemoteStatus { url, error: Some(error) });
+        self.links.set_remote(self.options.label, RemoteStatus { url, error: Some(error) });
     }
 }
 

@@ -5,6 +5,7 @@ mod alarms;
 mod damage;
 mod limit_log;
 mod offline_backlogs;
+mod services;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,11 +16,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::Tenants;
 use model::budget::MemoryBudget;
-use service::task::TaskAlarm;
 use storage::{ClockFault, Engine, EngineStats, Health, JobDelay};
 
 use crate::net::tls::{CertificateStore, Expiry};
 use crate::os::process;
+use crate::registry::ServerState;
+use crate::registry::services::RunningServices;
 use config::AlarmsConfig;
 
 pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
@@ -27,6 +29,7 @@ use damage::DamageSampler;
 pub use damage::damage_owners;
 #[cfg(feature = "standard")]
 pub use damage::{shard_tier_fault, unrepaired_records};
+use services::WatchedServices;
 
 /// Interval between samples.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,8 +46,6 @@ const FULL_DISK_BYTES: u64 = 1 << 20;
 const BACKLOG: f64 = 0.25;
 /// Number of sessions and queues that the backlog alarm names.
 const BACKLOGS_NAMED: usize = 3;
-/// Number of sites that an alarm names.
-const SITES_NAMED: usize = 10;
 
 /// The components of the open kernel that the monitor samples.
 #[derive(Clone, Debug)]
@@ -137,6 +138,10 @@ fn add_stats(mut sum: EngineStats, other: EngineStats) -> EngineStats {
 pub struct MonitorSources {
     /// The storage.
     pub storage: LocalStorage,
+    /// The state of the server, which has the object tier.
+    pub state: Arc<ServerState>,
+    /// The time of this start, if a power loss before it can have lost records.
+    pub power_loss: Option<Instant>,
     /// The memory budget.
     pub budget: Arc<MemoryBudget>,
     /// The data directory, or `None` if nothing is stored on disk.
@@ -158,8 +163,8 @@ pub struct HealthMonitor {
     pub alarms: Alarms,
     thresholds: Mutex<AlarmsConfig>,
     kernel: Mutex<Option<KernelSources>>,
-    /// The tenants of the kernels of all shards.
-    all_tenants: Mutex<Vec<Weak<Tenants>>>,
+    /// The tenants and the services of the kernels of all shards.
+    all_kernels: Mutex<Vec<(Weak<Tenants>, WatchedServices)>>,
     /// The longest delay of each background job.
     delays: Mutex<Vec<JobDelay>>,
     disk_free: AtomicU64,
@@ -167,6 +172,7 @@ pub struct HealthMonitor {
     disk_threshold: AtomicU64,
     open_files: AtomicU64,
     is_full_since_start: AtomicBool,
+    is_stopped: AtomicBool,
     /// Milliseconds for which the WAL writer has had pending writes without committing one.
     stalled: AtomicU64,
 }
@@ -186,20 +192,30 @@ impl HealthMonitor {
         *self.kernel.lock().expect("no panic under this lock") = kernel;
     }
 
-    /// Samples the tenants of a kernel of any shard, until it closes.
+    /// Samples the tenants and the services of a kernel of any shard, until it closes.
     ///
     /// # Panics
     ///
     /// Panics if the lock is poisoned.
-    pub fn watch_tenants(&self, tenants: &Arc<Tenants>) {
-        let mut all = self.all_tenants.lock().expect("no panic under this lock");
-        all.retain(|tenants| tenants.strong_count() > 0);
-        all.push(Arc::downgrade(tenants));
+    pub fn watch_kernel(&self, tenants: &Arc<Tenants>, running: &RunningServices) {
+        let mut all = self.all_kernels.lock().expect("no panic under this lock");
+        all.retain(|(tenants, _)| tenants.strong_count() > 0);
+        all.push((Arc::downgrade(tenants), WatchedServices::new(running)));
     }
 
     fn open_kernels(&self) -> Vec<Arc<Tenants>> {
-        let all = self.all_tenants.lock().expect("no panic under this lock");
-        all.iter().filter_map(Weak::upgrade).collect()
+        let all = self.all_kernels.lock().expect("no panic under this lock");
+        all.iter().filter_map(|(tenants, _)| tenants.upgrade()).collect()
+    }
+
+    fn watched_services(&self) -> Vec<WatchedServices> {
+        let all = self.all_kernels.lock().expect("no panic under this lock");
+        all.iter().map(|(_, services)| services.clone()).collect()
+    }
+
+    /// Ends the thread of the monitor before its next sample.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
     /// Returns the longest delay of each background job.
@@ -264,7 +280,7 @@ impl HealthMonitor {
     }
 }
 
-/// Starts the monitor on a thread that runs until the process exits.
+/// Starts the monitor on a thread that runs until [`HealthMonitor::stop`].
 ///
 /// # Errors
 ///
@@ -279,7 +295,7 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
         let mut damage = DamageSampler::default();
         let mut limits = limit_log::LimitLog::default();
         let mut backlogs = offline_backlogs::OfflineBacklogs::default();
-        loop {
+        while !seen.is_stopped.load(Ordering::Relaxed) {
             limits.write(Instant::now());
             poll(&sources, &mut progress, &mut damage, &seen);
             backlogs.poll(seen.disk(), &seen.open_kernels(), &seen.alarms);
@@ -293,70 +309,6 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
 /// Some file systems report no size, and then no free space either.
 fn is_disk_full((free, size): (u64, u64)) -> bool {
     free < FULL_DISK_BYTES && size > 0
-}
-
-fn sync_samples() -> [AlarmSample; 3] {
-    let sample = |kind, sites: Vec<String>, problem: &str, remedy: &str| {
-        let names = sites[..sites.len().min(SITES_NAMED)].join(", ");
-        let (load, message) = match sites.len() {
-            0 => (0.0, format!("no sites {problem}")),
-            count => (2.0, format!("{count} of the sites {problem} ({names}); {remedy}")),
-        };
-        AlarmSample { kind, load, message }
-    };
-    let alarms = crate::registry::replication::sync_alarms();
-    [
-        sample(
-            AlarmKind::SyncDrops,
-            alarms.dropping,
-            "dropped records recently",
-            "see `robust-ctl site list`, and restore the link or raise sync.buffer_bytes",
-        ),
-        sample(
-            AlarmKind::DuplicateSite,
-            alarms.duplicated,
-            "connected from several servers in turn",
-            "give each server its own sync.site",
-        ),
-        sample(
-            AlarmKind::SiteSilent,
-            alarms.silent,
-            "stayed offline for longer than sync.silent_after",
-            "check their power and their links, or remove them with `robust-ctl site delete`",
-        ),
-    ]
-}
-
-fn gaps_sample() -> AlarmSample {
-    let mut affected = crate::registry::replication::copiers_with_gaps();
-    if service::task::is_recent(crate::registry::engines::POWER_LOSS.get().map(|at| (*at).into())) {
-        affected.push("the streams with the durability async".to_owned());
-    }
-    let (load, message) = match affected.join(", ") {
-        names if names.is_empty() => (0.0, "no stream or copier has a recent gap".to_owned()),
-        names => (2.0, format!("an unknown number of records can be lost ({names}); see the log")),
-    };
-    AlarmSample { kind: AlarmKind::UnknownGaps, load, message }
-}
-
-fn rule_samples() -> [AlarmSample; 3] {
-    /// The number of rules that one alarm names.
-    const NAMES_MAX: usize = 16;
-    let raised = crate::registry::rules::alarms();
-    let sample = |kind, alarm, problem: &str| {
-        let rules = raised.iter().filter(|(own, _)| *own == alarm).take(NAMES_MAX);
-        let (load, message) = match Vec::from_iter(rules.map(|(_, name)| name.as_str())).join(", ")
-        {
-            names if names.is_empty() => (0.0, format!("no rule {problem}")),
-            names => (2.0, format!("a rule {problem} ({names}); see its status")),
-        };
-        AlarmSample { kind, load, message }
-    };
-    [
-        sample(AlarmKind::RuleFailing, TaskAlarm::Failing, "cannot deliver its records"),
-        sample(AlarmKind::RuleDeadLetters, TaskAlarm::DeadLetters, "has many dead letters"),
-        sample(AlarmKind::RuleBacklog, TaskAlarm::Backlog, "has a growing backlog"),
-    ]
 }
 
 fn poll(
@@ -410,15 +362,13 @@ fn poll(
     );
     samples.push(clock_sample(kernel.as_ref().and_then(|kernel| kernel.engine.clock_fault())));
     #[cfg(feature = "standard")]
-    if let Some(tier) = crate::registry::object_storage::tier() {
+    if let Some(tier) = sources.state.object_storage.tier() {
         let tenants: Option<&Tenants> = kernel.as_ref().map(|kernel| &*kernel.tenants);
         let fault = damage.tier_fault(tier, tenants);
-        samples.push(tier_sample(crate::registry::object_storage::with_shard_faults(fault)));
+        samples.push(tier_sample(sources.state.object_storage.with_shard_faults(fault)));
     }
     samples.push(monitor.sample_delays(stats.delays.clone(), delay));
-    samples.extend(sync_samples());
-    samples.extend(rule_samples());
-    samples.push(gaps_sample());
+    samples.extend(services::samples(&monitor.watched_services(), sources.power_loss));
     monitor.open_files.store(process::open_files(), Ordering::Relaxed);
     samples.push(open_files_sample(monitor.open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,4 +1,7 @@
 //! The protocols, services and storage engines that this build includes.
+//!
+//! These modules have no statics, so that one process can run several servers. State belongs to a
+//! [`ServerState`], or to the [`services::RunningServices`] of a kernel.
 
 #[cfg(feature = "standard")]
 mod agents;
@@ -20,6 +23,9 @@ pub mod services;
 pub mod shard_directories;
 #[cfg(feature = "standard")]
 pub mod shared_listener;
+mod state;
+
+pub use state::{ServerState, ServerStateError};
 
 /// Returns a tenant's coordinators that belong to no protocol.
 pub fn coordinators() -> Vec<Box<dyn broker_api::Coordinator>> {

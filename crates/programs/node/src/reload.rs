@@ -69,6 +69,8 @@ pub struct ReloadTargets {
     pub certificates: Option<Arc<CertificateStore>>,
     /// The trusted NATS accounts.
     pub trusted_accounts: Arc<TrustedAccounts>,
+    /// The exports and imports between tenants.
+    pub imports: Arc<imports::Registry>,
 }
 
 /// A key and its value.
@@ -139,7 +141,7 @@ impl ConfigManager {
         started: LoadedConfig,
         targets: ReloadTargets,
     ) -> Arc<Self> {
-        declare_imports(&started.config);
+        declare_imports(&targets.imports, &started.config);
         let loaded = Mutex::new(started.clone());
         let (applied, kernel) = (Notify::new(), Mutex::default());
         Arc::new(Self { sources, sections, targets, started, loaded, applied, kernel })
@@ -383,6 +385,7 @@ impl ConfigManager {
         let ReloadTargets { monitor, node: current, limits, .. } = &self.targets;
         let before = self.node();
         let node = Node {
+            channel_totals: before.channel_totals.clone(),
             // These keys require a restart.
             topology: before.topology.clone(),
             name: before.name.clone(),
@@ -394,7 +397,7 @@ impl ConfigManager {
         };
         apply_connection_limits(limits, &loaded.config, &node.limits);
         current.set(self.targets.trusted_accounts.apply_to_node(node));
-        declare_imports(&loaded.config);
+        declare_imports(&self.targets.imports, &loaded.config);
         logging::set_filter(validated.log);
         if let Some(kernel) = &*self.kernel() {
             kernel.tenants.first().set_quota(loaded.config.quota.quota());
@@ -412,9 +415,9 @@ fn listener_rules(config: &Config, port: u16) -> broker_api::ListenerRules {
 }
 
 /// Applies the exports and imports of a validated configuration.
-fn declare_imports(config: &Config) {
+fn declare_imports(registry: &imports::Registry, config: &Config) {
     let rules = config::import_rules(config).unwrap_or_default();
-    imports::declare(imports::Source::Configuration, rules);
+    registry.declare(imports::Source::Configuration, rules);
 }
 
 /// Stores the changes in the replicated storage of a cluster. Blocks.
@@ -457,6 +460,7 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         domain: Some(config.jetstream.domain.clone()).filter(|domain| !domain.is_empty()),
         stream_limits: config.jetstream.limits(),
         topology: broker_api::CurrentTopology::default(),
+        channel_totals: Arc::default(),
     }
 }
 

@@ -9,15 +9,19 @@
 //!
 //! A cluster node (`cluster_node`) starts its workers without a kernel, and opens one for each shard
 //! that it leads (`leader`, `shard_leaders`).
+//!
+//! A server owns its process, unless it is an [`EmbeddedServer`].
 
 #[cfg(feature = "standard")]
 mod cluster_node;
+mod embedded;
 mod kernel;
 #[cfg(feature = "standard")]
 mod leader;
 mod management_port;
 #[cfg(feature = "standard")]
 mod shard_leaders;
+mod signals;
 #[cfg(feature = "standard")]
 mod sites;
 mod tenant_monitor;
@@ -36,11 +40,12 @@ use driver::{
     LocalClients, Settings, read_clocks,
 };
 use model::budget::MemoryBudget;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
-use signal_hook::iterator::Signals;
+use signal_hook::consts::{SIGHUP, SIGTERM, SIGUSR2};
 use tokio::runtime::Handle;
 
+pub use self::embedded::EmbeddedServer;
 use self::kernel::Kernel;
+use self::signals::Signals;
 use crate::lame_duck;
 use admin_http::{NodeServices, ServerStatus, Stage};
 use config::{
@@ -55,12 +60,18 @@ use node::net::quic;
 use node::net::tls::{self, CertificateStore};
 use node::os::{VERSION, code_pages, systemd};
 use node::registry::services::ServiceStartError;
-use node::registry::{engines, protocols};
+use node::registry::{ServerState, ServerStateError, engines, protocols};
 use node::reload::{self, ConfigManager, ReloadTargets};
 
 /// The reason why the server cannot start. It is displayed on one line.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Config(Box<config::ConfigError>),
+    /// A key or an object store cannot be used.
+    #[error(transparent)]
+    State(#[from] ServerStateError),
     /// A listener cannot be bound.
     #[error(transparent)]
     Listen(#[from] BindError),
@@ -70,11 +81,11 @@ pub enum StartError {
     /// The storage engine cannot be opened.
     #[error(transparent)]
     Engine(#[from] engines::EngineOpenError),
-    /// An object store is misconfigured.
+    /// The uploader of the object tier cannot start.
     #[cfg(feature = "standard")]
     #[error(transparent)]
     ObjectStorage(#[from] node::registry::object_storage::ObjectStorageError),
-    /// The key of the stored secrets is invalid or wrong.
+    /// The key of the stored secrets is wrong.
     #[error(transparent)]
     Secrets(#[from] node::registry::secrets::SecretError),
     /// The broker's state cannot be recovered.
@@ -144,30 +155,56 @@ fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {
 pub fn run(
     sources: &config::ConfigSources,
     loaded: &LoadedConfig,
-    mut validated: ValidatedConfig,
+    validated: ValidatedConfig,
     began: Instant,
 ) -> Result<(), StartError> {
+    let mode = Mode::Program { purge_delay_ms: allocator::set_purge_delay(0) };
+    // Register the handlers before any other thread exists that could receive a signal.
+    let mut signals = Signals::register().map_err(system("failed to register signal handlers"))?;
+
+    let (server, bound) = prepare(sources, loaded, validated, began, mode)?;
+    server.run(bound, &mut signals)
+}
+
+/// The relation of a server to its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// The server owns the process: it tunes the allocator, corrects the wall clock and can restart itself.
+    Program {
+        /// The allocator's setting for the time after the startup.
+        purge_delay_ms: c_long,
+    },
+    /// Other servers can run in the process, so this one does none of that.
+    Embedded,
+}
+
+/// Binds the ports and starts the HTTP server, which reports that the server is starting.
+fn prepare<'a>(
+    sources: &'a config::ConfigSources,
+    loaded: &'a LoadedConfig,
+    mut validated: ValidatedConfig,
+    began: Instant,
+    mut mode: Mode,
+) -> Result<(Server<'a>, BoundSockets), StartError> {
     // A node of a cluster gets these settings from the leader.
     if !loaded.config.cluster.is_enabled() {
         ConfigHistory::read(&loaded.config.data_dir).map_err(StartError::ChangedSettings)?;
     }
-    let mut purge_delay_ms = allocator::set_purge_delay(0);
-    // Register the handlers before any other thread exists that could receive a signal.
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
-        .map_err(system("failed to register signal handlers"))?;
     log_startup(loaded);
-    node::registry::secrets::load(&loaded.config.security)?;
-    #[cfg(feature = "standard")]
-    node::registry::object_storage::open(&loaded.config)?;
-    let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();
-    protocols::configure(&loaded.config);
-    node::leaf_links::configure(&loaded.config);
+
+    let state = ServerState::open(&loaded.config)?;
+    let protocols = state.protocols.0.clone();
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
-    if budget.limit() <= allocator::SMALL_BUDGET_BYTES {
+    if let Mode::Program { purge_delay_ms } = &mut mode
+        && budget.limit() <= allocator::SMALL_BUDGET_BYTES
+    {
         allocator::use_small_budget();
-        purge_delay_ms = 0;
+        *purge_delay_ms = 0;
     }
-    let status = ServerStatus::new(VERSION, &budget, loaded.config.http.max_connections as usize);
+    loaded.fit_to_budget(&mut validated.limits, budget.limit());
+
+    let max_connections = loaded.config.http.max_connections as usize;
+    let status = ServerStatus::new(VERSION, &budget, max_connections, state.clone());
     let certificates = open_certificates(&loaded.config)?;
     #[cfg(feature = "standard")]
     let definitions = match &*loaded.config.queueing.load_definitions {
@@ -176,17 +213,18 @@ pub fn run(
             Some(admin_http::Definitions::read(path.as_ref()).map_err(StartError::Definitions)?)
         }
     };
+
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
     let bound = bind_protocols(loaded, &protocols)?;
     let addresses = plain_addresses(&bound, protocols.len());
     let runtime = serve_http(loaded, &status, http_sockets)?;
-    let trusted_accounts = auth::TrustedAccounts::new(runtime.clone());
-    trusted_accounts.load(&loaded.config.auth.operator_mode, &loaded.config.jetstream.domain)?;
-    loaded.fit_to_budget(&mut validated.limits, budget.limit());
-    let process = Process {
+    let trusted_accounts = auth::TrustedAccounts::new(runtime.clone(), state.imports.clone());
+
+    let server = Server {
         sources,
         loaded,
         validated,
+        state,
         protocols,
         addresses,
         budget,
@@ -197,21 +235,18 @@ pub fn run(
         trusted_accounts,
         runtime,
         began,
-        purge_delay_ms,
+        mode,
     };
-    #[cfg(feature = "standard")]
-    if loaded.config.cluster.is_enabled() {
-        return cluster_node::run(&process, bound, &mut signals);
-    }
-    run_single_node(&process, bound, &mut signals)
+    Ok((server, bound))
 }
 
 /// What a single node and a cluster node set up alike, before they open their storage.
-struct Process<'a> {
+struct Server<'a> {
     sources: &'a config::ConfigSources,
     /// The configuration at startup.
     loaded: &'a LoadedConfig,
     validated: ValidatedConfig,
+    state: Arc<ServerState>,
     protocols: Arc<[Box<dyn Protocol>]>,
     /// The first unencrypted TCP address of each protocol.
     addresses: Vec<Option<SocketAddr>>,
@@ -224,10 +259,26 @@ struct Process<'a> {
     /// The runtime of the HTTP handlers and the services.
     runtime: Handle,
     began: Instant,
-    purge_delay_ms: c_long,
+    mode: Mode,
 }
 
-impl Process<'_> {
+impl Server<'_> {
+    /// Opens the storage, and serves clients until a signal asks for the shutdown.
+    fn run(&self, bound: BoundSockets, signals: &mut Signals) -> Result<(), StartError> {
+        let config = &self.loaded.config;
+        self.trusted_accounts.load(&config.auth.operator_mode, &config.jetstream.domain)?;
+
+        #[cfg(feature = "standard")]
+        if config.cluster.is_enabled() {
+            return cluster_node::run(self, bound, signals);
+        }
+        run_single_node(self, bound, signals)
+    }
+
+    fn owns_process(&self) -> bool {
+        self.mode != Mode::Embedded
+    }
+
     /// Returns the settings of the workers. `instance` identifies the server in traces.
     fn settings(&self, node: Node, instance: &str) -> Result<Settings, StartError> {
         let config = &self.loaded.config;
@@ -270,9 +321,11 @@ impl Process<'_> {
             limits: settings.limits.clone(),
             certificates: self.certificates.clone(),
             trusted_accounts: self.trusted_accounts.clone(),
+            imports: self.state.imports.clone(),
         };
         let sections = protocols::sections(&self.protocols);
         Arc::new(NodeServices {
+            state: self.state.clone(),
             config: ConfigManager::new(
                 self.sources.clone(),
                 sections,
@@ -301,11 +354,17 @@ impl Process<'_> {
     }
 
     /// Starts the health monitor.
-    fn start_monitor(&self, node: &NodeServices) -> Result<(), StartError> {
+    fn start_monitor(
+        &self,
+        node: &NodeServices,
+        power_loss: Option<Instant>,
+    ) -> Result<(), StartError> {
         let config = &self.loaded.config;
         let has_disk = config.cluster.has_storage() && config.data_dir.exists();
         let sources = MonitorSources {
             storage: node.storage.clone(),
+            state: self.state.clone(),
+            power_loss,
             budget: self.budget.clone(),
             data_dir: has_disk.then(|| config.data_dir.clone()),
             certificates: self.certificates.clone(),
@@ -334,13 +393,15 @@ impl Process<'_> {
 
     /// Reports that the server has started, and releases the memory that only startup needed.
     fn announce_started(&self) -> Result<(), StartError> {
-        let no_thread = || system("failed to start a background thread");
         self.status.set_stage(Stage::Ready);
+        let Mode::Program { purge_delay_ms } = self.mode else { return Ok(()) };
+
+        let no_thread = || system("failed to start a background thread");
         systemd::ready();
         let watched = self.status.clone();
         systemd::start_watchdog(move || watched.stall_reason()).map_err(no_thread())?;
         code_pages::release_after_startup().map_err(no_thread())?;
-        allocator::set_purge_delay(self.purge_delay_ms);
+        allocator::set_purge_delay(purge_delay_ms);
         Ok(())
     }
 
@@ -352,19 +413,27 @@ impl Process<'_> {
 
 /// Runs a server that opens one kernel on its own storage engine.
 fn run_single_node(
-    process: &Process<'_>,
+    server: &Server<'_>,
     bound: BoundSockets,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let (config, validated) = (&process.loaded.config, &process.validated);
-    let engine = open_engine(config)?;
+    let (config, validated) = (&server.loaded.config, &server.validated);
+    let engine = engines::open(config, server.state.tier())?;
+    let power_loss = engines::note_power_loss(&*engine);
+    #[cfg(feature = "standard")]
+    prepare_engine(&*engine, config)?;
+    if server.owns_process() {
+        let clock = engine.clone();
+        driver::set_wall_clock(move || clock.wall_ms());
+    }
+
     let (polls, worker_queues) = driver::worker_queues(validated.workers)
         .map_err(system("failed to create the event loops"))?;
     let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
     let settings =
-        process.settings(reload::node(config, validated, cluster_id.clone()), &cluster_id)?;
+        server.settings(reload::node(config, validated, cluster_id.clone()), &cluster_id)?;
     let host = BrokerHost::new(worker_queues.clone(), validated.workers, ShardId::META);
-    let kernel = Kernel::recover(process, &host, ShardId::META, &settings, engine.clone())?;
+    let kernel = Kernel::recover(server, &host, ShardId::META, &settings, engine.clone())?;
     let check_users = || {
         let has_users = kernel.auth.has_users(&kernel.tenants.first().policy());
         check_authentication(&config.security, &validated.remote, has_users)
@@ -376,40 +445,40 @@ fn run_single_node(
     let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
     let (listeners, datagrams) = listen(bound)?;
     let local_clients = LocalClients::new(&host, worker_queues.clone());
-    let running = kernel.start_services(config, &local_clients, &process.runtime)?;
+    let running = kernel.start_services(server, &local_clients, &server.runtime)?;
     let driver = Driver::serve(settings.clone(), (polls, worker_queues), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
     let storage = LocalStorage::Engine(engine.clone());
-    let node = process.node_services(&settings, driver.counters(), local_clients, storage);
+    let node = server.node_services(&settings, driver.counters(), local_clients, storage);
     #[cfg(feature = "standard")]
     let mq9 = running.mq9.clone();
     let clients = node.local_clients.clone();
-    kernel.serve(process, &node, &process.status, clients, running, &driver.injector())?;
+    kernel.serve(server, &node, &server.status, clients, running, &driver.injector())?;
     #[cfg(feature = "standard")]
-    if let Some(definitions) = process.definitions.clone() {
-        let import = process.runtime.spawn(definitions.import(process.status.clone()));
+    if let Some(definitions) = server.definitions.clone() {
+        let import = server.runtime.spawn(definitions.import(server.status.clone()));
         // The import logs the objects that it leaves out, and they do not prevent the start.
-        let _ = process.runtime.block_on(import);
+        let _ = server.runtime.block_on(import);
         check_users()?;
     }
     // Before the import ends, a message could be confirmed although its binding is still missing.
     driver.start_accepting();
-    process.serve_quic(datagrams, &driver.injector())?;
-    process.start_monitor(&node)?;
+    server.serve_quic(datagrams, &driver.injector())?;
+    server.start_monitor(&node, power_loss)?;
     #[cfg(feature = "standard")]
     {
         // The other protocols and the admin API are available meanwhile.
-        process.status.set_stage(Stage::Ready);
-        process.runtime.block_on(mq9.loaded());
+        server.status.set_stage(Stage::Ready);
+        server.runtime.block_on(mq9.loaded());
     }
-    process.announce_started()?;
-    process.log_ready();
+    server.announce_started()?;
+    server.log_ready();
     let audit = || {
         let (actor, action) = ("$signal".into(), "reload configuration".to_owned());
         let event = broker::AuditEvent::done(&actor, read_clocks().unix_ms, action);
         kernel.tenants.first().record_audit(event);
     };
-    wait_for_shutdown(signals, &node.config, &process.status, &config.node, &driver, &audit);
+    wait_for_shutdown(signals, &node.config, &server.status, &config.node, &driver, &audit);
     systemd::stopping();
     driver.drain();
     kernel.tenants.flush(read_clocks());
@@ -485,13 +554,11 @@ fn wait_for_shutdown<C: Send>(
     tracing::info!(signal, "shutting down");
 }
 
-/// Opens the storage engine, and makes the time that it trusts the wall clock of the process.
-fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> {
-    let engine = engines::open(config)?;
-    engines::note_power_loss(&*engine);
-    #[cfg(feature = "standard")]
-    if let Err(error) = protocols::fence_after_damage(&*engine).and_then(|()| {
-        protocols::fence_in_copy(&*engine, node::registry::object_storage::directory_id(config))
+/// Aborts the transactions that can have lost records, and rejects the data of a cluster.
+#[cfg(feature = "standard")]
+fn prepare_engine(engine: &dyn storage::Engine, config: &Config) -> Result<(), StartError> {
+    if let Err(error) = protocols::fence_after_damage(engine).and_then(|()| {
+        protocols::fence_in_copy(engine, node::registry::object_storage::directory_id(config))
     }) {
         // The server must start on a full disk, so that an operator can delete data.
         tracing::error!(
@@ -499,17 +566,15 @@ fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> 
              `robust-ctl transaction abort`"
         );
     }
-    #[cfg(feature = "standard")]
-    if cluster::has_data_shards(&*engine) {
+
+    if cluster::has_data_shards(engine) {
         return Err(StartError::Cluster(format!(
             "data directory {}: it has the shards of a cluster, which a single node \
              cannot serve; add [cluster] to the configuration and run `robust-ctl cluster init`",
             config.data_dir.display()
         )));
     }
-    let clock = engine.clone();
-    driver::set_wall_clock(move || clock.wall_ms());
-    Ok(engine)
+    Ok(())
 }
 
 /// Starts the tracer if an OTLP endpoint is configured.

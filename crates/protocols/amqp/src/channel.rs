@@ -1,7 +1,9 @@
 //! The state of a channel, including the assembly of published content.
 
+use std::sync::Arc;
+
 use amqp_codec::{Properties, ShortStr};
-use broker_api::{MessageEvent, MessageMeter};
+use broker_api::{ChannelTotals, MessageEvent, MessageMeter};
 use bytes::{Bytes, BytesMut};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
@@ -10,7 +12,6 @@ use model::subject::Subject;
 
 use crate::confirm::Confirms;
 use crate::error::{AmqpError, unexpected_frame};
-use crate::totals::TOTALS;
 use crate::transaction::Transaction;
 use crate::unacked::UnackedDeliveries;
 
@@ -51,20 +52,23 @@ pub(crate) struct Channel {
     /// The direct reply-to address of this channel.
     pub(crate) reply_address: Option<Subject>,
     pub(crate) meter: MessageMeter,
+    /// The counters of the server.
+    pub(crate) totals: Arc<ChannelTotals>,
 }
 
 impl Channel {
-    pub(crate) fn new(generation: u64) -> Self {
-        TOTALS.channels_opened.add(1);
+    pub(crate) fn new(generation: u64, totals: Arc<ChannelTotals>) -> Self {
+        totals.channels_opened.add(1);
         let mut channel = Self::default();
         channel.generation = generation;
+        channel.totals = totals;
         channel
     }
 
-    /// Adds the recent publishes and confirms to [`TOTALS`].
+    /// Adds the recent publishes and confirms to the totals.
     pub(crate) fn report_confirms(&mut self) {
         if let Some(confirms) = &mut self.confirms {
-            confirms.report(self.meter.total(MessageEvent::Confirm));
+            confirms.report(&self.totals, self.meter.total(MessageEvent::Confirm));
         }
     }
 
@@ -97,8 +101,8 @@ impl Channel {
 impl Drop for Channel {
     fn drop(&mut self) {
         self.report_confirms();
-        TOTALS.channels_closed.add(1);
-        TOTALS.publishers_closed.add(self.last_publish.is_some().into());
+        self.totals.channels_closed.add(1);
+        self.totals.publishers_closed.add(self.last_publish.is_some().into());
     }
 }
 

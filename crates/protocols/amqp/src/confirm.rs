@@ -1,9 +1,9 @@
 //! Publisher confirms. Consecutive confirms of a channel share one basic.ack frame.
 
 use amqp_codec::basic;
+use broker_api::ChannelTotals;
 
 use crate::session::Context;
-use crate::totals::TOTALS;
 
 /// The confirms of one channel.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(crate) struct Confirms {
     /// The number of confirmed or rejected publishes, and the highest of their sequence numbers.
     answered: u64,
     highest: u64,
-    /// The publishes and the confirms that [`TOTALS`] includes.
+    /// The publishes and the confirms that the totals include.
     reported_published: u64,
     reported_confirmed: u64,
 }
@@ -24,10 +24,10 @@ impl Confirms {
         self.published.saturating_sub(self.answered)
     }
 
-    /// Updates [`TOTALS`]. `confirmed` is the number of all confirms of the channel.
-    pub(crate) fn report(&mut self, confirmed: u64) {
-        TOTALS.confirms_requested.add(self.published - self.reported_published);
-        TOTALS.confirmed.add(confirmed - self.reported_confirmed);
+    /// Updates the totals. `confirmed` is the number of all confirms of the channel.
+    pub(crate) fn report(&mut self, totals: &ChannelTotals, confirmed: u64) {
+        totals.confirms_requested.add(self.published - self.reported_published);
+        totals.confirmed.add(confirmed - self.reported_confirmed);
         (self.reported_published, self.reported_confirmed) = (self.published, confirmed);
     }
 

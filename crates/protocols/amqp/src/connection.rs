@@ -61,7 +61,7 @@ pub(crate) struct OpenConnection {
     pub(crate) timeout_check: Option<Instant>,
     /// Whether a channel has been in confirm mode.
     pub(crate) uses_confirms: bool,
-    /// The time at which the channels add their confirms to the totals of the process.
+    /// The time at which the channels add their confirms to the totals of the server.
     pub(crate) report_due: Option<Instant>,
     /// The channel of the last content header, if it was in the current input.
     last_assembled: Option<u16>,

@@ -41,7 +41,7 @@ pub(crate) fn put_content(
 }
 
 /// Returns the encoded properties of a delivery.
-fn properties(delivery: &Delivery, unix_ms: i64) -> Cow<'_, Bytes> {
+pub(crate) fn properties(delivery: &Delivery, unix_ms: i64) -> Cow<'_, Bytes> {
     let message = &*delivery.message;
     if let Some(block) = field_map::raw_block(&message.record)
         && !extra_keys::may_have_bcc(block)

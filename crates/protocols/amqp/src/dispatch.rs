@@ -94,7 +94,8 @@ impl OpenConnection {
             return Err(AmqpError::new(ReplyCode::NotAllowed, text).with_method(id).into());
         }
         let generation = self.next_generation();
-        self.channels.insert(number, ChannelSlot::Open(Box::new(Channel::new(generation))));
+        let opened = Channel::new(generation, self.node.channel_totals.clone());
+        self.channels.insert(number, ChannelSlot::Open(Box::new(opened)));
         cx.send(number, channel::OpenOk::default());
         Ok(())
     }

@@ -198,8 +198,20 @@ impl Resource<'_> {
         AmqpError::new(ReplyCode::PreconditionFailed, text)
     }
 
+    /// Like [`Self::rejected`], for basic.get.
+    pub(crate) fn get_rejected(&self, rejection: &RequestError) -> AmqpError {
+        let error = if *rejection == RequestError::InUse {
+            self.get_not_supported()
+        } else if *rejection == RequestError::Reserved {
+            self.not_for_streams("basic.get")
+        } else {
+            self.rejected(rejection)
+        };
+        error.with_method((basic::CLASS_ID, basic::Get::METHOD_ID))
+    }
+
     /// Returns the error for basic.get on a quorum queue with a single active consumer.
-    pub(crate) fn get_not_supported(&self) -> AmqpError {
+    fn get_not_supported(&self) -> AmqpError {
         let text = format!(
             "cannot obtain access to locked {}. basic.get operations are not supported by quorum \
              queues with single active consumer",
@@ -293,6 +305,11 @@ pub(crate) fn quoted(value: impl std::fmt::Display) -> String {
 
 pub(crate) fn default_exchange() -> AmqpError {
     AmqpError::new(ReplyCode::AccessRefused, "operation not permitted on the default exchange")
+}
+
+/// Returns the error for a direct reply-to address that nobody consumes.
+pub(crate) fn no_reply_consumer() -> AmqpError {
+    AmqpError::new(ReplyCode::PreconditionFailed, "fast reply consumer does not exist")
 }
 
 pub(crate) fn not_implemented(text: impl Into<String>) -> AmqpError {

@@ -19,10 +19,10 @@
 //! arguments   validates and compares x-arguments, and exchange_arguments those of exchanges
 //! policy      merges policies into the arguments
 //! json        arguments and bindings as JSON; stats reports channels and consumers
-//! totals      counts the channels and confirms of the process
 //! field_map   converts between properties and record fields
 //! dead_letter x-death and delivery count headers
 //! rules       the rules that both versions of AMQP share
+//! admin       the operations of the HTTP APIs, which have no session
 //! error       RabbitMQ's reply codes and texts
 //! ```
 //!
@@ -32,6 +32,7 @@
 //!
 //! The broker implements routing and queues.
 
+pub mod admin;
 mod arguments;
 mod bind;
 mod channel;
@@ -61,14 +62,12 @@ mod settle;
 mod stats;
 mod stream;
 mod topology;
-mod totals;
 mod transaction;
 mod unacked;
 
 pub use arguments::queue_arguments;
 pub use field_map::own_fields;
 pub use policy::{check_policy, check_policy_effect, check_policy_key};
-pub use totals::{TOTALS, Totals};
 
 use broker_api::{Declare, Message, Now, Peer, Protocol, Session, ShardRouting};
 use bytes::Bytes;

@@ -25,12 +25,11 @@ use crate::connection::{
 };
 use crate::consume::detached;
 use crate::deliver::put_content;
-use crate::error::{AmqpError, Resource, not_implemented, too_large};
+use crate::error::{AmqpError, Resource, no_reply_consumer, not_implemented, too_large};
 use crate::exchange::{self, ExchangeInfo};
 use crate::extra_keys;
 use crate::field_map;
 use crate::session::{Context, Termination};
-use crate::totals::TOTALS;
 
 /// The maximum total size of the incomplete messages on all channels of a connection, unless
 /// the message size limit is higher.
@@ -94,7 +93,7 @@ impl OpenConnection {
             let (exchange, routing_key) = (detached(exchange), detached(routing_key));
             let method = PublishMethod { exchange, routing_key, address, mandatory, is_delayed };
             if channel.last_publish.replace(method).is_none() {
-                TOTALS.publishers_opened.add(1);
+                channel.totals.publishers_opened.add(1);
             }
         }
         channel.assembler.expected = Expected::Header;
@@ -164,8 +163,7 @@ impl OpenConnection {
         if view.reply_to == Some(field_map::DIRECT_REPLY_TO) {
             let Some(address) = channel.reply_address.as_ref().and_then(exchange::direct_reply_key)
             else {
-                let text = "fast reply consumer does not exist";
-                return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
+                return Err(no_reply_consumer());
             };
             properties = field_map::with_reply_to(&properties, &address);
             view = properties.view();
@@ -396,11 +394,11 @@ fn delay_ms(value: Value<'_>) -> Option<u64> {
 
 /// Returns `true` if the message was routed to a queue or subscriber. A missing queue counts as
 /// unroutable.
-fn was_routed(reply: &Reply, to_queue: bool) -> Result<bool, &RequestError> {
+pub(crate) fn was_routed(reply: &Reply, to_queue: bool) -> Result<bool, &RequestError> {
     if let Reply::Published(published) = reply {
         return Ok(published.matched > 0 || published.queues > 0);
     }
-    let Reply::Error(rejection) = reply else { return Err(&RequestError::StorageUnavailable) };
+    let rejection = reply.error();
     let unroutable =
         *rejection == RequestError::Unmatched || (to_queue && *rejection == RequestError::NotFound);
     if unroutable { Ok(false) } else { Err(rejection) }

@@ -73,13 +73,7 @@ impl OpenConnection {
                     self.on_pulled(cx, channel, no_ack, pulled);
                     Ok(())
                 }
-                Reply::Error(RequestError::InUse) => {
-                    Err(Resource::Queue(queue.as_bytes()).get_not_supported())
-                }
-                Reply::Error(RequestError::Reserved) => {
-                    Err(Resource::Queue(queue.as_bytes()).not_for_streams("basic.get"))
-                }
-                reply => Err(reply_error(&Resource::Queue(queue.as_bytes()), &reply)),
+                reply => Err(Resource::Queue(queue.as_bytes()).get_rejected(reply.error())),
             },
             step if self.channel(channel).is_some() => self.resume(cx, channel, step, &reply),
             _ => Ok(()),
@@ -446,8 +440,5 @@ fn bind_resource(bind: &BindRequest) -> Resource<'_> {
 
 /// Converts a reply other than the expected one to an exception.
 pub fn reply_error(object: &Resource<'_>, reply: &Reply) -> AmqpError {
-    match reply {
-        Reply::Error(rejection) => object.rejected(rejection),
-        _ => unexpected_reply(),
-    }
+    object.rejected(reply.error())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use amqp_codec::{Frame, Limits, Method, decode};
-use broker_api::{Calls, Node, Now, Outbox, Seed};
+use broker_api::{Calls, Node, Now, Outbox, Reply, Seed};
 use bytes::BytesMut;
 
 pub use crate::arguments::{MILLISECONDS_MAX, SUBSCRIPTION_TOPIC};
@@ -58,7 +58,7 @@ pub async fn execute(
     }
     while let Some(pending) = connection.pending_method.take() {
         let (_, request) = cx.out.requests.drain(..).next().ok_or_else(unexpected_reply)?;
-        let reply = calls.call(request).await;
+        let reply = calls.call(request).await.unwrap_or_else(Reply::Error);
         let resumed = connection.resume(cx, CHANNEL, pending.step, &reply);
         resumed.map_err(|error| error.with_method(id))?;
     }

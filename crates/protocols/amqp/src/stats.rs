@@ -1,6 +1,6 @@
 //! Reports the channels and consumers of a connection, for monitoring.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broker_api::{ChannelDetails, ChannelStats, ConsumerStats, MessageEvent, SessionStats};
 
@@ -8,7 +8,9 @@ use crate::channel::ChannelSlot;
 use crate::confirm::Confirms;
 use crate::connection::OpenConnection;
 use crate::session::Context;
-use crate::totals::REPORT_INTERVAL;
+
+/// The interval at which a channel adds its confirms to the totals, so that a message causes no work there.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of channels, and of consumers, that one connection reports.
 const REPORTED_MAX: usize = 128;

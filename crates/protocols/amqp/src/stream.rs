@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use amqp_codec::{Table, TableRef, Value};
 use broker_api::{
-    DeliveryTag, EXCHANGE_HEADER, Message, PartitionOffset, QueueRequest, ROUTING_KEY_HEADER,
-    ReadRequest, Reply, Request, RequestId, StartPosition, StreamRef, Tail,
+    Call, DeliveryTag, EXCHANGE_HEADER, Message, PartitionOffset, QueueRequest, ROUTING_KEY_HEADER,
+    Reply, RequestId, StartPosition, StreamRef, Tail, TailBatch,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -120,14 +120,14 @@ impl StreamReader {
     }
 
     /// Returns the next read, unless one is in flight.
-    pub fn take_read(&mut self, number: u32) -> Option<Request> {
-        Some(Request::Read(ReadRequest::Tail(Tail {
+    pub fn take_read(&mut self, number: u32) -> Option<Call<TailBatch>> {
+        Some(Call::tail(Tail {
             number,
             known_partitions: self.from.as_ref()?.partitions(),
             from: self.from.take()?,
             stream: StreamRef::Name(self.name.clone()),
             filter: Filter::everything(WildcardScope::All),
-        })))
+        }))
     }
 
     fn accepts(&self, record: &Record) -> bool {

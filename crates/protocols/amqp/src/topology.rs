@@ -324,7 +324,7 @@ impl OpenConnection {
     ) -> Result<(), AmqpError> {
         let id = id(queue::CLASS_ID, queue::Declare::METHOD_ID);
         if !declare.passive && known_default.is_none() {
-            crate::totals::TOTALS.queues_declared.add(1);
+            self.node.channel_totals.queues_declared.add(1);
         }
         let nowait = declare.nowait;
         let mut name = stripped(&declare.queue);

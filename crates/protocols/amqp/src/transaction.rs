@@ -8,15 +8,14 @@
 
 use amqp_codec::{ReplyCode, ShortStr, transaction as tx};
 use broker_api::{
-    AtomicPublish, MessageEvent, Publish, Reply, Request, RequestError, Settle, Settlement,
-    WriteRequest,
+    AtomicPublish, FoundQueue, MessageEvent, Publish, Reply, Request, RequestError, Settle,
+    Settlement, WriteRequest,
 };
-use bytes::Bytes;
 use model::reached_limits::exceeds;
 
 use crate::connection::{Continuation, OpenConnection, ReturnableMessage};
 use crate::dispatch::unimplemented_method;
-use crate::error::{AmqpError, Resource, unexpected_reply};
+use crate::error::{AmqpError, Resource};
 use crate::publish::{exchange_resource, send_return};
 use crate::session::Context;
 use crate::settle::{must_send, settle};
@@ -29,7 +28,7 @@ struct UncommittedPublish {
     /// The time of the publish in Unix milliseconds, from which its expiry was computed.
     received_ms: i64,
     /// The queues that it was routed to, unless it is routed later.
-    queues: Option<Vec<Bytes>>,
+    queues: Option<Vec<FoundQueue>>,
 }
 
 /// The publishes and settlements of a channel since its last commit or rollback.
@@ -184,9 +183,11 @@ impl OpenConnection {
             return Err(exchange_resource(exchange).rejected(denied));
         }
         // After any other error, the commit routes the message or reports the error.
-        if let (Reply::QueueNames(names), Some(last)) = (reply, transaction.publishes.last_mut()) {
-            let bytes: usize = names.iter().map(|name| size_of_val(name) + name.len()).sum();
-            last.queues = Some(names);
+        if let (Reply::FoundQueues(queues), Some(last)) = (reply, transaction.publishes.last_mut())
+        {
+            let bytes: usize =
+                queues.iter().map(|queue| size_of_val(queue) + queue.name.len()).sum();
+            last.queues = Some(queues);
             transaction.bytes += bytes;
             self.uncommitted += bytes;
         }
@@ -229,11 +230,7 @@ impl OpenConnection {
         reply: &Reply,
     ) -> Result<(), AmqpError> {
         let Reply::AtomicPublished(result) = reply else {
-            let error = if let Reply::Error(rejection) = reply {
-                transaction.error(rejection)
-            } else {
-                unexpected_reply()
-            };
+            let error = transaction.error(reply.error());
             transaction.abandon(cx);
             return Err(error);
         };

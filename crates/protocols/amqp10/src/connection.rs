@@ -223,15 +223,19 @@ impl Connection {
         }));
     }
 
-    /// Like [`Self::spawn`], for a single request.
+    /// Like [`Self::spawn`], for a single request that has no result.
     pub(crate) fn call(
         &mut self,
         request: Request,
-        complete: impl FnOnce(&mut Self, &mut Context<'_>, Reply) -> Result<(), Termination>
+        complete: impl FnOnce(
+            &mut Self,
+            &mut Context<'_>,
+            Result<(), RequestError>,
+        ) -> Result<(), Termination>
         + Send
         + 'static,
     ) {
-        self.spawn(|calls| async move { calls.call(request).await }, complete);
+        self.spawn(|calls| async move { calls.call(request).await.map(drop) }, complete);
     }
 
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Result<(), Termination> {
@@ -338,8 +342,10 @@ impl Connection {
             let text = format!("channel {channel} is in use or above the maximum of {CHANNEL_MAX}");
             return Err(error(ConnectionError::FramingError, text));
         }
-        self.sessions
-            .insert(channel, Session::begin(cx.out, channel, begin, self.client.frame_max));
+
+        let totals = self.node.channel_totals.clone();
+        let session = Session::begin(cx.out, channel, begin, self.client.frame_max, totals);
+        self.sessions.insert(channel, session);
         Ok(())
     }
 

@@ -14,8 +14,8 @@ use amqp10_codec::types::definitions::{LinkError, Role};
 use amqp10_codec::types::messaging::DeliveryState;
 use amqp10_codec::types::performatives::{Disposition, Flow};
 use broker_api::{
-    CreditChange, Delivery, DeliveryTag, Message, MessageEvent, Position, QueueRequest,
-    ReadRequest, Reply, RequestError, SessionRequest, Settlement, StreamRef,
+    ChannelTotals, CreditChange, Delivery, DeliveryTag, Message, MessageEvent, Position,
+    QueueRequest, ReadRequest, Reply, RequestError, SessionRequest, Settlement, StreamRef,
 };
 use bytes::{Bytes, BytesMut};
 
@@ -25,7 +25,6 @@ use crate::link::Link;
 use crate::message::{self, Attempt};
 use crate::session::{Session, Unsettled, for_tag, remaining};
 use crate::source::{Source, Stream};
-use crate::stats::DISCARDED_ANNOTATIONS;
 use crate::transaction::TransactionId;
 
 /// The maximum number of management responses that wait for credit on a link.
@@ -75,14 +74,14 @@ enum Outgoing {
 }
 
 /// Returns the effect of a delivery state, or `None` if the state is not an outcome (§3.4).
-fn settlement(state: &DeliveryState) -> Option<Settlement> {
+fn settlement(state: &DeliveryState, totals: &ChannelTotals) -> Option<Settlement> {
     match state {
         DeliveryState::Accepted(_) => Some(Settlement::Ack),
         DeliveryState::Rejected(_) => Some(Settlement::Reject),
         DeliveryState::Released(_) => Some(Settlement::RequeueUndelivered),
         DeliveryState::Modified(modified) => {
             if modified.message_annotations.as_ref().is_some_and(|all| !all.is_empty()) {
-                DISCARDED_ANNOTATIONS.add(1);
+                totals.discarded_annotations.add(1);
             }
             Some(match (modified.undeliverable_here, modified.delivery_failed) {
                 (Some(true), _) => Settlement::Reject,
@@ -90,7 +89,9 @@ fn settlement(state: &DeliveryState) -> Option<Settlement> {
                 _ => Settlement::RequeueUndelivered,
             })
         }
-        DeliveryState::TransactionalState(state) => settlement(&state.outcome.clone()?.into()),
+        DeliveryState::TransactionalState(state) => {
+            settlement(&state.outcome.clone()?.into(), totals)
+        }
         DeliveryState::Received(_) | DeliveryState::Declared(_) => None,
     }
 }
@@ -440,8 +441,8 @@ impl Connection {
         let session = session_of(&mut self.sessions, channel)?;
         let Disposition { role, first, last, settled, state, .. } = disposition;
         // The server settles the client's messages first, so a sender's disposition has no effect.
-        let outcome =
-            state.as_ref().and_then(settlement).or(settled.then_some(Settlement::Requeue));
+        let stated = state.as_ref().and_then(|state| settlement(state, &self.node.channel_totals));
+        let outcome = stated.or(settled.then_some(Settlement::Requeue));
         let (Role::Receiver, Some(outcome)) = (role, outcome) else { return Ok(()) };
         let range = [first, last.unwrap_or(first)];
         if range[1].wrapping_sub(first).cast_signed() < 0 {

@@ -44,7 +44,7 @@ mod tests;
 mod transaction;
 
 use amqp10_codec::frame::{AMQP_HEADER, SASL_HEADER};
-use broker_api::{Now, Peer, Protocol, Session};
+use broker_api::{Node, Now, Peer, Protocol, Session};
 use model::record::Record;
 
 /// The AMQP 1.0 protocol, which shares the listeners and the settings of AMQP 0-9-1.
@@ -72,8 +72,9 @@ impl Protocol for Amqp10 {
         message::own_fields(record)
     }
 
-    fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+    fn counters(&self, node: &Node) -> Vec<(&'static str, &'static str, u64)> {
         let help = "AMQP 1.0 outcomes whose message annotations were not stored.";
-        vec![("amqp_discarded_annotations_total", help, stats::DISCARDED_ANNOTATIONS.get())]
+        let count = node.channel_totals.discarded_annotations.get();
+        vec![("amqp_discarded_annotations_total", help, count)]
     }
 }

@@ -157,13 +157,9 @@ impl Lifecycle {
 
     fn on_authenticated(&mut self, cx: &mut Context<'_>, reply: Reply) -> Result<(), Close> {
         let Reply::Authenticated(identity) = reply else {
-            let cause = if let Reply::Error(cause) = reply {
-                cause
-            } else {
-                RequestError::PermissionDenied
-            };
+            let cause = reply.error();
             // Clients do not reconnect after the code for wrong credentials.
-            let is_final = cause == RequestError::PermissionDenied;
+            let is_final = *cause == RequestError::PermissionDenied;
             send::put_sasl_outcome(
                 cx.out.buffer(),
                 if is_final { SaslCode::Auth } else { SaslCode::SysTemp },

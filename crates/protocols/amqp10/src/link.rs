@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::rules::{AmqpError, Context, Resource, execute, reply_error};
+use amqp::rules::{AmqpError, Context, Resource, execute};
 use amqp_codec::{Method, ReplyCode, ShortStr, queue};
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::{
@@ -10,8 +10,8 @@ use amqp10_codec::types::definitions::{
 };
 use amqp10_codec::types::performatives::{Attach, Detach, Performative};
 use broker_api::{
-    Calls, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Reply, Request,
-    RequestError, Settlement,
+    Call, Calls, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Request, RequestError,
+    Settlement,
 };
 use bytes::Bytes;
 use model::budget::heap_bytes;
@@ -87,20 +87,18 @@ impl Topology {
         name: &ShortStr,
         creates: bool,
     ) -> Result<Option<QueueDeclaration>, AmqpError> {
-        let describe = || self.calls.call(QueueRequest::Describe(name.clone().into_bytes()));
+        let describe = || self.calls.call(Call::describe_queue(name.clone().into_bytes()));
         let mut reply = describe().await;
-        if creates && matches!(reply, Reply::Error(RequestError::NotFound)) {
+        if creates && matches!(reply, Err(RequestError::NotFound)) {
             let declare =
                 queue::Declare { queue: name.clone(), durable: true, ..Default::default() };
             self.execute(declare.into()).await?;
             reply = describe().await;
         }
-        if let Reply::Queue(status) = reply {
-            Ok(Some(status.declaration))
-        } else if let Reply::Error(RequestError::PermissionDenied | RequestError::Locked) = reply {
-            Ok(None)
-        } else {
-            Err(reply_error(&Resource::Queue(name.as_bytes()), &reply))
+        match reply {
+            Ok(status) => Ok(Some(status.declaration)),
+            Err(RequestError::PermissionDenied | RequestError::Locked) => Ok(None),
+            Err(cause) => Err(Resource::Queue(name.as_bytes()).rejected(&cause)),
         }
     }
 }
@@ -129,7 +127,7 @@ impl Attaching {
         let name = self.unique_name.clone().into_bytes();
         let queue = QueueDeclaration { name: name.clone(), exclusive: true, ..Default::default() };
         let reply = self.topology.calls.call(QueueRequest::Declare(Declare::Queue(queue))).await;
-        if let Reply::Error(cause) = reply {
+        if let Err(cause) = reply {
             let method = (queue::CLASS_ID, queue::Declare::METHOD_ID);
             return Err(Resource::Queue(&name).rejected(&cause).with_method(method));
         }
@@ -277,7 +275,7 @@ impl Connection {
             _ => (barrier(), None),
         };
         self.call(request, move |this, cx, reply| {
-            if let (Reply::Error(cause), Some(name)) = (reply, queue) {
+            if let (Err(cause), Some(name)) = (reply, queue) {
                 let method = (queue::CLASS_ID, queue::Delete::METHOD_ID);
                 detach.error = Some(
                     this.client.error(Resource::Queue(&name).rejected(&cause).with_method(method)),

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use amqp::rules::{self, AmqpError, ExchangeInfo, Resource, SaslResponse, reply_error};
+use amqp::rules::{self, AmqpError, ExchangeInfo, Resource, SaslResponse};
 use amqp_codec::{Method, ReplyCode, ShortStr, Table, TableRef, exchange, queue};
 use amqp10_codec::message::{Properties, Property, Section, Sections};
 use amqp10_codec::value::{self, Items, Value, Writer};
 use broker_api::{
-    AccessRequest, Authenticate, Authenticated, BindTarget, Calls, Node, Now, QueueRequest,
-    QueueStatus, QueueType, Reply, RequestError,
+    Authenticate, Authenticated, BindTarget, Call, Calls, Node, Now, QueueStatus, QueueType,
+    RequestError,
 };
 use bytes::{Bytes, BytesMut};
 use percent_encoding::percent_decode_str;
@@ -340,12 +340,12 @@ impl Handler {
     }
 
     async fn get_queue(&self, name: &ShortStr, status: u16) -> Outcome {
-        let reply = self.calls.call(QueueRequest::Describe(name.clone().into_bytes())).await;
-        if let Reply::Queue(queue) = &reply {
-            return Ok(Success::Map(status, self.describe_queue(queue)));
-        }
-        let error = reply_error(&Resource::Queue(name.as_bytes()), &reply);
-        Err(self.failure(error.with_method((queue::CLASS_ID, queue::Declare::METHOD_ID))))
+        let reply = self.calls.call(Call::describe_queue(name.clone().into_bytes())).await;
+        let queue = reply.map_err(|cause| {
+            let error = Resource::Queue(name.as_bytes()).rejected(&cause);
+            self.failure(error.with_method((queue::CLASS_ID, queue::Declare::METHOD_ID)))
+        })?;
+        Ok(Success::Map(status, self.describe_queue(&queue)))
     }
 
     fn describe_queue(&self, queue: &QueueStatus) -> Writer {
@@ -418,13 +418,12 @@ impl Handler {
         let (object, mut list) = (Resource::Exchange(spec.source.as_bytes()), Writer::default());
         let mut source = rules::predeclared(spec.source.as_bytes());
         if source.is_none() {
-            let request = QueueRequest::DescribeExchange(spec.source.clone().into_bytes());
-            let reply = self.calls.call(request).await;
-            if let Reply::Exchange(status) = &reply {
-                source = ExchangeInfo::of(&status.declaration);
-            } else if !matches!(reply, Reply::Error(RequestError::NotFound)) {
-                return Err(reply_error(&object, &reply));
-            }
+            let request = Call::describe_exchange(spec.source.clone().into_bytes());
+            source = match self.calls.call(request).await {
+                Ok(status) => ExchangeInfo::of(&status.declaration),
+                Err(RequestError::NotFound) => None,
+                Err(cause) => return Err(object.rejected(&cause)),
+            };
         }
         let Some(source) = source else { return Ok(Success::List(list)) };
         let target = match spec.is_to_queue {
@@ -435,8 +434,8 @@ impl Handler {
         let key = spec.routing_key.as_bytes();
         let first = rules::binding(&source, target, key, TableRef::default())?;
         let key_bytes = first.identity.len();
-        let reply = self.calls.call(QueueRequest::ListBindings(first)).await;
-        let Reply::Bindings(identities) = reply else { return Err(reply_error(&object, &reply)) };
+        let reply = self.calls.call(Call::list_bindings(first)).await;
+        let identities = reply.map_err(|cause| object.rejected(&cause))?;
         for identity in identities {
             let arguments = Table::checked(identity.slice(key_bytes..)).unwrap_or_default();
             spec.describe(&arguments, &mut list);
@@ -449,8 +448,8 @@ impl Handler {
         let token = body.as_bytes().ok_or_else(|| invalid("the body must be the token"))?;
         let credentials = SaslResponse::new(&self.caller.user, token).credentials();
         let request = Authenticate::new(credentials, self.caller.name.clone());
-        let reply = self.calls.call(AccessRequest::Authenticate(request)).await;
-        if let Reply::Authenticated(identity) = reply
+        let reply = self.calls.call(Call::authenticate(request)).await;
+        if let Ok(identity) = reply
             && (identity.user.is_empty() || identity.user == self.caller.user)
         {
             self.effect = Effect::LoginRenewed(identity);

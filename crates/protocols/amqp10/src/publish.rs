@@ -8,7 +8,6 @@
 //!
 //! A settled message cannot be rejected, so its link is detached with the error instead.
 
-use amqp::TOTALS;
 use amqp::rules::{AmqpError, Context, Resource, reply_error};
 use amqp_codec::ShortStr;
 use amqp10_codec::frame::Transfer;
@@ -373,7 +372,7 @@ impl Connection {
     /// end of the delay, when the client has got `accepted`.
     fn publish_if_exists(&mut self, queue: Bytes, number: u32, publish: Publish) {
         self.call(QueueRequest::Describe(queue).into(), move |this, cx, reply| {
-            if let Reply::Error(RequestError::NotFound) = reply {
+            if reply == Err(RequestError::NotFound) {
                 let unrouted = Published { matched: 0, queues: 0 };
                 this.on_published(cx, number, &Reply::Published(unrouted));
             } else {
@@ -457,8 +456,8 @@ impl Connection {
         );
         let count = last - first + 1;
         self.count(cx, channel, MessageEvent::Confirm, count as usize);
-        TOTALS.confirms_requested.add(count.into());
-        TOTALS.confirmed.add(count.into());
+        self.node.channel_totals.confirms_requested.add(count.into());
+        self.node.channel_totals.confirmed.add(count.into());
     }
 
     pub(crate) fn reject(&mut self, cx: &mut Context<'_>, incoming: Incoming, error: Error) {

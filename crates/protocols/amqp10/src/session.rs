@@ -3,14 +3,14 @@
 //! All counters are serial numbers, which wrap around.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Instant;
 
-use amqp::TOTALS;
 use amqp::rules::{Context, settle};
 use amqp10_codec::send::{self, TRANSFER_OVERHEAD, TransferHead};
 use amqp10_codec::types::definitions::{Handle, SessionError};
 use amqp10_codec::types::performatives::{Begin, Flow, Performative};
-use broker_api::{DeliveryTag, MessageMeter, Outbox, Settlement};
+use broker_api::{ChannelTotals, DeliveryTag, MessageMeter, Outbox, Settlement};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
@@ -35,6 +35,8 @@ pub(crate) struct Unsettled {
 #[derive(Debug)]
 pub(crate) struct Session {
     channel: u16,
+    /// The counters of the server.
+    totals: Arc<ChannelTotals>,
     /// The number of message bytes that fit into a frame.
     payload_max: usize,
     /// The link numbers by handle. A link that the server has detached stays until the client answers.
@@ -69,7 +71,13 @@ pub(crate) fn for_tag(tag: DeliveryTag, settlement: Settlement) -> Settlement {
 
 impl Session {
     /// Creates a session and answers the client's begin.
-    pub(crate) fn begin(out: &mut Outbox, channel: u16, begin: &Begin, frame_max: usize) -> Self {
+    pub(crate) fn begin(
+        out: &mut Outbox,
+        channel: u16,
+        begin: &Begin,
+        frame_max: usize,
+        totals: Arc<ChannelTotals>,
+    ) -> Self {
         let answer = Begin {
             remote_channel: Some(channel),
             next_outgoing_id: 0,
@@ -81,9 +89,10 @@ impl Session {
             properties: None,
         };
         send::put(out.buffer(), channel, &Performative::Begin(answer));
-        TOTALS.channels_opened.add(1);
+        totals.channels_opened.add(1);
         Self {
             channel,
+            totals,
             payload_max: frame_max - TRANSFER_OVERHEAD,
             links: HashMap::new(),
             next_incoming_id: begin.next_outgoing_id,
@@ -238,7 +247,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        TOTALS.channels_closed.add(1);
+        self.totals.channels_closed.add(1);
     }
 }
 

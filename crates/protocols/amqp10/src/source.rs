@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use amqp::rules::{AmqpError, Resource, StreamReader, reply_error};
+use amqp::rules::{AmqpError, Resource, StreamReader};
 use amqp_codec::table::ArrayWriter;
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value as Field, basic};
 use amqp10_codec::Descriptor;
 use amqp10_codec::types::messaging::{self, DistributionMode, FilterSet, Modified, Outcome};
 use amqp10_codec::types::primitives::{Symbol, Value};
-use broker_api::{Consume, QueueRequest, Reply, RequestError, StartPosition, TailBatch};
+use broker_api::{Consume, QueueRequest, RequestError, StartPosition, TailBatch};
 use bytes::Bytes;
 
 use crate::address::{MANAGEMENT, Node, has, supported};
@@ -219,16 +219,17 @@ async fn open_queue(
         Stream { name: declaration.name, reader, filter, next_offset: 0, drain_offset: 0 };
     // The position is resolved first, so that the link gets every message after its attach.
     while let Some(read) = stream.reader.take_read(*number) {
-        let reply = topology.calls.call(read).await;
-        if let Reply::TailBatch(batch) = reply {
-            stream.on_read(batch);
-            break;
-        } else if let Reply::Error(RequestError::OutOfRange) = reply {
+        match topology.calls.call(read).await {
+            Ok(batch) => {
+                stream.on_read(batch);
+                break;
+            }
             // As in RabbitMQ, an offset beyond the end selects the next message.
-            stream.reader.seek(StartPosition::Next);
-        } else {
-            topology.calls.send_oneway(QueueRequest::Cancel(*number));
-            return Err(reply_error(&Resource::Queue(name.as_bytes()), &reply).with_method(CONSUME));
+            Err(RequestError::OutOfRange) => stream.reader.seek(StartPosition::Next),
+            Err(cause) => {
+                topology.calls.send_oneway(QueueRequest::Cancel(*number));
+                return Err(Resource::Queue(name.as_bytes()).rejected(&cause).with_method(CONSUME));
+            }
         }
     }
     Ok(Source::Stream(Box::new(stream)))
@@ -257,7 +258,7 @@ async fn consume(
         prefetch_ids: vec![prefetch_id],
         needs_credit: true,
     };
-    let Reply::Error(cause) = calls.call(QueueRequest::Consume(consume)).await else {
+    let Err(cause) = calls.call(QueueRequest::Consume(consume)).await else {
         return Ok(());
     };
     let resource = Resource::Queue(queue.as_bytes());

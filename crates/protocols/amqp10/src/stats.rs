@@ -1,11 +1,8 @@
 //! Reports the sessions of a connection as channels, for monitoring.
 
-use std::sync::LazyLock;
-
 use amqp::rules::Context;
 use broker_api::{ChannelDetails, ChannelStats, ConsumerStats, MessageEvent, SessionStats};
 use bytes::Bytes;
-use model::counter::Counter;
 
 use crate::connection::Connection;
 use crate::lifecycle::IDLE_TIMEOUT;
@@ -13,9 +10,6 @@ use crate::source::Source;
 
 /// Maximum number of sessions, and of consumers, that one connection reports.
 const REPORTED_MAX: usize = 128;
-
-/// The `modified` outcomes with annotations. A stored message cannot change, so they are discarded.
-pub(crate) static DISCARDED_ANNOTATIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 impl Connection {
     /// Counts events of a session.

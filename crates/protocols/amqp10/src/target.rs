@@ -2,14 +2,12 @@
 
 use std::time::Instant;
 
-use amqp::rules::{
-    self, AmqpError, ExchangeCache, ExchangeInfo, Resource, predeclared, reply_error,
-};
+use amqp::rules::{self, AmqpError, ExchangeCache, ExchangeInfo, Resource, predeclared};
 use amqp_codec::ShortStr;
 use amqp10_codec::types::messaging::{self, TargetArchetype};
 use amqp10_codec::types::primitives::Array;
 use amqp10_codec::types::transaction::{Coordinator, TxnCapability};
-use broker_api::{ExchangeDeclaration, Publish, QueueRequest, Reply, RequestError, WriteRequest};
+use broker_api::{Call, ExchangeDeclaration, Publish, RequestError, WriteRequest};
 use hashbrown::HashSet;
 use model::generated_names::topic_key_of_queue;
 use model::record::{Address, Record};
@@ -129,12 +127,10 @@ pub(crate) async fn look_up(
         }
         Node::Exchange { name, .. } if predeclared(name.as_bytes()).is_some() => Ok(None),
         Node::Exchange { name, .. } => {
-            let reply = topology
-                .calls
-                .call(QueueRequest::DescribeExchange(name.clone().into_bytes()))
-                .await;
+            let reply =
+                topology.calls.call(Call::describe_exchange(name.clone().into_bytes())).await;
             let resource = Resource::Exchange(name.as_bytes());
-            let Reply::Exchange(status) = reply else { return Err(reply_error(&resource, &reply)) };
+            let status = reply.map_err(|cause| resource.rejected(&cause))?;
             ExchangeInfo::of(&status.declaration).ok_or_else(|| resource.not_found())?;
             Ok(Some(status.declaration))
         }
@@ -178,7 +174,7 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
     if let (Target::Fixed(route), false) = (&target, requested.dynamic) {
         let probe = Box::new(Publish::new(route.address.clone(), Record::default()));
         let reply = attaching.topology.calls.call(WriteRequest::FindQueues(probe)).await;
-        if let Reply::Error(denied @ RequestError::PermissionDenied) = reply {
+        if let Err(denied @ RequestError::PermissionDenied) = reply {
             return Err(resource(&route.address).rejected(&denied));
         }
     }

@@ -12,8 +12,8 @@ use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome};
 use amqp10_codec::types::primitives::Binary;
 use amqp10_codec::types::transaction::{Declared, Discharge, TransactionError};
 use broker_api::{
-    AtomicPublish, Calls, DeliveryTag, Publish, QueueRequest, Reply, RequestError, Settle,
-    Settlement, WriteRequest, detach_record,
+    AtomicPublish, Calls, DeliveryTag, Publish, QueueRequest, RequestError, Settle, Settlement,
+    WriteRequest, detach_record,
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -144,8 +144,7 @@ fn queue_of(publish: &Publish) -> Option<&Bytes> {
 
 async fn missing_queue(calls: Calls, names: Vec<Bytes>) -> Option<Bytes> {
     for name in names {
-        if let Reply::Error(RequestError::NotFound) =
-            calls.call(QueueRequest::Describe(name.clone())).await
+        if let Err(RequestError::NotFound) = calls.call(QueueRequest::Describe(name.clone())).await
         {
             return Some(name);
         }
@@ -233,14 +232,14 @@ impl Connection {
         // The broker counts the messages from now on.
         self.transactions.bytes -= std::mem::take(&mut transaction.bytes);
         self.call(WriteRequest::PublishAtomic(Box::new(commit)).into(), move |this, cx, reply| {
-            if let Reply::Error(RequestError::OutOfRange) = reply {
+            if let Err(RequestError::OutOfRange) = reply {
                 this.fail_commit(
                     cx,
                     incoming,
                     id,
                     "a message that it settles has returned to its queue",
                 );
-            } else if let Reply::Error(cause) = reply {
+            } else if let Err(cause) = reply {
                 this.fail_commit(cx, incoming, id, &cause.to_string());
             } else {
                 this.transactions.open.remove(&id);

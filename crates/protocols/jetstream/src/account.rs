@@ -1,6 +1,6 @@
 //! `$JS.API.INFO`: the usage and limits of the account, which is the tenant of the connection.
 
-use broker_api::{InspectStreams, Node, ReadRequest, Reply, StreamDetail, StreamSelector};
+use broker_api::{Call, InspectStreams, Node, StreamDetail, StreamSelector};
 use serde_json::{Value, json};
 
 use crate::API_LEVEL;
@@ -19,7 +19,7 @@ const MAX_BYTES_EXCEEDED: ErrorCode =
 pub(crate) async fn info(cx: &mut TaskContext) -> ApiResult {
     let selector = StreamSelector::Page { overlapping: None, skip: 0, limit: 0 };
     let inspect = InspectStreams { selector, detail: StreamDetail::Usage };
-    let Reply::StreamDetails(page) = cx.call(ReadRequest::Inspect(inspect)).await else {
+    let Ok(page) = cx.call(Call::inspect_streams(inspect)).await else {
         return Err(ErrorCode::INSUFFICIENT_RESOURCES.into());
     };
     let (usage, limits) = (page.usage, &cx.peer.node.stream_limits);

@@ -15,7 +15,7 @@ pub(crate) mod output;
 mod relay;
 
 use broker_api::{
-    ConsumerError, ConsumerName, ConsumerOperation, ConsumerProgress, ConsumerRequest,
+    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerProgress, ConsumerRequest,
     ConsumerStatus, FixedSetting, PutMode, Reply, Request, RequestError,
 };
 use bytes::Bytes;
@@ -52,18 +52,18 @@ fn invalid(code: u16, description: impl std::fmt::Display) -> ApiError {
 
 /// The stream and the consumer that a request names.
 #[derive(Debug)]
-struct Target {
+pub(crate) struct Target {
     stream: StreamName,
     name: String,
 }
 
 impl Target {
-    fn new(stream: &str, name: &str) -> Self {
+    pub(crate) fn new(stream: &str, name: &str) -> Self {
         Self { stream: StreamName::parse(stream), name: name.to_owned() }
     }
 
-    fn request(&self, operation: ConsumerOperation) -> Request {
-        request(&self.stream, &self.name, operation)
+    fn consumer(&self) -> ConsumerName {
+        consumer_name(&self.stream, &self.name)
     }
 
     /// Executes an operation whose reply is `Done`.
@@ -72,17 +72,14 @@ impl Target {
         cx: &mut TaskContext,
         operation: ConsumerOperation,
     ) -> Result<(), ApiError> {
-        let reply = cx.call(self.request(operation)).await;
-        if matches!(reply, Reply::Done) { Ok(()) } else { Err(failure(self, &reply)) }
+        let reply = cx.call(request(&self.stream, &self.name, operation)).await;
+        reply.map(drop).map_err(|error| failure(self, &error))
     }
 
-    /// Executes an operation whose reply describes the consumer.
-    async fn status(
-        &self,
-        cx: &mut TaskContext,
-        operation: ConsumerOperation,
-    ) -> Result<ConsumerStatus, ApiError> {
-        described(self, cx.call(self.request(operation)).await)
+    async fn status(&self, cx: &mut TaskContext) -> Result<ConsumerStatus, ApiError> {
+        cx.call(Call::describe_consumer(self.consumer()))
+            .await
+            .map_err(|error| failure(self, &error))
     }
 }
 
@@ -123,13 +120,17 @@ pub(crate) enum Step {
     Relay(relay::Step),
 }
 
+/// The effect that a request with the configuration of a consumer may have.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Action {
+pub enum Action {
+    /// The consumer is created or changed.
     #[default]
     #[serde(rename = "")]
     CreateOrUpdate,
+    /// An existing consumer must have the same configuration.
     Create,
+    /// The consumer must exist.
     Update,
 }
 
@@ -235,20 +236,17 @@ pub(crate) async fn handle(
         ["CREATE", stream, ..] | ["DURABLE", "CREATE", stream, _] => {
             put(cx, parse_create(tokens, stream, body)?, number, identity).await
         }
-        ["INFO", stream, name] => {
-            let target = Target::new(stream, name);
-            let status = target.status(cx, ConsumerOperation::Describe).await?;
-            streams::check_name(&target.stream, status.partitions)?;
-            Ok(replicated_info(cx, &target.stream, &status))
-        }
+        ["INFO", stream, name] => describe(cx, &Target::new(stream, name)).await,
         ["DELETE", stream, name] => {
             Target::new(stream, name).execute(cx, ConsumerOperation::Delete).await?;
             Ok(json!({ "success": true }))
         }
         ["PAUSE", stream, name] => {
             let until = parse::<PauseRequest>(body)?.pause_until;
-            let operation = ConsumerOperation::Pause(config::pause_time(until.as_deref())?);
-            let status = Target::new(stream, name).status(cx, operation).await?;
+            let target = Target::new(stream, name);
+            let pause =
+                Call::pause_consumer(target.consumer(), config::pause_time(until.as_deref())?);
+            let status = cx.call(pause).await.map_err(|error| failure(&target, &error))?;
             let remaining = pause_remaining(&status, cx.unix_ms());
             let until = until.unwrap_or_else(|| Timestamp::ZERO.to_string());
             let mut response = json!({ "paused": remaining.is_some(), "pause_until": until });
@@ -288,6 +286,28 @@ fn identity_of(details: &broker_api::StreamDetails) -> String {
     format!("{:X}", details.created_ms)
 }
 
+pub(crate) async fn describe(cx: &mut TaskContext, target: &Target) -> ApiResult {
+    let status = target.status(cx).await?;
+    streams::check_name(&target.stream, status.partitions)?;
+    Ok(replicated_info(cx, &target.stream, &status))
+}
+
+/// Creates or updates a consumer from a configuration that a user of the admin API has written.
+pub(crate) async fn put_named(
+    cx: &mut TaskContext,
+    stream: &str,
+    name: &str,
+    config: &Value,
+    action: Action,
+) -> ApiResult {
+    // The limits on the size of a configuration apply to its text.
+    let mut config: Config = parse(config.to_string().as_bytes())?;
+    config.check_subject(name, false, "")?;
+
+    let request = CreateRequest { stream_name: stream.to_owned(), config, action, pedantic: false };
+    put(cx, request, 0, None).await
+}
+
 /// Creates or updates a consumer.
 async fn put(
     cx: &mut TaskContext,
@@ -324,11 +344,10 @@ async fn put(
         Action::Update => PutMode::Update,
     };
     let is_filtered = !config.filters.is_empty();
-    let reply = cx.call(target.request(ConsumerOperation::Put(Box::new(config), mode))).await;
-    if let Reply::Error(error) = &reply {
-        put_error(error, mode, is_filtered).map_or(Ok(()), Err)?;
-    }
-    let status = described(&target, reply)?;
+    let reply = cx.call(Call::put_consumer(target.consumer(), config, mode)).await;
+    let status = reply.map_err(|error| {
+        put_error(&error, mode, is_filtered).unwrap_or_else(|| failure(&target, &error))
+    })?;
     let mut response = if restarts && status.delivered.sequence > 0 {
         // An existing consumer must continue at its first unacknowledged message.
         reset(cx, &target, None).await?
@@ -341,9 +360,9 @@ async fn put(
     Ok(response)
 }
 
-async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>) -> ApiResult {
+pub(crate) async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>) -> ApiResult {
     target.execute(cx, ConsumerOperation::Reset(to)).await?;
-    let status = target.status(cx, ConsumerOperation::Describe).await?;
+    let status = target.status(cx).await?;
     let mut response = replicated_info(cx, &target.stream, &status);
     response["reset_seq"] = crate::name::sequence(status.ack_floor.offset).into();
     Ok(response)
@@ -352,11 +371,9 @@ async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>) -> ApiRes
 async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8]) -> ApiResult {
     let (stream, offset) = (StreamName::parse(stream), parse::<PageRequest>(body)?.offset);
     let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
-    let list = ConsumerOperation::List { skip: offset, limit, exact: !names_only };
-    let reply = cx.call(request(&stream, "", list)).await;
-    let Reply::Consumers(page) = reply else {
-        return Err(streams::failure(&stream, &reply, GENERAL));
-    };
+    let list = Call::list_consumers(consumer_name(&stream, ""), offset, limit, !names_only);
+    let reply = cx.call(list).await;
+    let page = reply.map_err(|error| streams::failure(&stream, &error, GENERAL))?;
     if let Some(first) = page.consumers.first() {
         streams::check_name(&stream, first.partitions)?;
     }
@@ -385,15 +402,8 @@ fn parse_create(tokens: &[&str], stream: &str, payload: &[u8]) -> Result<CreateR
     Ok(body)
 }
 
-/// Returns the consumer that the broker has described.
-fn described(target: &Target, reply: Reply) -> Result<ConsumerStatus, ApiError> {
-    let Reply::Consumers(mut page) = reply else { return Err(failure(target, &reply)) };
-    Ok(page.consumers.pop().ok_or(NOT_FOUND)?)
-}
-
-/// Converts an unsuccessful reply to an error.
-fn failure(target: &Target, reply: &Reply) -> ApiError {
-    let Reply::Error(error) = reply else { return GENERAL.into() };
+/// Converts an error of the broker.
+fn failure(target: &Target, error: &RequestError) -> ApiError {
     if *error == ConsumerError::NotFound.into() {
         NOT_FOUND.into()
     } else if *error == RequestError::OutOfRange {

@@ -13,7 +13,6 @@ use model::filter::Filter;
 use model::record::Record;
 use model::render;
 use model::subject::Subject;
-use serde_json::{Value, json};
 
 use crate::monitoring::stream_config;
 use crate::objects::{captured_publish, is_token, with_headers};
@@ -105,24 +104,7 @@ impl Bucket {
         format!("{STREAM_PREFIX}{}", self.name)
     }
 
-    /// Returns the configuration with which a NATS client would create the stream.
-    pub fn stream_config(&self, settings: &BucketSettings) -> Value {
-        json!({
-            "name": self.stream(),
-            "subjects": [self.subject_name(">")],
-            "max_msgs_per_subject": settings.history,
-            "max_age": settings.max_age_ms.unwrap_or(0).saturating_mul(1_000_000),
-            "max_bytes": settings.max_bytes.unwrap_or(0),
-            "max_msg_size": settings.max_value_bytes.unwrap_or(0),
-            "storage": if settings.is_in_memory { "memory" } else { "file" },
-            "discard": "new",
-            "deny_delete": true,
-            "allow_rollup_hdrs": true,
-            "allow_direct": true,
-        })
-    }
-
-    fn subject_name(&self, key: &str) -> String {
+    pub(crate) fn subject_name(&self, key: &str) -> String {
         format!("$KV.{}.{key}", self.subject_token)
     }
 

@@ -20,7 +20,7 @@
 //! advisory   $JS.EVENT.ADVISORY
 //! objects    the layout of an object store, for the HTTP API
 //! key_value  the layout of a key-value bucket, for the HTTP API
-//! local_call a request that the HTTP API makes for its caller
+//! admin      the operations of the HTTP API on consumers and buckets
 //! monitoring the descriptions in /jsz
 //! call       the input and output of a handler
 //! task       runs the handlers that are written as `async fn`
@@ -30,6 +30,7 @@
 //! ```
 
 mod account;
+pub mod admin;
 mod advisory;
 mod api;
 mod archive;
@@ -42,7 +43,6 @@ mod held_acks;
 mod ingest;
 mod json;
 pub mod key_value;
-mod local_call;
 mod messages;
 pub mod monitoring;
 mod name;
@@ -63,7 +63,6 @@ pub use error::{ApiError, ErrorCode};
 pub use held_acks::HeldAcks;
 pub use ingest::IncomingMessage;
 pub use json::{Timestamp, nanos_to_ms, parse_filter};
-pub use local_call::LocalCall;
 pub use name::{StreamName, offset, sequence};
 pub use publish::{PublishAck, PublishHeaders, never_expires, without_headers};
 pub use schedule::read_schedule;

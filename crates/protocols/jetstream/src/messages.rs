@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use broker_api::{
-    Action, FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, ReadRequest,
-    RecordBound, RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
+    Action, Call, FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, ReadRequest,
+    RecordBound, RecordSelector, Reply, Request, RequestError, StreamViolation,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::filter::{Filter, WildcardScope};
@@ -116,15 +116,15 @@ impl GetRequest {
         }
     }
 
-    fn to_request(&self, name: &StreamName, direct: bool) -> Result<Request, ApiError> {
-        Ok(Request::Read(ReadRequest::Records(GetRecords {
+    fn to_request(&self, name: &StreamName, direct: bool) -> Result<GetRecords, ApiError> {
+        Ok(GetRecords {
             stream: name.stream_ref(),
             partition: name.partition(),
             selector: self.selector()?,
             batch: self.is_batch().then_some(if self.batch > 0 { self.batch } else { u32::MAX }),
             max_bytes: if self.max_bytes > 0 { self.max_bytes } else { u64::MAX },
             direct,
-        })))
+        })
     }
 }
 
@@ -134,10 +134,8 @@ pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiRe
     if get.is_batch() || get.max_bytes > 0 {
         return Err(ErrorCode::BAD_REQUEST.into());
     }
-    let reply = cx.call(get.to_request(&name, false)?).await;
-    let Reply::Records(found) = reply else {
-        return Err(failure(&name, &reply, ErrorCode::STREAM_GENERAL));
-    };
+    let reply = cx.call(Call::get_records(get.to_request(&name, false)?)).await;
+    let found = reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_GENERAL))?;
     let found = found.records.first().ok_or(ErrorCode::NO_MESSAGE_FOUND)?;
     let mut message = json!({
         "subject": String::from_utf8_lossy(&render::nats::to_bytes(&found.subject)),
@@ -165,10 +163,8 @@ pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     // The name must not stand for a view or several partitions.
     describe_for(cx, Action::Purge, &name).await?;
     let purge = PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
-    let reply = cx.call(WriteRequest::Purge(purge)).await;
-    let Reply::StreamPurged(purged) = reply else {
-        return Err(failure(&name, &reply, ErrorCode::MESSAGE_DELETE));
-    };
+    let reply = cx.call(Call::purge_stream(purge)).await;
+    let purged = reply.map_err(|error| failure(&name, &error, ErrorCode::MESSAGE_DELETE))?;
     if purged.records == 0 {
         return Err(ErrorCode::SEQUENCE_NOT_FOUND.with(format_args!("sequence {seq} not found")));
     }
@@ -207,15 +203,11 @@ fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>
         }
     };
     let name = StreamName::parse(token);
-    let request = get.to_request(&name, true).map_err(|_| "Bad Request")?;
+    let read = get.to_request(&name, true).map_err(|_| "Bad Request")?;
     let (is_batch, is_multi_last) = (get.is_batch(), !get.multi_last.is_empty());
-    let retry = if let Request::Read(ReadRequest::Records(read)) = &request {
-        Some(read.clone())
-    } else {
-        None
-    };
+    let retry = Some(read.clone());
     let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last, retry };
-    Ok(Next::Request(request, Step::Direct(direct)))
+    Ok(Next::Request(ReadRequest::Records(read).into(), Step::Direct(direct)))
 }
 
 /// Continues a direct get with the broker's reply.
@@ -228,11 +220,11 @@ pub(crate) fn resume(cx: &mut Context<'_, '_>, step: Step, reply: Reply) -> Next
         // A deny grant forbids the subject, and the session has told the client.
         (Step::Direct(_), Reply::Done) => Next::Done,
         (Step::Direct(direct), Reply::Error(RequestError::NotFound)) if direct.retry.is_some() => {
-            Next::Request(find_mirror(&direct.name), Step::FindMirror(direct))
+            Next::Request(find_mirror(&direct.name).into(), Step::FindMirror(direct))
         }
         (Step::FindMirror(direct), reply) => direct.retry_on_mirror(cx, &reply),
         (Step::Direct(direct), reply) => {
-            direct.fail(cx, &reply);
+            direct.fail(cx, reply.error());
             Next::Done
         }
     }
@@ -256,7 +248,7 @@ impl DirectGet {
     fn retry_on_mirror(mut self, cx: &mut Context<'_, '_>, reply: &Reply) -> Next<Step> {
         let mirror = if let Reply::Service(found) = reply { found.payload() } else { Bytes::new() };
         let Some(read) = self.retry.take().filter(|_| !mirror.is_empty()) else {
-            self.fail(cx, &Reply::Error(RequestError::NotFound));
+            self.fail(cx, &RequestError::NotFound);
             return Next::Done;
         };
         self.name = StreamName { stream: mirror, suffix: None };
@@ -324,16 +316,16 @@ impl DirectGet {
         block.freeze()
     }
 
-    fn fail(&self, cx: &mut Context<'_, '_>, reply: &Reply) {
+    fn fail(&self, cx: &mut Context<'_, '_>, error: &RequestError) {
         // In nats-server, only a stream that allows direct gets subscribes to their subject.
         let no_responder = RequestError::Stream(StreamViolation::DirectDenied);
         let absent = [RequestError::NotFound, RequestError::Reserved, no_responder];
-        if matches!(reply, Reply::Error(error) if absent.contains(error)) {
+        if absent.contains(error) {
             respond_with_status(cx, 503, "");
-        } else if matches!(reply, Reply::Error(RequestError::Limit(_))) {
+        } else if matches!(error, RequestError::Limit(_)) {
             respond_with_status(cx, 413, "Too Many Results");
         } else {
-            let error = failure(&self.name, reply, ErrorCode::STREAM_GENERAL);
+            let error = failure(&self.name, error, ErrorCode::STREAM_GENERAL);
             respond_with_status(cx, error.code, &error.description);
         }
     }

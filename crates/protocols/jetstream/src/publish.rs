@@ -1,6 +1,6 @@
 //! The headers that control how a stream stores a message, and the publish acknowledgement.
 
-use broker_api::{Reply, RequestError, Rollup, StreamViolation, StreamWrite};
+use broker_api::{Limit, Reply, RequestError, Rollup, StreamViolation, StreamWrite};
 use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
 use model::record::Record;
@@ -195,14 +195,14 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
             | StreamViolation::PermanentFilters => failed.with(violation),
         });
     }
-    if *error == RequestError::Limit("records per stream") {
+    if *error == RequestError::Limit(Limit::RecordsPerStream) {
         Some(failed.with("maximum messages exceeded or maximum bytes exceeded"))
     } else if let RequestError::TooLarge(_) = error {
         Some(ErrorCode::MESSAGE_TOO_LARGE.into())
-    } else if *error == RequestError::Limit("bytes per write") {
+    } else if *error == RequestError::Limit(Limit::BytesPerWrite) {
         Some(failed.with("the message is too large, or its condition matches over 4,096 subjects"))
     } else {
-        let is_full = *error == RequestError::Limit("memory for the subjects of stored messages");
+        let is_full = *error == RequestError::Limit(Limit::MemoryForSubjects);
         (is_full || *error == RequestError::OverQuota).then(|| failed.with(error))
     }
 }

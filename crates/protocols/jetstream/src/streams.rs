@@ -10,9 +10,9 @@ pub(crate) mod mapping;
 pub(crate) mod sources;
 
 use broker_api::{
-    Action, Alter, ApiCall, InspectStreams, LISTED_MAX, Node, PurgeSelector, PurgeStream,
-    ReadRequest, Reply, Request, RequestError, StreamDetail, StreamDetails, StreamRequest,
-    StreamSelector, StreamViolation, WriteRequest,
+    Action, Alter, ApiCall, Call, InspectStreams, LISTED_MAX, Limit, Node, PurgeSelector,
+    PurgeStream, ReadRequest, Reply, RequestError, StreamDetail, StreamDetails, StreamPage,
+    StreamPurged, StreamRequest, StreamSelector, StreamViolation,
 };
 use model::filter::{Filter, WildcardScope};
 use serde::Deserialize;
@@ -58,21 +58,28 @@ struct PurgeRequest {
 }
 
 /// Returns the request for the settings and bounds of a stream. [`described`] reads its reply.
-pub(crate) fn describe(name: &StreamName) -> Request {
+pub(crate) fn describe(name: &StreamName) -> Call<StreamPage> {
     inspect(name, StreamDetail::Bounds)
 }
 
 /// Returns the stream that the broker has described.
 pub(crate) fn described(
     name: &StreamName,
-    reply: Reply,
+    reply: Result<StreamPage, RequestError>,
 ) -> Result<(StreamConfig, StreamDetails), ApiError> {
-    let Reply::StreamDetails(mut page) = reply else {
-        return Err(failure(name, &reply, ErrorCode::STREAM_GENERAL));
-    };
+    let mut page = reply.map_err(|error| failure(name, &error, ErrorCode::STREAM_GENERAL))?;
     let details = page.partitions.pop().ok_or(ErrorCode::STREAM_NOT_FOUND)?;
     check_name(name, details.declaration.partitions)?;
     Ok((StreamConfig::of(&details), details))
+}
+
+/// Like [`described`], for a state machine that has sent the request itself.
+pub(crate) fn described_in(
+    name: &StreamName,
+    reply: Reply,
+) -> Result<(StreamConfig, StreamDetails), ApiError> {
+    let (_, reader) = describe(name).into_parts();
+    described(name, reader.read(reply))
 }
 
 /// Looks up a stream that the client wants to change.
@@ -82,7 +89,7 @@ pub(crate) async fn describe_for(
     name: &StreamName,
 ) -> Result<(StreamConfig, StreamDetails), ApiError> {
     let reply = cx.call(describe(name)).await;
-    if matches!(reply, Reply::Error(RequestError::PermissionDenied)) {
+    if matches!(reply, Err(RequestError::PermissionDenied)) {
         cx.send_oneway(ReadRequest::ApiCall(ApiCall::Attempt(action, name.stream_ref())));
     }
     described(name, reply)
@@ -101,9 +108,8 @@ pub(crate) fn check_name(name: &StreamName, partitions: u32) -> Result<(), ApiEr
     }
 }
 
-/// Converts an unsuccessful reply to an error. `general` is the code of the failed operation.
-pub(crate) fn failure(name: &StreamName, reply: &Reply, general: ErrorCode) -> ApiError {
-    let Reply::Error(error) = reply else { return general.into() };
+/// Converts an error of the broker. `general` is the code of the failed operation.
+pub(crate) fn failure(name: &StreamName, error: &RequestError, general: ErrorCode) -> ApiError {
     if let RequestError::Overlap(other) = error {
         let other = StreamName { stream: other.clone(), suffix: None };
         let text = format_args!("subjects overlap with an existing stream: {other}");
@@ -118,7 +124,7 @@ pub(crate) fn failure(name: &StreamName, reply: &Reply, general: ErrorCode) -> A
         ErrorCode::STREAM_INVALID_CONFIG.with("detected cycle")
     } else if *error == RequestError::InvalidName {
         ErrorCode::STREAM_INVALID_CONFIG.with(format_args!("stream {name}: {error}"))
-    } else if matches!(error, RequestError::Limit(what) if what.starts_with("streams")) {
+    } else if let RequestError::Limit(Limit::StreamsPerTenant | Limit::StreamsPerUser) = error {
         ErrorCode::MAX_STREAMS.into()
     } else {
         ApiError::from_broker(error, general, format_args!("stream {name}"))
@@ -131,9 +137,9 @@ pub(crate) fn optional_filter(subject: &str) -> Result<Option<Filter>, ApiError>
     (!subject.is_empty()).then(|| parse_filter(subject).ok_or_else(invalid)).transpose()
 }
 
-pub(crate) fn inspect(name: &StreamName, detail: StreamDetail) -> Request {
+pub(crate) fn inspect(name: &StreamName, detail: StreamDetail) -> Call<StreamPage> {
     let selector = StreamSelector::One(name.stream_ref(), name.partition());
-    Request::Read(ReadRequest::Inspect(InspectStreams { selector, detail }))
+    Call::inspect_streams(InspectStreams { selector, detail })
 }
 
 pub(crate) const CONTENTS: StreamDetail = StreamDetail::Contents { subjects: None, deleted: false };
@@ -156,20 +162,29 @@ async fn with_progress(cx: &mut TaskContext, body: Value, streams: &[StreamDetai
 
 pub(crate) async fn create(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
     let (name, config) = parse_config(&cx.peer.node, token, body)?;
+    declare(cx, name, config).await
+}
+
+/// Creates a stream from the result of [`check_config`].
+pub(crate) async fn declare(
+    cx: &mut TaskContext,
+    name: StreamName,
+    config: Box<StreamConfig>,
+) -> ApiResult {
     config.check_create()?;
     let (max_bytes, is_memory) = config.size_limit();
     crate::account::check_stream(&cx.peer.node, max_bytes, is_memory)?;
     let declaration = config.declaration(&name, &cx.private)?;
     let reply = cx.call(StreamRequest::Declare(Box::new(declaration))).await;
-    if matches!(reply, Reply::Declared(_)) {
-        announce(cx, &name, StreamAction::Create);
-    } else if matches!(reply, Reply::Error(RequestError::Exists)) {
-        let existing = described(&name, cx.call(describe(&name)).await);
-        if !existing.is_ok_and(|(existing, _)| existing == *config) {
-            return Err(ErrorCode::STREAM_NAME_IN_USE.into());
+    match reply {
+        Ok(_) => announce(cx, &name, StreamAction::Create),
+        Err(RequestError::Exists) => {
+            let existing = described(&name, cx.call(describe(&name)).await);
+            if !existing.is_ok_and(|(existing, _)| existing == *config) {
+                return Err(ErrorCode::STREAM_NAME_IN_USE.into());
+            }
         }
-    } else {
-        return Err(failure(&name, &reply, ErrorCode::STREAM_CREATE));
+        Err(error) => return Err(failure(&name, &error, ErrorCode::STREAM_CREATE)),
     }
     let mut info = info_with(cx, &name, InfoRequest::default()).await?;
     info["did_create"] = true.into();
@@ -195,13 +210,11 @@ pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
         check_consumers(cx, &name, config.consumer_limits).await?;
     }
     let reply = cx.call(StreamRequest::Alter(Box::new(alter))).await;
-    if !matches!(reply, Reply::Declared(_)) {
-        return Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE));
-    }
+    reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_UPDATE))?;
     announce(cx, &name, StreamAction::Update);
     if sources::has_origins(&details) {
-        // This stops the former origins.
-        cx.call(sources::refresh([&name.stream])).await;
+        // This stops the former origins. The update is stored even if that fails.
+        let _ = cx.call(sources::refresh([&name.stream])).await;
     }
     info_with(cx, &name, InfoRequest::default()).await
 }
@@ -215,9 +228,7 @@ async fn check_consumers(
     let mut skip = 0;
     loop {
         let reply = cx.call(consumer_limits::list(name, skip)).await;
-        let Reply::Consumers(page) = reply else {
-            return Err(failure(name, &reply, ErrorCode::STREAM_UPDATE));
-        };
+        let page = reply.map_err(|error| failure(name, &error, ErrorCode::STREAM_UPDATE))?;
         consumer_limits::check(limits, &page.consumers)?;
         skip += page.consumers.len();
         if skip >= page.total {
@@ -269,10 +280,9 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
         if names_only { (NAMES_PAGE, StreamDetail::Bounds) } else { (LIST_PAGE, CONTENTS) };
     let overlapping = optional_filter(&subject)?;
     let selector = StreamSelector::Page { overlapping: overlapping.clone(), skip: offset, limit };
-    let reply = cx.call(ReadRequest::Inspect(InspectStreams { selector, detail })).await;
-    let Reply::StreamDetails(mut page) = reply else {
-        return Err(failure(&StreamName::parse("list"), &reply, ErrorCode::STREAM_GENERAL));
-    };
+    let reply = cx.call(Call::inspect_streams(InspectStreams { selector, detail })).await;
+    let mut page = reply
+        .map_err(|error| failure(&StreamName::parse("list"), &error, ErrorCode::STREAM_GENERAL))?;
     // Clients expect one stream for a subject, but the buffer of a site can overlap that stream.
     let is_buffer = |one: &StreamDetails| broker_api::is_site_buffer(&one.declaration.name);
     let has_other = overlapping.is_some_and(|subjects| {
@@ -296,9 +306,7 @@ pub(crate) async fn delete(cx: &mut TaskContext, token: &str) -> ApiResult {
     let name = whole_stream(token)?;
     let (_, details) = describe_for(cx, Action::Delete, &name).await?;
     let reply = cx.call(StreamRequest::Delete(name.stream_ref())).await;
-    if !matches!(reply, Reply::Deleted(_)) {
-        return Err(failure(&name, &reply, ErrorCode::STREAM_DELETE));
-    }
+    reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_DELETE))?;
     if sources::has_origins(&details) {
         cx.send_oneway(sources::refresh([&name.stream]));
     }
@@ -315,13 +323,11 @@ pub(crate) async fn purge(cx: &mut TaskContext, token: &str, body: &[u8]) -> Api
     // A removal must not apply to a view, or silently to the first of several partitions.
     describe_for(cx, Action::Purge, &name).await?;
     let mut reply = cx.call(purge_request(&name, filter.clone(), offset(seq), keep)).await;
-    if matches!(reply, Reply::Error(RequestError::OutOfRange)) {
+    if matches!(reply, Err(RequestError::OutOfRange)) {
         // The sequence is beyond the last message.
         reply = cx.call(purge_request(&name, filter, None, 0)).await;
     }
-    let Reply::StreamPurged(purged) = reply else {
-        return Err(failure(&name, &reply, ErrorCode::STREAM_PURGE));
-    };
+    let purged = reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_PURGE))?;
     Ok(json!({ "success": true, "purged": purged.records }))
 }
 
@@ -330,17 +336,17 @@ fn purge_request(
     filter: Option<Filter>,
     below: Option<u64>,
     keep: u64,
-) -> Request {
+) -> Call<StreamPurged> {
     let all = Filter::everything(WildcardScope::All);
     let selector = match filter.or((keep > 0).then_some(all)) {
         Some(filter) => PurgeSelector::Matching { filter, below, keep },
         None => PurgeSelector::Below(below),
     };
-    Request::Write(WriteRequest::Purge(PurgeStream {
+    Call::purge_stream(PurgeStream {
         stream: name.stream_ref(),
         partition: name.partition(),
         selector,
-    }))
+    })
 }
 
 /// Parses a name for a call that applies to all partitions.
@@ -363,6 +369,14 @@ pub(crate) fn parse_config(
     if config.name != token {
         return Err(ErrorCode::STREAM_MISMATCH.into());
     }
+    check_config(node, config)
+}
+
+/// Checks a configuration against the node's limits, and fills in its defaults.
+pub(crate) fn check_config(
+    node: &Node,
+    config: StreamConfig,
+) -> Result<(StreamName, Box<StreamConfig>), ApiError> {
     crate::cluster::check_replicas(node, config.num_replicas)?;
     config.placement.check(node)?;
     // Applications use the largest number to ask for no limit.
@@ -371,5 +385,5 @@ pub(crate) fn parse_config(
         let text = format!("max_msg_size exceeds {limit}; lower it, or raise that setting");
         return Err(ErrorCode::STREAM_INVALID_CONFIG.with(text));
     }
-    Ok((whole_stream(token)?, Box::new(config.normalized()?)))
+    Ok((whole_stream(&config.name)?, Box::new(config.normalized()?)))
 }

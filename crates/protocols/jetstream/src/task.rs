@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::task::Poll;
 
-use broker_api::{Calls, Peer, Reply, Request, RequestId, Task};
+use broker_api::{Call, Calls, Peer, Reply, Request, RequestError, RequestId, Task};
 use bytes::Bytes;
 use model::record::{Exchange, Record};
 use serde_json::Value;
@@ -26,9 +26,18 @@ pub(crate) struct TaskContext {
 }
 
 impl TaskContext {
+    /// Creates the context of a handler that runs without a session, and reads no messages.
+    pub(crate) fn local(peer: Peer, private: Exchange, calls: Calls, unix_ms: i64) -> Self {
+        let unix_ms = Arc::new(AtomicI64::new(unix_ms));
+        Self { peer, private, header_block: |_, _| Bytes::new(), calls, unix_ms }
+    }
+
     /// Executes a broker request. The exclusive borrow allows only one at a time.
-    pub(crate) fn call(&mut self, request: impl Into<Request>) -> impl Future<Output = Reply> {
-        self.calls.call(request.into())
+    pub(crate) fn call<T>(
+        &mut self,
+        call: impl Into<Call<T>>,
+    ) -> impl Future<Output = Result<T, RequestError>> {
+        self.calls.call(call)
     }
 
     /// Sends a request that gets no reply.

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use broker_api::{AccessRequest, Reply, RequestError};
+use broker_api::{Call, RequestError};
 use kafka_codec::messages::create_acls_request::AclCreation;
 use kafka_codec::messages::create_acls_response::AclCreationResult;
 use kafka_codec::messages::delete_acls_request::DeleteAclsFilter;
@@ -205,10 +205,12 @@ pub(crate) async fn describe(
     request: DescribeAclsRequest,
     cx: TaskContext,
 ) -> DescribeAclsResponse {
-    let reply = cx.call(AccessRequest::DescribePolicy).await;
-    let Reply::Policy(policy) = reply else {
-        let (error_code, error_message) = policy_request_error(reply);
-        return DescribeAclsResponse { error_code, error_message, ..Default::default() };
+    let policy = match cx.call(Call::describe_policy()).await {
+        Ok(policy) => policy,
+        Err(error) => {
+            let (error_code, error_message) = policy_request_error(&error);
+            return DescribeAclsResponse { error_code, error_message, ..Default::default() };
+        }
     };
     let acl_filter = AclFilter {
         resource: request.resource_type_filter,
@@ -314,7 +316,7 @@ pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> Creat
     if changes.is_empty() {
         return CreateAclsResponse { results, ..Default::default() };
     }
-    let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
+    let reply = cx.call(Call::change_policy(changes)).await;
     let outcomes = change_results(reply, result_indexes.len());
     for (result_index, (error_code, error_message)) in result_indexes.iter().zip(outcomes) {
         if let Some(result) = results.get_mut(*result_index) {
@@ -325,12 +327,14 @@ pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> Creat
 }
 
 pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> DeleteAclsResponse {
-    let reply = cx.call(AccessRequest::DescribePolicy).await;
-    let Reply::Policy(policy) = reply else {
-        let (error_code, error_message) = policy_request_error(reply);
-        let failed = DeleteAclsFilterResult { error_code, error_message, ..Default::default() };
-        let filter_results = vec![failed; request.filters.len()];
-        return DeleteAclsResponse { filter_results, ..Default::default() };
+    let policy = match cx.call(Call::describe_policy()).await {
+        Ok(policy) => policy,
+        Err(error) => {
+            let (error_code, error_message) = policy_request_error(&error);
+            let failed = DeleteAclsFilterResult { error_code, error_message, ..Default::default() };
+            let filter_results = vec![failed; request.filters.len()];
+            return DeleteAclsResponse { filter_results, ..Default::default() };
+        }
     };
     let Some((mut filter_results, changes)) = plan_deletion(&request.filters, &policy) else {
         let failed = DeleteAclsFilterResult {
@@ -342,7 +346,7 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
         return DeleteAclsResponse { filter_results, ..Default::default() };
     };
     if !changes.is_empty() {
-        let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
+        let reply = cx.call(Call::change_policy(changes)).await;
         let failure = change_results(reply, 1).into_iter().find(|(code, _)| *code != 0);
         if let Some(failure) = failure {
             for result in &mut filter_results {
@@ -431,18 +435,22 @@ fn remove_operation(grant: &Grant, operation: i8) -> Option<Grant> {
 }
 
 /// Returns the Kafka error code and message of each submitted change.
-pub(crate) fn change_results(reply: Reply, count: usize) -> Vec<(i16, Option<Text>)> {
-    if let Reply::PolicyChanged(results) = reply {
-        let codes = results.into_iter().map(|result| match result {
-            Ok(()) => (ErrorCode::None.into(), None),
-            Err(error) => {
-                let (code, reason) = change_error(&error);
-                (code.into(), Some(reason.into()))
-            }
-        });
-        return codes.collect();
-    }
-    vec![policy_request_error(reply); count]
+pub(crate) fn change_results(
+    reply: Result<Vec<Result<(), ChangeError>>, RequestError>,
+    count: usize,
+) -> Vec<(i16, Option<Text>)> {
+    let results = match reply {
+        Ok(results) => results,
+        Err(error) => return vec![policy_request_error(&error); count],
+    };
+    let codes = results.into_iter().map(|result| match result {
+        Ok(()) => (ErrorCode::None.into(), None),
+        Err(error) => {
+            let (code, reason) = change_error(&error);
+            (code.into(), Some(reason.into()))
+        }
+    });
+    codes.collect()
 }
 
 /// Maps a rejected policy change to a Kafka error code and message.
@@ -459,11 +467,10 @@ pub(crate) fn change_error(error: &ChangeError) -> (ErrorCode, String) {
 }
 
 /// Maps the rejection of a whole policy request to a Kafka error code and message.
-pub(crate) fn policy_request_error(reply: Reply) -> (i16, Option<Text>) {
-    let error = crate::error::from_reply(reply);
-    let (code, text) = if error == RequestError::UnknownOutcome {
+pub(crate) fn policy_request_error(error: &RequestError) -> (i16, Option<Text>) {
+    let (code, text) = if *error == RequestError::UnknownOutcome {
         (ErrorCode::RequestTimedOut, "the outcome of the request is unknown")
-    } else if error == RequestError::PermissionDenied {
+    } else if *error == RequestError::PermissionDenied {
         (
             ErrorCode::ClusterAuthorizationFailed,
             "permission denied: managing users, ACLs and quotas requires an admin grant",

@@ -5,8 +5,8 @@
 //! topic that inherits them.
 
 use broker_api::{
-    Alter, Durability, InspectStreams, Operation, ReadRequest, Reply, Request, RequestError,
-    Retention, StreamDetail, StreamRef, StreamRequest, StreamSelector, StreamStatus,
+    Alter, Call, Durability, InspectStreams, Operation, RequestError, Retention, StreamDetail,
+    StreamRef, StreamSelector, StreamStatus,
 };
 use kafka_codec::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
@@ -88,7 +88,8 @@ async fn alter_all(
     cx: &TaskContext,
 ) -> Vec<AlterConfigsResourceResponse> {
     let (mut resources, mut lookup_indexes, mut streams) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut seen, mut pending) = (hashbrown::HashSet::new(), Vec::new());
+    let mut seen = hashbrown::HashSet::new();
+    let mut commands = Vec::new();
     for (kind, name, mut changes) in named {
         let mut error = check_resource(kind, &name).err();
         if !seen.insert((kind, name.clone())) {
@@ -102,10 +103,12 @@ async fn alter_all(
             let verb = if replace_all { Verb::Replace } else { Verb::Alter };
             let changes = std::mem::take(&mut changes);
             let command = Command { verb, kind, name: name.clone(), changes, dry_run };
-            pending.push((resources.len(), cx.call(command.into_request(Operation::Configure))));
+            commands.push((resources.len(), cx.call(command.into_request(Operation::Configure))));
         }
         resources.push(Resource { kind, name, changes, error });
     }
+
+    let mut alterations = Vec::new();
     let mut streams = cx.streams(streams, false).await.into_iter();
     for at in lookup_indexes {
         let resource = &mut resources[at];
@@ -118,16 +121,20 @@ async fn alter_all(
         });
         let stream = StreamRef::Name(resource.name.bytes().clone());
         match check_flush(resource, cx).await.and(changed) {
-            Ok(retention) => pending.push((at, cx.call(alter_request(stream, retention, dry_run)))),
+            Ok(retention) => {
+                alterations.push((at, cx.call(alter_request(stream, retention, dry_run))))
+            }
             Err(error) => resource.error = Some(error),
         }
     }
-    for (at, reply) in pending {
-        let (resource, reply) = (&mut resources[at], reply.await);
-        if resource.kind != TOPIC {
-            resource.error = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed).err();
-        } else if !matches!(reply, Reply::Declared(_)) {
-            let error = error::from_reply(reply);
+
+    for (at, reply) in commands {
+        resources[at].error =
+            decode_reply(reply.await, ErrorCode::ClusterAuthorizationFailed).err();
+    }
+    for (at, reply) in alterations {
+        if let Err(error) = reply.await {
+            let resource = &mut resources[at];
             let stream = StreamRef::Name(resource.name.bytes().clone());
             let text = error::message(&error).unwrap_or_else(|| error.to_string());
             resource.error = Some((error::config_code(&error, &stream), text));
@@ -162,8 +169,8 @@ async fn check_flush(topic: &Resource, cx: &TaskContext) -> Result<(), ConfigErr
         return Ok(());
     }
     let selector = StreamSelector::One(StreamRef::Name(topic.name.bytes().clone()), 0);
-    let inspect = ReadRequest::Inspect(InspectStreams { selector, detail: StreamDetail::Bounds });
-    if let Reply::StreamDetails(page) = cx.call(inspect).await
+    let inspect = Call::inspect_streams(InspectStreams { selector, detail: StreamDetail::Bounds });
+    if let Ok(page) = cx.call(inspect).await
         && page.partitions.iter().any(|one| one.declaration.durability != Durability::Durable)
     {
         let text = "flush.messages and flush.ms cannot take effect, because the stream's durability \
@@ -173,14 +180,8 @@ async fn check_flush(topic: &Resource, cx: &TaskContext) -> Result<(), ConfigErr
     Ok(())
 }
 
-fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Request {
-    Request::Stream(StreamRequest::Alter(Box::new(Alter {
-        stream,
-        retention,
-        filters: None,
-        options: None,
-        dry_run,
-    })))
+fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Call<StreamStatus> {
+    Call::alter_stream(Alter { stream, retention, filters: None, options: None, dry_run })
 }
 
 /// Gives the brokers' new defaults to the topics that inherit them.
@@ -195,7 +196,7 @@ async fn apply_defaults(cx: &TaskContext) -> Result<(), ConfigError> {
     let alter =
         |status: StreamStatus| alter_request(StreamRef::Id(status.id), status.retention, false);
     for reply in cx.calls.call_all(streams.into_iter().map(alter).collect()).await {
-        if let Reply::Error(error) = reply
+        if let Err(error) = reply
             && error != RequestError::NotFound
         {
             let text =

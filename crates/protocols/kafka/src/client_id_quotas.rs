@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use broker_api::{Operation, Outbox, Reply, Request, RequestId};
+use broker_api::{Call, Operation, Outbox, Reply, RequestId};
+use bytes::Bytes;
 use kafka_codec::messages::alter_client_quotas_response as altered;
 use kafka_codec::messages::describe_client_quotas_request::ComponentData;
 use kafka_codec::messages::describe_client_quotas_response as described;
@@ -34,7 +35,7 @@ fn resource_name(client_id: Option<&Text>) -> Text {
 }
 
 /// Returns the request for the rates of all client ids.
-pub(crate) fn list_request() -> Request {
+pub(crate) fn list_request() -> Call<Bytes> {
     Command::new(Verb::List, CLIENT, Text::default()).into_request(Operation::InspectSettings)
 }
 
@@ -167,7 +168,8 @@ impl ClientThrottle {
     /// Handles the reply to a report.
     pub(crate) fn on_rates(&mut self, now: Instant, reply: Reply) {
         self.is_reporting = false;
-        let Ok(results) = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) else {
+        let Reply::Coordinator(body) = reply else { return };
+        let Ok(results) = decode_reply(Ok(body), ErrorCode::ClusterAuthorizationFailed) else {
             return;
         };
         let number = |name: &str| -> Option<u64> {

@@ -6,7 +6,7 @@
 //! DEVIATES: Kafka applies a rate to all connections of a user together; this server applies it to
 //! each connection.
 
-use broker_api::{AccessRequest, Reply};
+use broker_api::{Call, RequestError};
 use kafka_codec::messages::alter_client_quotas_request::{
     EntityData as Altered, EntryData, OpData,
 };
@@ -45,15 +45,17 @@ pub(crate) async fn describe(
 ) -> DescribeClientQuotasResponse {
     let names_clients = request.components.iter().any(|one| one.entity_type == CLIENT_ID);
     let wants_clients = names_clients || (request.components.is_empty() && !request.strict);
-    let users = (!names_clients).then(|| cx.call(AccessRequest::DescribePolicy));
+    let users = (!names_clients).then(|| cx.call(Call::describe_policy()));
     let clients = wants_clients.then(|| cx.call(client_id_quotas::list_request()));
     let mut response = DescribeClientQuotasResponse { entries: None, ..Default::default() };
     if let Some(reply) = users {
-        let reply = reply.await;
-        if let Reply::Policy(policy) = reply {
-            response.entries.get_or_insert_default().extend(entries(&request, &policy));
-        } else {
-            (response.error_code, response.error_message) = policy_request_error(reply);
+        match reply.await {
+            Ok(policy) => {
+                response.entries.get_or_insert_default().extend(entries(&request, &policy));
+            }
+            Err(error) => {
+                (response.error_code, response.error_message) = policy_request_error(&error);
+            }
         }
     }
     if let Some(reply) = clients {
@@ -125,14 +127,16 @@ pub(crate) async fn alter(
     if client_id_quotas::is_for_client_ids(&request) {
         return client_id_quotas::alter(request, cx).await;
     }
-    let failed = |reply| {
-        let (error_code, error_message) = policy_request_error(reply);
+    let failed = |error: RequestError| {
+        let (error_code, error_message) = policy_request_error(&error);
         build_response(
             request.entries.iter().map(|entry| (entry, error_code, error_message.clone())),
         )
     };
-    let reply = cx.call(AccessRequest::DescribePolicy).await;
-    let Reply::Policy(mut policy) = reply else { return failed(reply) };
+    let mut policy = match cx.call(Call::describe_policy()).await {
+        Ok(policy) => policy,
+        Err(error) => return failed(error),
+    };
     let (mut changes, mut submitted, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
     for (index, entry) in request.entries.iter().enumerate() {
         let changed = entry_to_change(entry, &policy).and_then(|change| {
@@ -145,8 +149,10 @@ pub(crate) async fn alter(
         outcomes.push(changed);
     }
     if !changes.is_empty() && !request.validate_only {
-        let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
-        let Reply::PolicyChanged(results) = reply else { return failed(reply) };
+        let results = match cx.call(Call::change_policy(changes)).await {
+            Ok(results) => results,
+            Err(error) => return failed(error),
+        };
         for (index, result) in submitted.into_iter().zip(results) {
             outcomes[index] = result.map_err(|error| change_error(&error));
         }

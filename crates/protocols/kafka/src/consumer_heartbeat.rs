@@ -3,7 +3,7 @@
 //! The coordinator does not know the topics. It tells the session what a member subscribes to, and
 //! the session looks that up with the member's permissions and sends the heartbeat again.
 
-use broker_api::{Operation, Reply, Request, StreamRequest};
+use broker_api::{Call, Operation, RequestError, StreamStatus};
 use bytes::Bytes;
 use kafka_codec::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
@@ -68,17 +68,20 @@ async fn find_subscribed(
     let (lookup, _) = lookup.ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let mut requests = look_up(lookup.names.iter().chain(&lookup.others).map(by_name));
     if !lookup.regex.is_empty() {
-        requests.push(Request::Stream(StreamRequest::Describe { streams: None, create: false }));
+        requests.push(Call::describe_streams(None, false));
     }
     resolve(&lookup, cx.calls.call_all(requests).await)
 }
 
 /// Combines the replies to the requests of a lookup.
-fn resolve(lookup: &Lookup, mut replies: Vec<Reply>) -> Result<Resolution, ErrorCode> {
+fn resolve(
+    lookup: &Lookup,
+    mut replies: Vec<Result<Vec<StreamStatus>, RequestError>>,
+) -> Result<Resolution, ErrorCode> {
     let mut resolution = Resolution { has_matches: !lookup.regex.is_empty(), ..Default::default() };
     if resolution.has_matches {
         let mut pattern = NamePattern::new(&lookup.regex)?;
-        let Some(Reply::Streams(all)) = replies.pop() else {
+        let Some(Ok(all)) = replies.pop() else {
             return Err(ErrorCode::CoordinatorNotAvailable);
         };
         // The default stream is left out, because its subjects are listed as topics of their own.

@@ -1,6 +1,6 @@
 //! DeleteRecords: advances the log start offset of partitions. The offset -1 deletes all records.
 
-use broker_api::{PurgeSelector, PurgeStream, Reply, StreamRef, WriteRequest};
+use broker_api::{Call, PurgeSelector, PurgeStream, StreamRef};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
@@ -44,14 +44,15 @@ pub(crate) async fn handle(
         pending,
         |&(topic, _, partition, below)| {
             let (stream, selector) = (streams[topic].clone(), PurgeSelector::Below(below));
-            WriteRequest::Purge(PurgeStream { stream, partition, selector }).into()
+            Call::purge_stream(PurgeStream { stream, partition, selector })
         },
         |&(topic, partition, ..), reply| {
             let result = &mut topics[topic].partitions[partition];
-            if let Reply::StreamPurged(purged) = reply {
-                result.low_watermark = signed(purged.first);
-            } else {
-                result.error_code = error::code(&error::from_reply(reply), &streams[topic]).into();
+            match reply {
+                Ok(purged) => result.low_watermark = signed(purged.first),
+                Err(error) => {
+                    result.error_code = error::code(&error, &streams[topic]).into();
+                }
             }
         },
     )

@@ -1,6 +1,6 @@
 //! DescribeConfigs and ListConfigResources for topics, groups and the brokers.
 
-use broker_api::{Node, Operation, Reply, Request, StreamRef, StreamRequest, StreamStatus};
+use broker_api::{Node, Operation, StreamRef, StreamStatus};
 use kafka_codec::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_codec::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
@@ -15,7 +15,7 @@ use kafka_codec::{ErrorCode, Text};
 use crate::error;
 use crate::metadata::{is_topic_name, text};
 use crate::placement::{Placement, is_node};
-use crate::settings::command::{Command, ConfigError, Verb, decode_reply};
+use crate::settings::command::{Command, ConfigError, Verb, config_error, decode_reply};
 use crate::settings::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, TOPIC};
 use crate::task::TaskContext;
 use crate::topic_config::{TopicConfig, fixed_entry};
@@ -160,12 +160,12 @@ pub(crate) async fn list(
         }
     }
     if wants(TOPIC) {
-        let list = Request::Stream(StreamRequest::Describe { streams: None, create: false });
-        let reply = cx.call(list).await;
-        if let Reply::Streams(streams) = reply {
-            streams.iter().for_each(|stream| add(TOPIC, text(&stream.name)));
-        } else if let Err((code, _)) = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
-            response.error_code = code.into();
+        match cx.all_streams(false).await {
+            Ok(streams) => streams.iter().for_each(|stream| add(TOPIC, text(&stream.name))),
+            Err(error) => {
+                let (code, _) = config_error(&error, ErrorCode::ClusterAuthorizationFailed);
+                response.error_code = code.into();
+            }
         }
     }
     if wants(GROUP) {

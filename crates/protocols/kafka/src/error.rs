@@ -1,6 +1,6 @@
 //! Maps broker errors to Kafka error codes. The code determines whether a client retries.
 
-use broker_api::{Reply, RequestError, StreamRef, StreamViolation};
+use broker_api::{RequestError, StreamRef, StreamViolation};
 use kafka_codec::ErrorCode;
 
 /// Returns the code for a rejected read, write or lookup of a stream.
@@ -111,16 +111,5 @@ pub(crate) fn unknown_topic(stream: &StreamRef) -> ErrorCode {
     match stream {
         StreamRef::Name(_) => ErrorCode::UnknownTopicOrPartition,
         StreamRef::Id(_) => ErrorCode::UnknownTopicId,
-    }
-}
-
-/// Extracts the error from a reply that is not the expected success. Any other reply is a bug in
-/// the broker and becomes a retriable error.
-pub(crate) fn from_reply(reply: Reply) -> RequestError {
-    if let Reply::Error(error) = reply {
-        error
-    } else {
-        debug_assert!(false, "unexpected reply: {reply:?}");
-        RequestError::StorageUnavailable
     }
 }

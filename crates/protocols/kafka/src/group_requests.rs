@@ -8,7 +8,7 @@
 //! returns a response body of the same version. A request for several groups becomes one command
 //! per group, so that groups can have different coordinators.
 
-use broker_api::{Operation, Reply, ReplyFuture, RequestError};
+use broker_api::{Operation, ReplyFuture, RequestError};
 use bytes::Bytes;
 use kafka_codec::messages::delete_groups_response::DeletableGroupResult;
 use kafka_codec::messages::describe_groups_response::DescribedGroup;
@@ -32,10 +32,10 @@ pub(crate) const UNAVAILABLE: ErrorCode = ErrorCode::CoordinatorNotAvailable;
 
 /// Returns the error code for a command that was rejected before the coordinator produced a
 /// response.
-pub(crate) fn coordinator_error(reply: &Reply) -> ErrorCode {
-    if let Reply::Error(RequestError::PermissionDenied) = reply {
+pub(crate) fn coordinator_error(error: &RequestError) -> ErrorCode {
+    if *error == RequestError::PermissionDenied {
         ErrorCode::GroupAuthorizationFailed
-    } else if let Reply::Error(RequestError::UnknownOutcome) = reply {
+    } else if *error == RequestError::UnknownOutcome {
         ErrorCode::RequestTimedOut
     } else {
         UNAVAILABLE
@@ -124,16 +124,14 @@ pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) ->
             return RequestStatus::NoResponse;
         }
     };
-    let reply = call_group(&group, api, cx.version(), &body, &cx).await;
-    if let Reply::Coordinator(body) = reply {
-        RequestStatus::EncodedResponse(body)
-    } else {
+    let code = match call_group(&group, api, cx.version(), &body, &cx).await {
+        Ok(body) => return RequestStatus::EncodedResponse(body),
         // The Java consumer fails if a membership request gets REQUEST_TIMED_OUT.
-        let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
-        let code = if is_unknown { UNAVAILABLE } else { coordinator_error(&reply) };
-        set_error_code(&mut fallback, code);
-        fallback.into()
-    }
+        Err(RequestError::UnknownOutcome) => UNAVAILABLE,
+        Err(error) => coordinator_error(&error),
+    };
+    set_error_code(&mut fallback, code);
+    fallback.into()
 }
 
 /// Submits an encoded request body to the group coordinator.
@@ -143,7 +141,7 @@ pub(crate) fn call_group<'a>(
     version: i16,
     body: &[u8],
     cx: &'a TaskContext,
-) -> ReplyFuture<'a> {
+) -> ReplyFuture<'a, Bytes> {
     cx.call(coordinate(group, operation_of(api), encoded_command(api, version, body, cx)))
 }
 
@@ -173,25 +171,25 @@ async fn call_groups(
             .push((call_group(&group, request.key(), version, &body.into_bytes(), cx), fallback));
     }
     for (reply, mut part) in pending {
-        let reply = reply.await;
-        if let Reply::Coordinator(body) = reply {
-            let decoded =
-                AnyResponse::decode(part.key(), cx.version(), body.clone(), &Limits::default());
-            if let Ok(AnyResponse::DeleteGroups(response)) = &decoded
-                && let Some(result) = response.results.first()
-            {
-                let topics = crate::internal::deleted_topics(response, cx.version(), &body);
-                crate::share_admin::delete_consumers(&result.group_id, &topics, cx);
+        match reply.await {
+            Ok(body) => {
+                let decoded =
+                    AnyResponse::decode(part.key(), cx.version(), body.clone(), &Limits::default());
+                if let Ok(AnyResponse::DeleteGroups(response)) = &decoded
+                    && let Some(result) = response.results.first()
+                {
+                    let topics = crate::internal::deleted_topics(response, cx.version(), &body);
+                    crate::share_admin::delete_consumers(&result.group_id, &topics, cx);
+                }
+                debug_assert!(
+                    decoded.is_ok(),
+                    "the coordinator responds in the version of the command"
+                );
+                if let Ok(decoded) = decoded {
+                    part = decoded;
+                }
             }
-            debug_assert!(
-                decoded.is_ok(),
-                "the coordinator responds in the version of the command"
-            );
-            if let Ok(decoded) = decoded {
-                part = decoded;
-            }
-        } else {
-            set_error_code(&mut part, coordinator_error(&reply));
+            Err(error) => set_error_code(&mut part, coordinator_error(&error)),
         }
         merge_response(&mut merged, part);
     }

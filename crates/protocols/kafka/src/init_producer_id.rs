@@ -1,6 +1,6 @@
 //! InitProducerId for idempotent producers. The coordinator handles transactional ones.
 
-use broker_api::{Reply, ServiceRequest};
+use broker_api::Call;
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::{InitProducerIdRequest, InitProducerIdResponse};
 
@@ -12,7 +12,7 @@ pub(crate) async fn handle(request: InitProducerIdRequest, cx: TaskContext) -> R
         return crate::transaction::init(id, &request, &cx).await;
     }
     // A producer that already has an ID gets a new one, because no state depends on the old ID.
-    let Reply::ProducerId(producer_id) = cx.call(ServiceRequest::InitProducerId).await else {
+    let Ok(producer_id) = cx.call(Call::init_producer_id()).await else {
         return error_response(ErrorCode::CoordinatorNotAvailable).into();
     };
     InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }.into()

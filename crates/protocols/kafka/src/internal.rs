@@ -4,8 +4,7 @@
 //! encoding.
 
 use broker_api::{
-    CoordinatorCommand, Operation, Read, ReadRequest, Reply, Request, RequestError, ServiceRequest,
-    StreamRef, StreamRequest, StreamStatus,
+    Call, CoordinatorCommand, Operation, Read, RequestError, StreamRef, StreamStatus,
 };
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -157,14 +156,9 @@ pub(crate) fn decode<T: Field>(bytes: Bytes) -> Option<(T, Bytes)> {
 }
 
 /// Builds the request that sends `command` to the coordinator. `key` is authorized for `operation`.
-pub(crate) fn coordinate(key: &Text, operation: Operation, command: Bytes) -> Request {
+pub(crate) fn coordinate(key: &Text, operation: Operation, command: Bytes) -> Call<Bytes> {
     let (coordinator, key) = (GROUP_MODULE.into(), key.bytes().clone());
-    Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
-        coordinator,
-        key,
-        operation,
-        command,
-    }))
+    Call::coordinator(CoordinatorCommand { coordinator, key, operation, command })
 }
 
 /// Encodes a Kafka request as a command, in the version of the client's request.
@@ -189,22 +183,31 @@ pub(crate) fn encoded_command(api: ApiKey, version: i16, body: &[u8], cx: &TaskC
 }
 
 /// Builds the request for a [`ShareCommand`].
-pub(crate) fn share_request(group: &Text, operation: Operation, command: &ShareCommand) -> Request {
+pub(crate) fn share_request(
+    group: &Text,
+    operation: Operation,
+    command: &ShareCommand,
+) -> Call<Bytes> {
     coordinate(group, operation, [encode(&SHARE_COMMAND), encode(command)].concat().into())
 }
 
 /// Returns the coordinator's reply. `denied` is the code for a missing permission.
-pub(crate) fn body(reply: Reply, denied: ErrorCode) -> Result<Bytes, ErrorCode> {
-    let is_denied = matches!(reply, Reply::Error(RequestError::PermissionDenied));
-    let Reply::Coordinator(body) = reply else {
-        return Err(if is_denied { denied } else { ErrorCode::CoordinatorNotAvailable });
-    };
-    Ok(body)
+pub(crate) fn body(
+    reply: Result<Bytes, RequestError>,
+    denied: ErrorCode,
+) -> Result<Bytes, ErrorCode> {
+    reply.map_err(|error| {
+        if error == RequestError::PermissionDenied {
+            denied
+        } else {
+            ErrorCode::CoordinatorNotAvailable
+        }
+    })
 }
 
 /// Decodes the coordinator's response to a Kafka request.
 pub(crate) fn response<M: Message>(
-    reply: Reply,
+    reply: Result<Bytes, RequestError>,
     version: i16,
     denied: ErrorCode,
 ) -> Result<M, ErrorCode> {
@@ -213,7 +216,7 @@ pub(crate) fn response<M: Message>(
 }
 
 /// Decodes the reply to a [`ShareCommand`]. The error is a Kafka error code.
-pub(crate) fn share_state(reply: Reply) -> Result<ShareState, i16> {
+pub(crate) fn share_state(reply: Result<Bytes, RequestError>) -> Result<ShareState, i16> {
     let state = decode::<ShareState>(body(reply, ErrorCode::GroupAuthorizationFailed)?);
     let (state, _) = state.ok_or(ErrorCode::CoordinatorNotAvailable)?;
     if state.error_code == 0 { Ok(state) } else { Err(state.error_code) }
@@ -230,12 +233,10 @@ pub(crate) fn deleted_topics(
 }
 
 /// Builds the requests that look up the distinct topics.
-pub(crate) fn look_up(topics: impl Iterator<Item = StreamRef>) -> Vec<Request> {
+pub(crate) fn look_up(topics: impl Iterator<Item = StreamRef>) -> Vec<Call<Vec<StreamStatus>>> {
     let mut seen = HashSet::new();
     let topics: Vec<_> = topics.filter(|topic| seen.insert(topic.clone())).collect();
-    let request = |part: &[StreamRef]| {
-        Request::Stream(StreamRequest::Describe { streams: Some(part.to_vec()), create: false })
-    };
+    let request = |part: &[StreamRef]| Call::describe_streams(Some(part.to_vec()), false);
     topics.chunks(TOPICS_PER_LOOKUP).map(request).collect()
 }
 
@@ -245,9 +246,9 @@ pub(crate) fn check_readable(
     topics: &[StreamRef],
     cx: &TaskContext,
 ) -> impl Future<Output = Vec<Result<(), ErrorCode>>> {
-    let reply = cx.call(ReadRequest::Batches(Read::permission_check(topics.iter().cloned())));
+    let reply = cx.call(Call::read(Read::permission_check(topics.iter().cloned())));
     async move {
-        let outcomes = if let Reply::Read(outcomes) = reply.await { outcomes } else { Vec::new() };
+        let outcomes = reply.await.unwrap_or_default();
         let mut results = outcomes.into_iter().map(|outcome| outcome.authorization());
         let next = |_| match results.next() {
             Some(Ok(())) => Ok(()),
@@ -267,10 +268,8 @@ pub(crate) fn by_name(name: &Text) -> StreamRef {
 pub(crate) struct FoundTopics(hashbrown::HashMap<StreamRef, Result<Topic, ErrorCode>>);
 
 impl FoundTopics {
-    /// Collects the replies to [`look_up`], and ignores all others.
-    pub(crate) fn new(replies: Vec<Reply>) -> Self {
-        let streams =
-            |reply| if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
+    /// Collects the replies to [`look_up`], without those that have failed.
+    pub(crate) fn new(replies: Vec<Result<Vec<StreamStatus>, RequestError>>) -> Self {
         let entry = |stream: StreamStatus| {
             let found = match &stream.error {
                 // The coordinator's shard has no leader, and only it knows whether the topic exists.
@@ -280,7 +279,7 @@ impl FoundTopics {
             };
             (stream.requested, found)
         };
-        Self(replies.into_iter().flat_map(streams).map(entry).collect())
+        Self(replies.into_iter().flat_map(Result::unwrap_or_default).map(entry).collect())
     }
 
     /// Looks up the topics of an offset commit. One that the client cannot consume has an error.

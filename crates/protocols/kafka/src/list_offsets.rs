@@ -1,6 +1,6 @@
 //! ListOffsets: finds the earliest offset, the latest offset or the exact record for a timestamp.
 
-use broker_api::{Position, ReadRequest, Reply, StreamRef};
+use broker_api::{Call, Position, StreamRef};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -72,13 +72,11 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
     }
     cx.call_each(
         pending,
-        |&(topic, _, number, position)| {
-            ReadRequest::ListOffset(streams[topic].clone(), number, position).into()
-        },
+        |&(topic, _, number, position)| Call::list_offset(streams[topic].clone(), number, position),
         |&(topic, partition, ..), reply| {
             let result = &mut topics[topic].partitions[partition];
-            if let Reply::Located(located) = reply {
-                if let Some(located) = located {
+            match reply {
+                Ok(Some(located)) => {
                     result.offset = signed(located.offset);
                     result.timestamp = located.timestamp_ms;
                     result.leader_epoch = LEADER_EPOCH;
@@ -86,8 +84,10 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                         result.old_style_offsets = vec![result.offset];
                     }
                 }
-            } else {
-                result.error_code = error::code(&error::from_reply(reply), &streams[topic]).into();
+                Ok(None) => {}
+                Err(error) => {
+                    result.error_code = error::code(&error, &streams[topic]).into();
+                }
             }
         },
     )

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{Reply, StreamRef};
+use broker_api::StreamRef;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use kafka_codec::messages::offset_commit_request::{
@@ -52,9 +52,10 @@ pub(crate) async fn handle(request: OffsetCommitRequest, cx: &TaskContext) -> Of
     }
     let version = cx.version().min(LAST_BY_NAME);
     let body = known.encode(version);
-    let reply = call_group(&known.group_id, ApiKey::OffsetCommit, version, &body, cx).await;
-    let fallback = coordinator_error(&reply);
-    commit.respond(if let Reply::Coordinator(body) = reply { Some(body) } else { None }, fallback)
+    match call_group(&known.group_id, ApiKey::OffsetCommit, version, &body, cx).await {
+        Ok(body) => commit.respond(Some(body), UNAVAILABLE),
+        Err(error) => commit.respond(None, coordinator_error(&error)),
+    }
 }
 
 impl OffsetCommit {

@@ -1,7 +1,6 @@
 //! OffsetDelete (KIP-496): checks that the client can read the topics, and forwards the request for
 //! those to the group coordinator.
 
-use broker_api::Reply;
 use kafka_codec::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
@@ -40,7 +39,10 @@ pub(crate) async fn handle(
     let (version, group) = (cx.version(), &request.group_id);
     let reply =
         call_group(group, ApiKey::OffsetDelete, version, &request.encode(version), &cx).await;
-    let Reply::Coordinator(body) = reply else { return failed(coordinator_error(&reply)) };
+    let body = match reply {
+        Ok(body) => body,
+        Err(error) => return failed(coordinator_error(&error)),
+    };
     let response = OffsetDeleteResponse::decode(body, version, &Limits::default());
     let mut response = response.unwrap_or_else(|_| failed(UNAVAILABLE));
     if response.error_code == 0 {

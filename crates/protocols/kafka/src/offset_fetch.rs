@@ -4,7 +4,8 @@
 //! offsets. The handler translates IDs to names, sends a version 9 request to the coordinator and
 //! translates the result back.
 
-use broker_api::{Reply, Request, RequestError, StreamRef};
+use broker_api::{Call, RequestError, StreamRef, StreamStatus};
+use bytes::Bytes;
 use hashbrown::HashMap;
 use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestTopics;
 use kafka_codec::messages::offset_fetch_response::{
@@ -25,10 +26,10 @@ type TopicNames = HashMap<Uuid, Text>;
 
 /// Executes topic lookups, and returns the names by topic ID, or `None` if it is unknown whether a
 /// topic exists.
-async fn find_names(lookups: Vec<Request>, cx: &TaskContext) -> Option<TopicNames> {
+async fn find_names(lookups: Vec<Call<Vec<StreamStatus>>>, cx: &TaskContext) -> Option<TopicNames> {
     let mut names = TopicNames::new();
     for reply in cx.calls.call_all(lookups).await {
-        let Reply::Streams(streams) = reply else { return None };
+        let streams = reply.ok()?;
         if streams.iter().any(|stream| stream.error == Some(RequestError::ShardUnavailable)) {
             return None;
         }
@@ -40,7 +41,7 @@ async fn find_names(lookups: Vec<Request>, cx: &TaskContext) -> Option<TopicName
 
 pub(crate) async fn fetch(request: OffsetFetchRequest, cx: &TaskContext) -> OffsetFetchResponse {
     let groups = fetch_groups(&request, cx).await.unwrap_or_else(|| {
-        let failure = || Reply::Error(RequestError::ShardUnavailable);
+        let failure = || Err(RequestError::ShardUnavailable);
         request.groups.iter().map(|group| group_result(&group.group_id, failure())).collect()
     });
     OffsetFetchResponse { groups, ..Default::default() }
@@ -95,9 +96,9 @@ async fn fetch_groups(
 }
 
 /// Returns the coordinator's result for a group, with topic names.
-fn group_result(id: &Text, reply: Reply) -> OffsetFetchResponseGroup {
-    let error_code = coordinator_error(&reply).into();
-    if let Reply::Coordinator(body) = reply
+fn group_result(id: &Text, reply: Result<Bytes, RequestError>) -> OffsetFetchResponseGroup {
+    let error_code = reply.as_ref().err().map_or(UNAVAILABLE, coordinator_error).into();
+    if let Ok(body) = reply
         && let Ok(mut response) =
             OffsetFetchResponse::decode(body, LAST_BY_NAME, &Limits::default())
         && let Some(group) = response.groups.pop()

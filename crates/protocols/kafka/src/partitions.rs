@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broker_api::{
-    AddPartitions, InspectStreams, Node, Position, ReadRequest, Reply, RequestError, StreamDetail,
-    StreamRef, StreamRequest, StreamSelector,
+    AddPartitions, Call, InspectStreams, Node, Position, RequestError, StreamDetail, StreamRef,
+    StreamRequest, StreamSelector,
 };
 use kafka_codec::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_codec::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -51,7 +51,7 @@ pub(crate) async fn create(
         results.push(result);
     }
     for (at, reply) in pending {
-        let Reply::Error(cause) = reply.await else { continue };
+        let Err(cause) = reply.await else { continue };
         let result = &mut results[at];
         let stream = StreamRef::Name(result.name.bytes().clone());
         result.error_code = error::declare_code(&cause, &stream).into();
@@ -94,8 +94,8 @@ pub(crate) async fn describe_log_dirs(
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip, limit: u32::MAX };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        let reply = cx.call(ReadRequest::Inspect(inspect)).await;
-        let Reply::StreamDetails(page) = reply else {
+        let reply = cx.call(Call::inspect_streams(inspect)).await;
+        let Ok(page) = reply else {
             let error_code = ErrorCode::KafkaStorageError.into();
             return DescribeLogDirsResponse { error_code, ..Default::default() };
         };
@@ -150,13 +150,13 @@ pub(crate) async fn find_epoch_ends(
     cx.call_each(
         pending,
         |&(topic, _, number, _)| {
-            ReadRequest::ListOffset(streams[topic].clone(), number, Position::HighWatermark).into()
+            Call::list_offset(streams[topic].clone(), number, Position::HighWatermark)
         },
         |&(topic, partition, _, epoch), reply| {
             let result = &mut topics[topic].partitions[partition];
-            if let Reply::Error(cause) = &reply {
+            if let Err(cause) = &reply {
                 result.error_code = error::code(cause, &streams[topic]).into();
-            } else if let Reply::Located(Some(end)) = reply
+            } else if let Ok(Some(end)) = reply
                 && (0..=leader_epoch(cx.node())).contains(&epoch)
             {
                 (result.leader_epoch, result.end_offset) = (epoch, signed(end.offset));

@@ -286,7 +286,7 @@ impl PendingRequest for PendingProduce {
                 "the batch follows one that has failed; send both again in order",
             ));
         } else if !matches!(reply, Reply::Published(_)) {
-            let rejected = error::from_reply(reply);
+            let rejected = reply.error().clone();
             // After a failover, this node forwards to the next leader.
             let is_failover =
                 matches!(rejected, RequestError::UnknownOutcome | RequestError::ShardUnavailable);

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broker_api::{
-    MovePartition, Reply, RequestError, ShardId, StreamRef, StreamRequest, StreamStatus,
+    Call, MovePartition, RequestError, ShardId, StreamRef, StreamRequest, StreamStatus,
 };
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::alter_partition_reassignments_request::ReassignablePartition;
@@ -74,7 +74,7 @@ async fn reassign(
         None => None,
     };
     let request = MovePartition { stream: stream.name.clone(), partition, to };
-    let Reply::Error(cause) = cx.call(StreamRequest::Move(request)).await else { return Ok(()) };
+    let Err(cause) = cx.call(StreamRequest::Move(request)).await else { return Ok(()) };
     Err(if let RequestError::InvalidRecord(reason) = cause {
         (ErrorCode::InvalidReplicaAssignment, reason.to_owned())
     } else if cause == RequestError::PermissionDenied {
@@ -121,7 +121,7 @@ pub(crate) async fn list(
     request: ListPartitionReassignmentsRequest,
     cx: TaskContext,
 ) -> ListPartitionReassignmentsResponse {
-    let Reply::Moves(moves) = cx.call(StreamRequest::ListMoves).await else {
+    let Ok(moves) = cx.call(Call::list_moves()).await else {
         let error_code = ErrorCode::KafkaStorageError.into();
         return ListPartitionReassignmentsResponse { error_code, ..Default::default() };
     };

@@ -157,7 +157,7 @@ impl PendingRequest for PendingSaslAuthenticate {
         } else if let Reply::Challenge(challenge) = reply {
             (SaslState::MechanismSelected(mechanism), with_bytes(challenge))
         } else {
-            let text = failure_message(mechanism, &error::from_reply(reply));
+            let text = failure_message(mechanism, reply.error());
             (SaslState::Failed, error_response(ErrorCode::SaslAuthenticationFailed, &text))
         };
         *cx.sasl = state;

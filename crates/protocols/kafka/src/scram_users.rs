@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{AccessRequest, Reply};
+use broker_api::Call;
 use kafka_codec::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
 use kafka_codec::messages::describe_user_scram_credentials_response::{
     CredentialInfo, DescribeUserScramCredentialsResult,
@@ -31,11 +31,14 @@ pub(crate) async fn describe(
     // An empty list requests all users.
     let names: Vec<_> =
         request.users.unwrap_or_default().into_iter().map(|user| user.name).collect();
-    let reply = cx.call(AccessRequest::DescribePolicy).await;
+    let reply = cx.call(Call::describe_policy()).await;
     let mut response = DescribeUserScramCredentialsResponse::default();
-    let Reply::Policy(policy) = reply else {
-        (response.error_code, response.error_message) = policy_request_error(reply);
-        return response;
+    let policy = match reply {
+        Ok(policy) => policy,
+        Err(error) => {
+            (response.error_code, response.error_message) = policy_request_error(&error);
+            return response;
+        }
     };
     if names.is_empty() {
         let described = policy.users_after("").map(|user| describe_user(user));
@@ -130,26 +133,29 @@ pub(crate) async fn alter(
         return build_response(outcomes);
     }
     let (users, changes): (Vec<String>, _) = changes.into_iter().unzip();
-    let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
-    if let Reply::PolicyChanged(results) = reply {
-        for (user, result) in users.iter().zip(results) {
-            let Err(error) = result else { continue };
-            let (code, reason) = match change_error(&error) {
-                (ErrorCode::InvalidRequest, reason) => (ErrorCode::UnacceptableCredential, reason),
-                other => other,
-            };
-            outcomes.entry(user.clone()).or_default().get_or_insert((code, reason));
+    let results = match cx.call(Call::change_policy(changes)).await {
+        Ok(results) => results,
+        Err(error) => {
+            let (error_code, error_message) = policy_request_error(&error);
+            let results = outcomes.into_keys().map(|user| AlterUserScramCredentialsResult {
+                user: user.into(),
+                error_code,
+                error_message: error_message.clone(),
+            });
+            let results = results.collect();
+            return AlterUserScramCredentialsResponse { results, ..Default::default() };
         }
-        return build_response(outcomes);
+    };
+
+    for (user, result) in users.iter().zip(results) {
+        let Err(error) = result else { continue };
+        let (code, reason) = match change_error(&error) {
+            (ErrorCode::InvalidRequest, reason) => (ErrorCode::UnacceptableCredential, reason),
+            other => other,
+        };
+        outcomes.entry(user.clone()).or_default().get_or_insert((code, reason));
     }
-    let (error_code, error_message) = policy_request_error(reply);
-    let results = outcomes.into_keys().map(|user| AlterUserScramCredentialsResult {
-        user: user.into(),
-        error_code,
-        error_message: error_message.clone(),
-    });
-    let results = results.collect();
-    AlterUserScramCredentialsResponse { results, ..Default::default() }
+    build_response(outcomes)
 }
 
 fn build_response(outcomes: Outcomes) -> AlterUserScramCredentialsResponse {

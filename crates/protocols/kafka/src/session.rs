@@ -323,8 +323,8 @@ impl KafkaSession {
             (self.sasl, self.login_deadline) = (SaslState::Authenticated, None);
             return Ok(());
         }
-        let error = crate::error::from_reply(reply);
-        Err(Close::Rejected(if error == RequestError::PermissionDenied {
+        let error = reply.error();
+        Err(Close::Rejected(if *error == RequestError::PermissionDenied {
             "authentication required: the client used neither SASL nor the certificate of an \
              allowed user; see security.certificate_user"
                 .to_owned()

@@ -2,8 +2,9 @@
 //! operate on the shared consumers of a group.
 
 use broker_api::{
-    ConsumerError, ConsumerOperation, ConsumerStart, ConsumerState, ConsumerStatus, Isolation,
-    Operation, Position, PutMode, ReadRequest, Reply, Request, RequestError, StreamRef,
+    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerStart, ConsumerState,
+    ConsumerStatus, Isolation, Located, Operation, Position, PutMode, Request, RequestError,
+    StreamRef,
 };
 use bytes::Bytes;
 use kafka_codec::messages::alter_share_group_offsets_response::{
@@ -37,8 +38,8 @@ use crate::task::TaskContext;
 const DESCRIBED_MAX: usize = 10_000;
 
 /// Returns the code of a failed operation on a consumer. A missing consumer is no failure.
-fn code_of(reply: &Reply, topic: &Text) -> i16 {
-    let Reply::Error(error) = reply else { return 0 };
+fn code_of<T>(reply: &Result<T, RequestError>, topic: &Text) -> i16 {
+    let Err(error) = reply else { return 0 };
     match *error == RequestError::Consumer(ConsumerError::NotFound) {
         true => 0,
         false => error::code(error, &by_name(topic)).number(),
@@ -78,7 +79,7 @@ pub(crate) async fn describe(
             requests.extend(topic.partitions.iter().map(|partition| {
                 let name =
                     consumer_name(&group.group_id, &topic.topic_name, partition.partition_index);
-                operate(&name, ConsumerOperation::Describe)
+                Call::describe_consumer(name)
             }));
         }
     }
@@ -92,7 +93,7 @@ pub(crate) async fn describe(
                 if let Some(status) = own_status(&reply) {
                     let mut backlog = status.backlog;
                     if let Some(end) = end
-                        && let Reply::Located(Some(end)) = end.await
+                        && let Ok(Some(end)) = end.await
                     {
                         backlog = end.offset.saturating_sub(status.delivered.offset);
                     }
@@ -104,7 +105,7 @@ pub(crate) async fn describe(
                         if status.pending == 0 { status.delivered } else { status.ack_floor };
                     partition.start_offset = signed(start.offset);
                     partition.lag = signed(backlog + status.pending);
-                } else if !matches!(reply, Reply::Error(RequestError::NotFound)) {
+                } else if !matches!(reply, Err(RequestError::NotFound)) {
                     partition.error_code = code_of(&reply, &topic.topic_name);
                 }
             }
@@ -120,17 +121,16 @@ pub(crate) async fn describe(
 }
 
 /// Returns the state of a share group's consumer from its description.
-fn own_status(reply: &Reply) -> Option<&ConsumerStatus> {
-    let Reply::Consumers(page) = reply else { return None };
-    page.consumers.first().filter(|_| !is_foreign(reply))
+fn own_status(reply: &Result<ConsumerStatus, RequestError>) -> Option<&ConsumerStatus> {
+    if is_foreign(reply) { None } else { reply.as_ref().ok() }
 }
 
 /// Returns the request for the end of a consumer's partition, if the consumer reads uncommitted
 /// records. Its lag is the distance to that end, as in Kafka.
-fn end_request(reply: &Reply) -> Option<ReadRequest> {
+fn end_request(reply: &Result<ConsumerStatus, RequestError>) -> Option<Call<Option<Located>>> {
     let ConsumerStatus { consumer, config, .. } = own_status(reply)?;
     let stream = StreamRef::Name(consumer.stream.clone());
-    let request = ReadRequest::ListOffset(stream, consumer.partition, Position::HighWatermark);
+    let request = Call::list_offset(stream, consumer.partition, Position::HighWatermark);
     (config.isolation == Some(Isolation::Uncommitted)).then_some(request)
 }
 
@@ -190,13 +190,13 @@ async fn list_partitions(
     groups
 }
 
-/// Returns one request for each partition that exists, given its new start offset.
-fn for_partitions(
+/// Calls `operation` with the consumer and the new start offset of each partition that exists.
+fn for_partitions<T>(
     request: &AlterShareGroupOffsetsRequest,
     found: &FoundTopics,
-    mut operation: impl FnMut(u64) -> ConsumerOperation,
-) -> Vec<Request> {
-    let mut requests = Vec::new();
+    mut operation: impl FnMut(ConsumerName, u64) -> T,
+) -> Vec<T> {
+    let mut results = Vec::new();
     for topic in &request.topics {
         let name = by_name(&topic.topic_name);
         for partition in topic
@@ -206,11 +206,10 @@ fn for_partitions(
         {
             let consumer =
                 consumer_name(&request.group_id, &topic.topic_name, partition.partition_index);
-            requests
-                .push(operate(&consumer, operation(partition.start_offset.max(0).unsigned_abs())));
+            results.push(operation(consumer, partition.start_offset.max(0).unsigned_abs()));
         }
     }
-    requests
+    results
 }
 
 pub(crate) async fn alter(
@@ -229,37 +228,49 @@ pub(crate) async fn alter(
         }
     };
     // A consumer that exists rejects this, and the import then moves it.
-    let creations = for_partitions(&request, &found, |offset| {
+    let creations = for_partitions(&request, &found, |consumer, offset| {
         let config = consumer_config(&state, ConsumerStart::Offset(offset));
-        ConsumerOperation::Put(Box::new(config), PutMode::Create)
+        Call::put_consumer(consumer, config, PutMode::Create)
     });
     cx.calls.call_all(creations).await;
-    let descriptions = for_partitions(&request, &found, |_| ConsumerOperation::Describe);
+    let descriptions =
+        for_partitions(&request, &found, |consumer, _| Call::describe_consumer(consumer));
     let mut described = cx.calls.call_all(descriptions).await.into_iter();
-    let imports = for_partitions(&request, &found, |next| {
+
+    // The consumer of another protocol gets no import.
+    let imports = for_partitions(&request, &found, |consumer, next| {
         if described.next().is_some_and(|reply| is_foreign(&reply)) {
-            return ConsumerOperation::Describe;
+            return None;
         }
         let state = ConsumerState { next, floor_offset: next, ..Default::default() };
-        ConsumerOperation::Import(Box::new(state))
+        Some(cx.call(operate(&consumer, ConsumerOperation::Import(Box::new(state)))))
     });
-    let mut replies = cx.calls.call_all(imports).await.into_iter();
+    let mut replies = Vec::with_capacity(imports.len());
+    for import in imports {
+        replies.push(match import {
+            Some(reply) => Some(reply.await),
+            None => None,
+        });
+    }
+
+    let mut replies = replies.into_iter();
     let mut response = AlterShareGroupOffsetsResponse::default();
     for topic in &request.topics {
         let name = by_name(&topic.topic_name);
         let partitions = topic.partitions.iter().map(|partition| {
             let mut error_message = None;
-            let error_code =
-                match found.partition(&name, partition.partition_index).map(|_| replies.next()) {
-                    Ok(Some(Reply::Done)) => 0,
-                    Ok(Some(reply)) if is_foreign(&reply) => {
-                        error_message = Some(Text::from(FOREIGN_MESSAGE));
-                        FOREIGN_CODE.number()
-                    }
-                    Ok(Some(Reply::Error(error))) => error::code(&error, &name).number(),
-                    Ok(_) => ErrorCode::CoordinatorNotAvailable.number(),
-                    Err(code) => code.number(),
-                };
+            let error_code = match found
+                .partition(&name, partition.partition_index)
+                .map(|_| replies.next().flatten())
+            {
+                Ok(Some(Ok(_))) => 0,
+                Ok(None) => {
+                    error_message = Some(Text::from(FOREIGN_MESSAGE));
+                    FOREIGN_CODE.number()
+                }
+                Ok(Some(Err(error))) => error::code(&error, &name).number(),
+                Err(code) => code.number(),
+            };
             AlterShareGroupOffsetsResponsePartition {
                 partition_index: partition.partition_index,
                 error_code,

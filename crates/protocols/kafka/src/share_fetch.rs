@@ -9,8 +9,9 @@
 use std::collections::BTreeMap;
 
 use broker_api::{
-    AckOutcome, Acquire, Acquired, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
-    Operation, PutMode, RangeOutcome, Reply, Request, RequestError, StreamRef,
+    AckOutcome, Acquire, Acquired, Call, ConsumerConfig, ConsumerError, ConsumerName,
+    ConsumerOperation, ConsumerStatus, Operation, PutMode, RangeOutcome, Request, RequestError,
+    StreamRef,
 };
 use bytes::Bytes;
 use kafka_codec::messages::share_acknowledge_response::{self, ShareAcknowledgeTopicResponse};
@@ -278,7 +279,7 @@ impl ShareFetch {
         let (first, others) = fetched.split_at(fetched.len().min(1));
         self.acquire(first, shares, cx).await;
         for (key, reply) in settlements {
-            if let Reply::Error(error) = reply.await {
+            if let Err(error) = reply.await {
                 self.result(key).acknowledge_error_code = code_of(&error, key).number();
             }
         }
@@ -356,7 +357,7 @@ impl ShareFetch {
         let reply = cx.call(internal::share_request(&self.key.0, Operation::Use, &command)).await;
         let state = internal::share_state(reply)?;
         self.apply_settings(&state, shares);
-        let descriptions = new.iter().map(|(_, name)| operate(name, ConsumerOperation::Describe));
+        let descriptions = new.iter().map(|(_, name)| Call::describe_consumer(name.clone()));
         let replies = cx.calls.call_all(descriptions.collect()).await;
         let puts =
             new.iter().zip(replies).map(|((_, name), reply)| put_consumer(name, &state, reply));
@@ -366,10 +367,10 @@ impl ShareFetch {
                 let result = self.result(key);
                 result.error_code = FOREIGN_CODE.number();
                 result.error_message = Some(Text::from(FOREIGN_MESSAGE));
-            } else if matches!(reply, Reply::Error(RequestError::Exists)) {
+            } else if matches!(reply, Err(RequestError::Exists)) {
                 // Another client has just created it. The next fetch checks its owner.
                 self.wait_ms = 0;
-            } else if let Reply::Error(error) = &reply {
+            } else if let Err(error) = &reply {
                 self.result(key).error_code = code_of(error, key).number();
             } else if let Some(session) = shares.lock().get_mut(&self.key) {
                 session.partitions.entry(key).and_modify(|partition| {
@@ -403,7 +404,7 @@ impl ShareFetch {
             };
             let request = shares.lock().get_mut(&self.key).and_then(|session| {
                 let consumer = session.partitions.get(key)?.consumer.as_ref()?;
-                Some(operate(consumer, ConsumerOperation::Acquire(acquire)))
+                Some(Call::acquire(consumer.clone(), acquire))
             });
             if let Some(request) = request {
                 let reply = cx.call(request).await;
@@ -432,23 +433,20 @@ impl ShareFetch {
     fn on_acquired(
         &mut self,
         key: PartitionKey,
-        reply: Reply,
+        reply: Result<Acquired, RequestError>,
         sessions: &mut ShareSessions,
         cx: &TaskContext,
     ) {
         // The records of a session that was closed meanwhile are released by their deadline.
         let Some(session) = sessions.get_mut(&self.key) else { return };
-        let Reply::Acquired(Acquired { batches, ranges, is_alone }) = reply else {
-            let error = error::from_reply(reply);
-            if matches!(
-                error,
-                RequestError::NotFound | RequestError::Consumer(ConsumerError::NotFound)
-            ) {
+        let Acquired { batches, ranges, is_alone } = match reply {
+            Ok(acquired) => acquired,
+            Err(RequestError::NotFound | RequestError::Consumer(ConsumerError::NotFound)) => {
                 // The next fetch looks up the topic and creates the consumer again.
                 session.partitions.entry(key).and_modify(|partition| partition.consumer = None);
                 return self.wait_ms = 0;
             }
-            return self.result(key).error_code = code_of(&error, key).number();
+            Err(error) => return self.result(key).error_code = code_of(&error, key).number(),
         };
         if ranges.is_empty() {
             return;
@@ -498,19 +496,22 @@ impl ShareFetch {
 
 /// Returns the request that creates a consumer, or gives it the group's current settings. `reply`
 /// describes the consumer.
-fn put_consumer(consumer: &ConsumerName, state: &ShareState, reply: Reply) -> Request {
+fn put_consumer(
+    consumer: &ConsumerName,
+    state: &ShareState,
+    reply: Result<ConsumerStatus, RequestError>,
+) -> Call<ConsumerStatus> {
     let wanted = consumer_config(state, start_of(state, consumer));
-    let existing = if let Reply::Consumers(mut page) = reply { page.consumers.pop() } else { None };
-    let operation = match existing.map(|status| status.config) {
-        None => ConsumerOperation::Put(Box::new(wanted), PutMode::Create),
+    let consumer = consumer.clone();
+    match reply.map(|status| status.config).ok() {
+        None => Call::put_consumer(consumer, wanted, PutMode::Create),
         // A consumer of another protocol is left alone, and the caller reports it.
-        Some(old) if !old.metadata.is_empty() => ConsumerOperation::Describe,
+        Some(old) if !old.metadata.is_empty() => Call::describe_consumer(consumer),
         Some(old) => match (ConsumerConfig { start: old.start, ..wanted }) {
-            config if config == old => ConsumerOperation::Describe,
-            config => ConsumerOperation::Put(Box::new(config), PutMode::Update),
+            config if config == old => Call::describe_consumer(consumer),
+            config => Call::put_consumer(consumer, config, PutMode::Update),
         },
-    };
-    operate(consumer, operation)
+    }
 }
 
 /// Splits acknowledgement batches into ranges with one outcome. Returns `None` if they are invalid.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker_api::{
     AckOutcome, AcquiredRange, ConsumerConfig, ConsumerName, ConsumerOperation, ConsumerRequest,
-    ConsumerStart, Isolation, Outbox, RangeOutcome, Reply, Request,
+    ConsumerStart, ConsumerStatus, Isolation, Outbox, RangeOutcome, Request, RequestError,
 };
 use bytes::Bytes;
 use kafka_codec::{ErrorCode, Text, Uuid};
@@ -240,9 +240,8 @@ pub(crate) const FOREIGN_CODE: ErrorCode = ErrorCode::PolicyViolation;
 pub(crate) const FOREIGN_MESSAGE: &str = "the topic has a consumer of another protocol with the name of this group; use another group ID";
 
 /// Returns `true` if a reply describes a consumer of another protocol. Only those have metadata.
-pub(crate) fn is_foreign(reply: &Reply) -> bool {
-    let Reply::Consumers(page) = reply else { return false };
-    page.consumers.iter().any(|status| !status.config.metadata.is_empty())
+pub(crate) fn is_foreign(reply: &Result<ConsumerStatus, RequestError>) -> bool {
+    reply.as_ref().is_ok_and(|status| !status.config.metadata.is_empty())
 }
 
 pub(crate) fn operate(consumer: &ConsumerName, operation: ConsumerOperation) -> Request {

@@ -4,13 +4,12 @@
 use std::task::Poll;
 
 use broker_api::{
-    Calls, Node, Peer, Reply, ReplyFuture, Request, RequestError, RequestId, Retention,
-    ServiceRequest, StreamRef, StreamRequest, StreamStatus, Task,
+    Call, Calls, Node, Peer, Reply, ReplyFuture, Request, RequestError, RequestId, Retention,
+    ServiceRequest, StreamRef, StreamStatus, Task,
 };
 use bytes::Bytes;
 use kafka_codec::{ApiKey, RequestHeader};
 
-use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 /// The number of broker requests that [`TaskContext::call_each`] has in flight. Each takes about 1 KiB.
@@ -26,16 +25,16 @@ pub(crate) struct TaskContext {
 
 impl TaskContext {
     /// Sends a request to the broker at once.
-    pub(crate) fn call(&self, request: impl Into<Request>) -> ReplyFuture<'_> {
-        self.calls.call(request.into())
+    pub(crate) fn call<T>(&self, call: impl Into<Call<T>>) -> ReplyFuture<'_, T> {
+        self.calls.call(call)
     }
 
     /// Sends one request for each item, [`CALLS_MAX`] at a time, and handles the replies in order.
-    pub(crate) async fn call_each<T>(
+    pub(crate) async fn call_each<T, R>(
         &self,
         items: Vec<T>,
-        request: impl Fn(&T) -> Request,
-        mut on_reply: impl FnMut(&T, Reply),
+        request: impl Fn(&T) -> Call<R>,
+        mut on_reply: impl FnMut(&T, Result<R, RequestError>),
     ) {
         for chunk in items.chunks(CALLS_MAX) {
             let requests = chunk.iter().map(&request).collect();
@@ -49,8 +48,8 @@ impl TaskContext {
         if streams.is_empty() {
             return Vec::new();
         }
-        let request = StreamRequest::Describe { streams: Some(streams.clone()), create };
-        described(self.call(request).await).unwrap_or_else(|error| {
+        let request = Call::describe_streams(Some(streams.clone()), create);
+        self.call(request).await.unwrap_or_else(|error| {
             let failed = |requested| StreamStatus {
                 requested,
                 name: Bytes::new(),
@@ -70,7 +69,7 @@ impl TaskContext {
         &self,
         with_subjects: bool,
     ) -> Result<Vec<StreamStatus>, RequestError> {
-        described(self.call(StreamRequest::Describe { streams: None, create: with_subjects }).await)
+        self.call(Call::describe_streams(None, with_subjects)).await
     }
 
     /// Returns the API version of the request.
@@ -82,10 +81,6 @@ impl TaskContext {
     pub(crate) fn node(&self) -> &Node {
         &self.peer.node
     }
-}
-
-fn described(reply: Reply) -> Result<Vec<StreamStatus>, RequestError> {
-    if let Reply::Streams(streams) = reply { Ok(streams) } else { Err(error::from_reply(reply)) }
 }
 
 #[derive(Debug)]

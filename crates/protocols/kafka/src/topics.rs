@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use broker_api::{
-    Action, ApiCall, Declared, Durability, Node, ReadRequest, Reply, RequestError,
-    StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
+    Action, ApiCall, Call, Durability, Node, ReadRequest, RequestError, StreamDeclaration,
+    StreamRef, StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use kafka_codec::messages::create_topics_request::CreatableTopic;
@@ -46,7 +46,7 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
         };
         match checked {
             Ok(declaration) => {
-                let reply = cx.call(StreamRequest::Declare(Box::new(declaration)));
+                let reply = cx.call(Call::declare_stream(declaration));
                 pending.push((topics.len(), reply));
             }
             Err((code, text)) => {
@@ -57,17 +57,19 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
         topics.push(result);
     }
     for (at, reply) in pending {
-        let (result, reply) = (&mut topics[at], reply.await);
-        if let Reply::Declared(Declared::Stream(status)) = reply {
-            result.topic_id = Uuid(status.id);
-            result.num_partitions = i32::try_from(status.partitions).unwrap_or(i32::MAX);
-            result.replication_factor = replication_factor(cx.node());
-            result.configs = Some(topic_config::created_topic_configs(&status, cx.node()));
-        } else {
-            let error = error::from_reply(reply);
-            let stream = StreamRef::Name(result.name.bytes().clone());
-            result.error_code = error::declare_code(&error, &stream).into();
-            result.error_message = error::message(&error).map(Text::from);
+        let result = &mut topics[at];
+        match reply.await {
+            Ok(status) => {
+                result.topic_id = Uuid(status.id);
+                result.num_partitions = i32::try_from(status.partitions).unwrap_or(i32::MAX);
+                result.replication_factor = replication_factor(cx.node());
+                result.configs = Some(topic_config::created_topic_configs(&status, cx.node()));
+            }
+            Err(error) => {
+                let stream = StreamRef::Name(result.name.bytes().clone());
+                result.error_code = error::declare_code(&error, &stream).into();
+                result.error_message = error::message(&error).map(Text::from);
+            }
         }
     }
     CreateTopicsResponse { topics, ..Default::default() }
@@ -187,7 +189,7 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
             Some(StreamStatus { error: Some(error), .. }) => {
                 if *error == RequestError::PermissionDenied {
                     let attempt = ApiCall::Attempt(Action::Delete, requested.clone());
-                    cx.call(ReadRequest::ApiCall(attempt)).await;
+                    let _denied = cx.call(ReadRequest::ApiCall(attempt)).await;
                 }
                 response.error_code = error::code(error, requested).into();
             }
@@ -201,10 +203,8 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
         responses.push(response);
     }
     for (at, reply) in pending {
-        let reply = reply.await;
-        if !matches!(reply, Reply::Deleted(_) | Reply::Done) {
-            responses[at].error_code =
-                error::code(&error::from_reply(reply), &requested[at]).into();
+        if let Err(error) = reply.await {
+            responses[at].error_code = error::code(&error, &requested[at]).into();
         }
     }
     responses.append(&mut invalid);

@@ -72,7 +72,7 @@ pub(crate) async fn end(request: EndTxnRequest, cx: TaskContext) -> RequestStatu
         // Clients treat the error as fatal and do not abort, so the transaction would block its
         // readers until it times out. It still does if the transactional id itself is denied.
         let abort = EndTxnRequest { committed: false, ..request.clone() };
-        cx.call(coordinate(id, Operation::Transact, command_of(&abort, &cx))).await;
+        let _ = cx.call(coordinate(id, Operation::Transact, command_of(&abort, &cx))).await;
     }
     error(code.number()).into()
 }

@@ -1,10 +1,7 @@
 //! DescribeTransactions, ListTransactions, DescribeProducers, and WriteTxnMarkers to abort a
 //! transaction (KIP-664).
 
-use broker_api::{
-    InspectStreams, Operation, ProducerDetails, ReadRequest, Reply, Request, StreamDetail,
-    StreamSelector,
-};
+use broker_api::{Call, Operation, ProducerDetails};
 use kafka_codec::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
@@ -94,11 +91,7 @@ pub(crate) async fn describe_producers(
     for topic in &mut request.topics {
         topic.partition_indexes.retain(|partition| seen.insert((topic.name.clone(), *partition)));
         requests.extend(topic.partition_indexes.iter().map(|partition| {
-            let selector = StreamSelector::One(by_name(&topic.name), partition.cast_unsigned());
-            Request::Read(ReadRequest::Inspect(InspectStreams {
-                selector,
-                detail: StreamDetail::Producers,
-            }))
+            Call::list_producers(by_name(&topic.name), partition.cast_unsigned())
         }));
     }
     let replies = cx.calls.call_all(requests).await;
@@ -106,11 +99,13 @@ pub(crate) async fn describe_producers(
     for topic in request.topics {
         let results = topic.partition_indexes.iter().zip(&mut replies).map(|(index, reply)| {
             let mut result = PartitionResponse { partition_index: *index, ..Default::default() };
-            if let Reply::Producers(producers) = reply {
-                result.active_producers = producers.iter().map(producer_state).collect();
-            } else {
-                result.error_code =
-                    error::code(&error::from_reply(reply), &by_name(&topic.name)).number();
+            match reply {
+                Ok(producers) => {
+                    result.active_producers = producers.iter().map(producer_state).collect();
+                }
+                Err(error) => {
+                    result.error_code = error::code(&error, &by_name(&topic.name)).number();
+                }
             }
             result
         });

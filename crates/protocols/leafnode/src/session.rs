@@ -322,17 +322,17 @@ impl LeafLinkSession {
         }
     }
 
-    fn on_peer_error(&mut self, text: &[u8]) -> Close {
-        let text = String::from_utf8_lossy(&text[..text.len().min(256)]);
-        let delay = if text.starts_with(LOOP_DETECTED) {
+    fn on_peer_error(&mut self, error: &[u8]) -> Close {
+        let error = String::from_utf8_lossy(&error[..error.len().min(256)]);
+        let delay = if error.starts_with(LOOP_DETECTED) {
             self.links.totals.loops.fetch_add(1, Ordering::Relaxed);
             LOOP_DELAY
-        } else if text.contains("Violation") || text.contains("Duplicate") {
+        } else if error.contains("Violation") || error.contains("Duplicate") {
             REFUSED_DELAY
         } else {
             Duration::ZERO
         };
-        let reason = format!("the other server reported {text:?}");
+        let reason = format!("the other server reported {error:?}");
         self.end = Some((reason.clone(), delay));
         Close::Rejected(reason)
     }

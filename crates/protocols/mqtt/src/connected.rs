@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use broker_api::{
-    Close, Delivery, DetachSession, DurableSubscription, Expiry, Matched, Outbox, Published,
+    Close, Delivery, DetachSession, DurableSubscription, Expiry, Limit, Matched, Outbox, Published,
     PutSessionState, Reply, Request, RequestError, RequestId, SendRetained, SessionAttached,
     SessionRequest, TailBatch,
 };
@@ -431,8 +431,8 @@ impl Connected {
         let TailBatch { number, next_offsets: offsets, .. } = batch;
         let reply = match self.subscription(number) {
             Some(_) if self.streams.as_slice().len() >= limits.max_stream_subscriptions => {
-                let limit = "stream subscriptions per connection";
-                model::reached_limits::report(limit);
+                let limit = Limit::StreamSubscriptionsPerConnection;
+                model::reached_limits::report(limit.name());
                 Reply::Error(RequestError::Limit(limit))
             }
             Some((text, granted)) => {

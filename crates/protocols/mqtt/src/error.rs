@@ -64,8 +64,8 @@ pub(crate) fn auth_failure(
 ) -> (ReasonCode, &'static str) {
     if let Reply::Error(RequestError::PermissionDenied) = reply {
         denied
-    } else if let Reply::Error(RequestError::Limit(reason)) = reply {
-        (ReasonCode::QuotaExceeded, reason)
+    } else if let Reply::Error(RequestError::Limit(limit)) = reply {
+        (ReasonCode::QuotaExceeded, limit.name())
     } else {
         (ReasonCode::ServerBusy, "authentication is temporarily unavailable; retry later")
     }

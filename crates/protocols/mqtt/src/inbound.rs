@@ -380,11 +380,7 @@ fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
     if let Reply::Published(published) = reply {
         return ReplyAction::Ack(success_code(*published));
     }
-    let cause = if let Reply::Error(rejection) = reply {
-        ErrorClass::of(rejection)
-    } else {
-        ErrorClass::Other
-    };
+    let cause = ErrorClass::of(reply.error());
     let (code, reason) = match cause {
         ErrorClass::Permission => return ReplyAction::Ack(ReasonCode::NotAuthorized),
         ErrorClass::Unmatched => return ReplyAction::Ack(ReasonCode::NoMatchingSubscribers),

@@ -423,11 +423,8 @@ impl Session {
         let Attaching { negotiated, clean, name, user, connack_properties, .. } = *attaching;
         let writer = negotiated.writer;
         let Reply::SessionAttached(attached) = reply else {
-            let (cause, reason) = if let Reply::Error(error) = &reply {
-                (ErrorClass::of(error), format!("failed to attach the session: {error}"))
-            } else {
-                (ErrorClass::Other, "failed to attach the session".to_owned())
-            };
+            let cause = ErrorClass::of(reply.error());
+            let reason = format!("failed to attach the session: {}", reply.error());
             let code = match cause {
                 ErrorClass::Permission => ReasonCode::NotAuthorized,
                 ErrorClass::Limit => ReasonCode::QuotaExceeded,

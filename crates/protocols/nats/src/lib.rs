@@ -39,9 +39,9 @@ use std::time::Duration;
 
 use broker_api::{Now, Peer, Protocol, Session, SlowReceiver};
 #[cfg(feature = "jetstream")]
-pub use jetstream::{LocalCall, StreamName, is_client_consumer};
+pub use jetstream::{StreamName, is_client_consumer};
 #[cfg(feature = "jetstream")]
-pub use jetstream::{key_value, monitoring, objects};
+pub use jetstream::{admin, key_value, monitoring, objects};
 use model::record::Exchange;
 pub use nats_codec::NATS_SERVER_VERSION;
 

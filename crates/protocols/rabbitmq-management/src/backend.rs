@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use broker_api::{Node, Now, Reply, Session};
+use broker_api::{BlockedReason, Node, RequestExecutor};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
@@ -35,20 +35,10 @@ pub trait Backend: Sync {
     fn connect<'a>(
         &'a self,
         vhost: &'a str,
-    ) -> BoxFuture<'a, Result<Box<dyn BrokerClient>, ApiError>>;
+    ) -> BoxFuture<'a, Result<Box<dyn RequestExecutor>, ApiError>>;
 
     /// Returns the facts that every authenticated caller can see.
     fn state(&self) -> ServerState;
-}
-
-/// An authenticated connection to the broker.
-pub trait BrokerClient: Send + Sync {
-    /// Executes a request.
-    fn request(&self, request: broker_api::Request) -> BoxFuture<'_, Reply>;
-    /// Opens a session of a protocol, whose requests the caller must execute.
-    fn open(&self, protocol: &dyn broker_api::Protocol) -> Option<Box<dyn Session>>;
-    /// Reads the clocks.
-    fn now(&self) -> Now;
 }
 
 /// Facts about the server.
@@ -59,7 +49,7 @@ pub struct ServerState {
     /// The protocol and the address of each unencrypted listener.
     pub listeners: Vec<(&'static str, std::net::SocketAddr)>,
     /// The reason why the server does not accept publishes, if there is one.
-    pub not_ready: Option<&'static str>,
+    pub not_ready: Option<BlockedReason>,
 }
 
 /// An HTTP request.
@@ -125,6 +115,12 @@ impl ApiError {
 
     pub(crate) fn not_found() -> Self {
         Self { status: 404, reason: "Not Found".to_owned() }
+    }
+}
+
+impl From<amqp::admin::Error> for ApiError {
+    fn from(amqp::admin::Error { status, reason }: amqp::admin::Error) -> Self {
+        Self { status, reason }
     }
 }
 

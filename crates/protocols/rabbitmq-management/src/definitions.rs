@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::access::{self, Owner};
 use crate::admin::{Admin, GLOBAL, required, text};
 use crate::backend::{ApiError, ApiResult};
-use crate::channel::{Channel, short};
+use crate::connection::Connection;
 use crate::listing::{select_columns, yield_now};
 use crate::topology::{self, Ends};
 use crate::{permissions, policies};
@@ -61,8 +61,8 @@ impl Problems {
 struct Import<'a> {
     admin: Admin<'a>,
     caller: String,
-    /// The channel of the last declaration, with its virtual host.
-    channel: Option<(String, Channel)>,
+    /// The connection of the last successful declaration.
+    connection: Option<Connection>,
     /// The parts of the current object that were left out.
     omitted: Vec<String>,
 }
@@ -89,7 +89,7 @@ pub(crate) async fn import(
 ) -> ApiResult<ImportReport> {
     check_definitions(file)?;
     let caller = admin.whoami().await?.user;
-    let mut import = Import { admin, caller, channel: None, omitted: Vec::new() };
+    let mut import = Import { admin, caller, connection: None, omitted: Vec::new() };
     let mut report = ImportReport::default();
     let (mut skipped, mut failed) = (Problems::default(), Problems::default());
     let sections = file.as_object().into_iter().flat_map(serde_json::Map::keys);
@@ -178,7 +178,7 @@ impl Import<'_> {
     /// Imports one object. Returns `false` if it was skipped.
     async fn item(&mut self, section: &str, vhost: &str, item: &Value) -> ApiResult<bool> {
         // The name of the virtual host is repeated in each request that an object causes.
-        short(vhost)?;
+        amqp::admin::short(vhost)?;
         let (admin, name, user) = (self.admin, text(item, "name"), text(item, "user"));
         match (section, text(item, "component")) {
             ("vhosts", _) => drop(access::put_vhost(admin, name, item).await?),
@@ -219,25 +219,25 @@ impl Import<'_> {
     }
 
     async fn declare(&mut self, section: &str, vhost: &str, item: &Value) -> ApiResult<()> {
-        let mut channel = match self.channel.take() {
-            Some((own, channel)) if own == vhost => channel,
-            Some(_) | None => Channel::open(self.admin, vhost).await?,
+        let connection = match self.connection.take() {
+            Some(connection) if connection.vhost == vhost => connection,
+            Some(_) | None => Connection::open(self.admin, vhost).await?,
         };
         match section {
             "exchanges" => {
-                topology::declare_exchange(&mut channel, text(item, "name"), item).await?
+                topology::declare_exchange(&connection, text(item, "name"), item).await?
             }
             "queues" => {
                 let queue = with_type_argument(self.admin, vhost, item).await;
-                topology::declare_queue(&mut channel, text(item, "name"), &queue).await?
+                topology::declare_queue(&connection, text(item, "name"), &queue).await?
             }
             _ => {
                 let (kind, name) =
                     (required(item, "destination_type")?, required(item, "destination")?);
-                topology::bind(&mut channel, required(item, "source")?, kind, name, item).await?;
+                topology::bind(&connection, required(item, "source")?, kind, name, item).await?;
             }
         }
-        self.channel = Some((vhost.to_owned(), channel));
+        self.connection = Some(connection);
         Ok(())
     }
 

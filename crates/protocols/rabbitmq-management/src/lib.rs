@@ -1,12 +1,12 @@
 //! RabbitMQ's management HTTP API (ADR 83). It has no state and no permissions of its own.
 //!
-//! A request becomes calls to the admin API, or AMQP methods for an in-process session. Both run as
-//! the caller.
+//! A request becomes calls to the admin API, or broker requests that `amqp::admin` builds. Both run
+//! as the caller.
 //!
 //! ```text
 //! backend      what the server provides, and errors
 //! admin        calls to the admin API
-//! channel      an in-process AMQP channel
+//! connection   the caller's connection to the broker
 //! listing      the query parameters of lists
 //! stats        message counts and rates
 //! topology     queues, exchanges and bindings
@@ -22,7 +22,7 @@
 mod access;
 mod admin;
 mod backend;
-mod channel;
+mod connection;
 mod definitions;
 mod listing;
 mod long_lists;
@@ -34,8 +34,6 @@ mod routes;
 mod stats;
 mod topology;
 
-pub use backend::{ApiError, Backend, BoxFuture, BrokerClient, Request, Response, ServerState};
-pub use channel::Channel;
+pub use backend::{ApiError, Backend, BoxFuture, Request, Response, ServerState};
 pub use definitions::check_definitions;
 pub use routes::{handle, import, serves};
-pub use topology::{bind, declare_exchange, declare_queue};

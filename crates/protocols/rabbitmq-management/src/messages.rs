@@ -1,13 +1,15 @@
 //! Publishes one message, and gets messages from a queue.
 
-use amqp_codec::{Frame, Method, Properties, PropertyView, basic, confirm};
+use amqp::admin::{Message, Received, short};
+use amqp_codec::{Properties, PropertyView};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broker_api::Settlement;
 use serde_json::{Map, Value, json};
 
 use crate::admin::{Target, number, required, text};
 use crate::backend::{ApiError, ApiResult};
-use crate::channel::{Channel, short, table, unexpected};
+use crate::connection::{Connection, table};
 
 /// Maximum number of messages in one response.
 const COUNT_MAX: i64 = 1_000;
@@ -20,7 +22,7 @@ fn to_properties(json: &Value) -> ApiResult<Properties> {
         number(json, field)?.map(T::try_from).transpose().map_err(out_of_range)
     }
     let bytes = |field: &str| match json[field].as_str() {
-        Some(text) => short(text).map(|_| Some(text.as_bytes())),
+        Some(text) => short(text).map(|_| Some(text.as_bytes())).map_err(ApiError::from),
         None if json[field].is_null() => Ok(None),
         None => Err(ApiError::invalid(format!("{field} must be a string"))),
     };
@@ -67,14 +69,6 @@ fn from_properties(view: &PropertyView<'_>) -> Value {
     set.collect::<Map<_, _>>().into()
 }
 
-fn basic_method(frame: &Frame) -> Option<&basic::Method> {
-    if let Frame::Method { method: Method::Basic(method), .. } = frame {
-        Some(method)
-    } else {
-        None
-    }
-}
-
 /// Publishes a message and waits for its confirm.
 pub(crate) async fn publish(target: Target<'_>, body: &Value) -> ApiResult<Value> {
     let Target { admin, vhost, name: exchange } = target;
@@ -84,52 +78,40 @@ pub(crate) async fn publish(target: Target<'_>, body: &Value) -> ApiResult<Value
         "base64" => STANDARD.decode(payload).map_err(ApiError::invalid)?,
         _ => return Err(ApiError::invalid("payload_encoding must be string or base64")),
     };
-    let publish = basic::Publish {
+    let message = Message {
         exchange: short(exchange)?,
         routing_key: short(required(body, "routing_key")?)?,
-        mandatory: true,
-        ..Default::default()
+        properties: to_properties(&body["properties"])?,
+        body: payload.into(),
     };
-    let properties = to_properties(&body["properties"])?;
-    let mut channel = Channel::open(admin, vhost).await?;
-    channel.call(confirm::Select::default()).await?;
-    let frames = channel.send(publish.into(), &properties, &payload.into()).await?;
-    let has = |test: fn(&basic::Method) -> bool| frames.iter().filter_map(basic_method).any(test);
-    if !has(|method| matches!(method, basic::Method::Ack(_))) {
-        return Err(ApiError::invalid(
-            "the message was rejected: a queue, the memory or the disk is full",
-        ));
-    }
-    Ok(json!({ "routed": !has(|method| matches!(method, basic::Method::Return(_))) }))
+
+    let connection = Connection::open(admin, vhost).await?;
+    let is_routed = connection.client().publish(message, &connection.caller.roles).await?;
+    Ok(json!({ "routed": is_routed }))
 }
 
 /// Gets messages, and then settles them as `ackmode` says.
 pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
     let Target { admin, vhost, name: queue } = target;
-    let (delivery_tag, multiple) = (0, true);
-    let settle: Method = match required(body, "ackmode")? {
-        "ack_requeue_false" => basic::Ack { delivery_tag, multiple }.into(),
-        "reject_requeue_false" => basic::Nack { delivery_tag, multiple, requeue: false }.into(),
-        "ack_requeue_true" | "reject_requeue_true" => {
-            basic::Nack { delivery_tag, multiple, requeue: true }.into()
-        }
+    let outcome = match required(body, "ackmode")? {
+        "ack_requeue_false" => Settlement::Ack,
+        "reject_requeue_false" => Settlement::Reject,
+        "ack_requeue_true" | "reject_requeue_true" => Settlement::Requeue,
         other => return Err(ApiError::invalid(format!("unknown ackmode {other:?}"))),
     };
     let count = number(body, "count")?.unwrap_or(1).min(COUNT_MAX);
     let truncate = number(body, "truncate")?.and_then(|bytes| usize::try_from(bytes).ok());
-    let mut channel = Channel::open(admin, vhost).await?;
-    let (mut messages, mut bytes) = (Vec::new(), 0);
+
+    let connection = Connection::open(admin, vhost).await?;
+    let mut messages = Vec::new();
+    let mut tags = Vec::new();
+    let mut bytes = 0;
     for _ in 0..count {
-        let frames =
-            channel.call(basic::Get { queue: short(queue)?, ..Default::default() }).await?;
-        let Some(basic::Method::GetOk(ok)) = frames.first().and_then(basic_method) else { break };
-        let Some(Frame::Header { header, .. }) = frames.get(1) else { return Err(unexpected()) };
-        let mut payload = Vec::new();
-        for frame in &frames {
-            if let Frame::Body { payload: part, .. } = frame {
-                payload.extend_from_slice(part);
-            }
-        }
+        let Some(received) = connection.client().get(queue).await? else { break };
+        let Received { message, tag, redelivered, remaining } = received;
+        tags.extend(tag);
+
+        let mut payload = message.body.to_vec();
         payload.truncate(truncate.unwrap_or(usize::MAX));
         let (encoding, payload) = match String::from_utf8(payload) {
             Ok(payload) if text(body, "encoding") != "base64" => ("string", payload),
@@ -137,10 +119,10 @@ pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
             Err(error) => ("base64", STANDARD.encode(error.as_bytes())),
         };
         let message = json!({
-            "exchange": ok.exchange.to_text(), "routing_key": ok.routing_key.to_text(),
-            "redelivered": ok.redelivered, "message_count": ok.message_count,
-            "properties": from_properties(&header.properties.view()),
-            "payload": payload, "payload_bytes": header.body_size, "payload_encoding": encoding,
+            "exchange": message.exchange.to_text(), "routing_key": message.routing_key.to_text(),
+            "redelivered": redelivered, "message_count": remaining,
+            "properties": from_properties(&message.properties.view()),
+            "payload": payload, "payload_bytes": message.body.len(), "payload_encoding": encoding,
         });
         bytes += model::json_memory::parsed_bytes(message.to_string().as_bytes());
         messages.push(message);
@@ -148,8 +130,9 @@ pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
             break;
         }
     }
-    if !messages.is_empty() {
-        channel.call(settle).await?;
+
+    if !tags.is_empty() {
+        connection.client().settle(tags, outcome).await;
     }
     Ok(messages.into())
 }

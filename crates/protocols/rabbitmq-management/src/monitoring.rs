@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use admin_api::{Channel, Connection, Overview, Tenant, TenantTraffic};
 use amqp::rules::RABBITMQ_VERSION;
-use broker_api::ShardId;
+use broker_api::{BlockedReason, ShardId};
 use security::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
@@ -69,17 +69,20 @@ pub(crate) async fn nodes(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
         let Some(it) = all.nodes.iter().find(|it| it.name == *name && it.error.is_none()) else {
             return base;
         };
-        let has_alarm = |resource: &str| {
+        let has_alarm = |resource: &str, reasons: &[BlockedReason]| {
             it.alarms.iter().any(|alarm| alarm.starts_with(resource))
-                || (*name == node.name && not_ready.is_some_and(|reason| reason.contains(resource)))
+                || (*name == node.name && not_ready.is_some_and(|reason| reasons.contains(&reason)))
         };
+        let memory_alarm = has_alarm("memory", &[BlockedReason::LowMemory]);
+        let disk_alarm = has_alarm("disk", &[BlockedReason::DiskFull, BlockedReason::OverQuota]);
+
         // `rabbitmqadmin` requires the figures of Erlang's processes, of which there are none.
         let figures = json!({
             "uptime": (all.time_ms - it.started_ms).max(0), "os_pid": it.process_id.to_string(),
             "processors": it.cores, "fd_used": it.open_files, "fd_total": it.open_files_max,
             "mem_used": it.memory_resident_bytes, "mem_limit": it.memory_budget_bytes,
             "disk_free": it.disk_free_bytes, "disk_free_limit": it.disk_alarm_bytes,
-            "mem_alarm": has_alarm("memory"), "disk_free_alarm": has_alarm("disk"),
+            "mem_alarm": memory_alarm, "disk_free_alarm": disk_alarm,
             "sockets_used": it.connections, "being_drained": it.draining, "rates_mode": "basic",
             "rabbitmq_version": RABBITMQ_VERSION, "enabled_plugins": [], "run_queue": 0,
             "proc_total": 0,
@@ -112,7 +115,9 @@ pub(crate) fn health(state: &ServerState, check: &[&str]) -> ApiResult<Response>
         (!is_found).then_some("No active listener")
     };
     let failure = match check {
-        ["alarms" | "local-alarms" | "is-in-service" | "ready-to-serve-clients"] => state.not_ready,
+        ["alarms" | "local-alarms" | "is-in-service" | "ready-to-serve-clients"] => {
+            state.not_ready.map(BlockedReason::text)
+        }
         // A server that answers has opened all tenants.
         ["virtual-hosts"] => None,
         ["port-listener", wanted] => listens(&|_, port| port.to_string() == *wanted),

@@ -4,12 +4,13 @@ use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use admin_api::{Binding, Exchange, MessageStats, Queue};
+use amqp::admin::{BindDestination, BindingSpec, Declaration, short};
 use amqp_codec::{exchange, queue};
 use serde_json::{Value, json};
 
 use crate::admin::{Admin, Target, check_count, decode, encode, flag, found, required, text};
 use crate::backend::{ApiError, ApiResult, Response};
-use crate::channel::{Channel, short, table};
+use crate::connection::{Connection, table};
 use crate::listing::Query;
 use crate::monitoring::node_name;
 use crate::stats::{Subject, Totals, with_stats};
@@ -54,29 +55,28 @@ pub(crate) async fn queue(admin: Admin<'_>, vhost: &str, name: &str) -> ApiResul
     Ok(queue_view(&queue, vhost, &node_name(&admin.0.state().node.name)))
 }
 
-/// Declares a queue with the fields `durable`, `auto_delete` and `arguments` of `body`.
-///
-/// # Errors
-///
-/// Returns the exception of the channel, or the reason why a field is invalid.
-pub async fn declare_queue(channel: &mut Channel, name: &str, body: &Value) -> ApiResult<()> {
-    if name.is_empty() {
-        return Err(ApiError::invalid("a queue needs a name"));
-    }
-    let declare = queue::Declare {
-        queue: short(name)?,
+/// Reads the fields that queues and exchanges have in common.
+fn declaration<'a>(name: &'a str, body: &Value) -> ApiResult<Declaration<'a>> {
+    Ok(Declaration {
+        name,
         durable: flag(body, "durable", true)?,
         auto_delete: flag(body, "auto_delete", false)?,
         arguments: table(&body["arguments"])?,
-        ..Default::default()
-    };
-    channel.call(declare).await.map(drop)
+    })
+}
+
+pub(crate) async fn declare_queue(
+    connection: &Connection,
+    name: &str,
+    body: &Value,
+) -> ApiResult<()> {
+    Ok(connection.client().declare_queue(declaration(name, body)?).await?)
 }
 
 pub(crate) async fn put_queue(target: Target<'_>, body: &Value) -> ApiResult<Response> {
     let Target { admin, vhost, name } = target;
     let is_new = found(queue(admin, vhost, name).await)?.is_none();
-    declare_queue(&mut Channel::open(admin, vhost).await?, name, body).await?;
+    declare_queue(&Connection::open(admin, vhost).await?, name, body).await?;
     Ok(Response::stored(is_new))
 }
 
@@ -85,12 +85,14 @@ pub(crate) async fn delete_queue(target: Target<'_>, query: Query<'_>) -> ApiRes
     queue(admin, vhost, name).await?;
     let (if_unused, if_empty) = (query.is_set("if-unused"), query.is_set("if-empty"));
     let delete = queue::Delete { queue: short(name)?, if_unused, if_empty, ..Default::default() };
-    Channel::open(admin, vhost).await?.call(delete).await.map(drop)
+    let connection = Connection::open(admin, vhost).await?;
+    Ok(connection.client().execute(delete.into()).await?)
 }
 
 pub(crate) async fn purge(admin: Admin<'_>, vhost: &str, name: &str) -> ApiResult<()> {
     let purge = queue::Purge { queue: short(name)?, ..Default::default() };
-    Channel::open(admin, vhost).await?.call(purge).await.map(drop)
+    let connection = Connection::open(admin, vhost).await?;
+    Ok(connection.client().execute(purge.into()).await?)
 }
 
 pub(crate) fn exchange_view(exchange: &Exchange, vhost: &str) -> Value {
@@ -130,28 +132,21 @@ pub(crate) async fn exchange(admin: Admin<'_>, vhost: &str, name: &str) -> ApiRe
     Ok(exchange_view(&admin.get(vhost, format!("exchanges/{}", encode(name))).await?, vhost))
 }
 
-/// Declares an exchange with the fields `type`, `durable`, `auto_delete`, `internal` and `arguments`.
-///
-/// # Errors
-///
-/// Returns the exception of the channel, or the reason why a field is invalid.
-pub async fn declare_exchange(channel: &mut Channel, name: &str, body: &Value) -> ApiResult<()> {
-    let declare = exchange::Declare {
-        exchange: short(exchange_name(name))?,
-        kind: short(required(body, "type")?)?,
-        durable: flag(body, "durable", true)?,
-        auto_delete: flag(body, "auto_delete", false)?,
-        internal: flag(body, "internal", false)?,
-        arguments: table(&body["arguments"])?,
-        ..Default::default()
-    };
-    channel.call(declare).await.map(drop)
+pub(crate) async fn declare_exchange(
+    connection: &Connection,
+    name: &str,
+    body: &Value,
+) -> ApiResult<()> {
+    let kind = required(body, "type")?;
+    let internal = flag(body, "internal", false)?;
+    let declaration = declaration(exchange_name(name), body)?;
+    Ok(connection.client().declare_exchange(declaration, kind, internal).await?)
 }
 
 pub(crate) async fn put_exchange(target: Target<'_>, body: &Value) -> ApiResult<Response> {
     let Target { admin, vhost, name } = target;
     let is_new = found(exchange(admin, vhost, name).await)?.is_none();
-    declare_exchange(&mut Channel::open(admin, vhost).await?, name, body).await?;
+    declare_exchange(&Connection::open(admin, vhost).await?, name, body).await?;
     Ok(Response::stored(is_new))
 }
 
@@ -160,7 +155,8 @@ pub(crate) async fn delete_exchange(target: Target<'_>, query: Query<'_>) -> Api
     exchange(admin, vhost, name).await?;
     let (exchange, if_unused) = (short(exchange_name(name))?, query.is_set("if-unused"));
     let delete = exchange::Delete { exchange, if_unused, ..Default::default() };
-    Channel::open(admin, vhost).await?.call(delete).await.map(drop)
+    let connection = Connection::open(admin, vhost).await?;
+    Ok(connection.client().execute(delete.into()).await?)
 }
 
 /// The ends that a path selects. An absent end matches every binding.
@@ -256,37 +252,21 @@ pub(crate) async fn bindings(
 }
 
 /// Binds the `queue` or `exchange` called `name`, with the fields `routing_key` and `arguments`.
-///
-/// # Errors
-///
-/// Returns the exception of the channel, or the reason why a field is invalid.
-pub async fn bind(
-    channel: &mut Channel,
+pub(crate) async fn bind(
+    connection: &Connection,
     source: &str,
     kind: &str,
     name: &str,
     body: &Value,
 ) -> ApiResult<()> {
-    let (source, destination) = (short(source)?, short(name)?);
-    let (routing_key, arguments) = (short(text(body, "routing_key"))?, table(&body["arguments"])?);
-    let (reserved_1, nowait) = (0, false);
-    let method: amqp_codec::Method = match kind {
-        "queue" => queue::Bind {
-            reserved_1,
-            queue: destination,
-            exchange: source,
-            routing_key,
-            nowait,
-            arguments,
-        }
-        .into(),
-        "exchange" => {
-            exchange::Bind { reserved_1, destination, source, routing_key, nowait, arguments }
-                .into()
-        }
+    let destination = match kind {
+        "queue" => BindDestination::Queue(name),
+        "exchange" => BindDestination::Exchange(name),
         _ => return Err(ApiError::invalid("destination_type must be queue or exchange")),
     };
-    channel.call(method).await.map(drop)
+    let arguments = table(&body["arguments"])?;
+    let binding = BindingSpec { source, destination, key: text(body, "routing_key"), arguments };
+    Ok(connection.client().bind(&binding).await?)
 }
 
 pub(crate) async fn post_binding(
@@ -297,7 +277,7 @@ pub(crate) async fn post_binding(
     name: &str,
     body: &Value,
 ) -> ApiResult<Response> {
-    bind(&mut Channel::open(admin, vhost).await?, source, kind, name, body).await?;
+    bind(&Connection::open(admin, vhost).await?, source, kind, name, body).await?;
     let key = properties_key(text(body, "routing_key"), &body["arguments"]);
     let location = Some(format!("{}/{}", encode(name), encode(&key)));
     Ok(Response { location, ..Response::stored(true) })

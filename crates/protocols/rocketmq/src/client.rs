@@ -5,9 +5,7 @@ use std::hash::Hash;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use broker_api::{
-    AccessRequest, Authenticate, Credentials, Now, Peer, Reply, Request, RequestError,
-};
+use broker_api::{Authenticate, Call, Credentials, Now, Peer, RequestError};
 use bytes::Bytes;
 
 use crate::connection::{Broker, Charge, Connection, lock};
@@ -117,11 +115,11 @@ pub(crate) struct Client {
 }
 
 impl Broker for Client {
-    fn call(
+    fn call<T>(
         &self,
-        request: Request,
-    ) -> impl Future<Output = std::result::Result<Reply, RequestError>> + Send {
-        self.connection.call(request)
+        call: impl Into<Call<T>> + Send,
+    ) -> impl Future<Output = std::result::Result<T, RequestError>> + Send {
+        self.connection.call(call)
     }
 }
 
@@ -190,9 +188,8 @@ impl Client {
                 Credentials::Nkey { key, nonce: content, signature: mac }
             });
         let request = Authenticate::new(credentials, Bytes::copy_from_slice(client_id));
-        let user = match self.call(Request::Access(AccessRequest::Authenticate(request))).await {
-            Ok(Reply::Authenticated(authenticated)) => authenticated.user,
-            Ok(_) => return Err(Error::unexpected_reply()),
+        let user = match self.call(Call::authenticate(request)).await {
+            Ok(authenticated) => authenticated.user,
             Err(RequestError::PermissionDenied) => {
                 let message = "authentication failed: the access key or its signature is missing or \
                                wrong; `robust-ctl user create-access-key` creates a key";

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::RocketMqGroupSpec;
-use broker_api::{CoordinatorCommand, Operation, Reply, Request, ServiceRequest};
+use broker_api::{Call, CoordinatorCommand, Operation};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -324,22 +324,20 @@ pub(crate) async fn execute<T: DeserializeOwned>(
     operation: Operation,
     command: &Command,
 ) -> Result<T> {
-    let request = Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
+    let request = Call::coordinator(CoordinatorCommand {
         coordinator: Bytes::from(COORDINATOR),
         key: Bytes::copy_from_slice(group.as_bytes()),
         operation,
         command: json(command),
-    }));
+    });
     let object = || match group {
         "" => "the groups and transactions".to_owned(),
         name => format!("group {name}"),
     };
     let failed = |error| Error::rejected(format_args!("access {}", object()), &error);
-    let Reply::Coordinator(answer) = broker.call(request).await.map_err(failed)? else {
-        return Err(Error::unexpected_reply());
-    };
+    let answer = broker.call(request).await.map_err(failed)?;
     let answer: std::result::Result<T, Rejection> =
-        serde_json::from_slice(&answer).map_err(|_| Error::unexpected_reply())?;
+        serde_json::from_slice(&answer).map_err(|_| Error::internal())?;
     answer.map_err(|rejection| match rejection {
         Rejection::NotFound => Error::new(ErrorKind::NotFound, format!("{} not found", object())),
         Rejection::InUse => Error::new(
@@ -355,7 +353,7 @@ pub(crate) async fn execute<T: DeserializeOwned>(
             ErrorKind::Busy,
             "this producer group has too many open transactions; end some or raise memory.budget",
         ),
-        Rejection::Malformed => Error::unexpected_reply(),
+        Rejection::Malformed => Error::internal(),
     })
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use broker_api::{Calls, Close, Now, Peer, Reply, Request, RequestError, SecureRandom};
+use broker_api::{Call, Calls, Close, Now, Peer, Request, RequestError, SecureRandom};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use model::limits::SizeLimit;
@@ -22,8 +22,11 @@ use crate::shared::Shared;
 
 /// A connection to the broker.
 pub trait Broker: Sync {
-    /// Executes a request. A successful result is never an error reply.
-    fn call(&self, request: Request) -> impl Future<Output = Result<Reply, RequestError>> + Send;
+    /// Executes a request.
+    fn call<T>(
+        &self,
+        call: impl Into<Call<T>> + Send,
+    ) -> impl Future<Output = Result<T, RequestError>> + Send;
 }
 
 /// The buffers between the tasks of a connection and its session.
@@ -211,12 +214,11 @@ impl Connection {
 
 impl Broker for Connection {
     /// The request is sent at once, so requests keep the order of the calls.
-    fn call(&self, request: Request) -> impl Future<Output = Result<Reply, RequestError>> + Send {
-        let reply = self.calls.call(request);
-        async move {
-            let reply = reply.await;
-            if let Reply::Error(error) = reply { Err(error) } else { Ok(reply) }
-        }
+    fn call<T>(
+        &self,
+        call: impl Into<Call<T>> + Send,
+    ) -> impl Future<Output = Result<T, RequestError>> + Send {
+        self.calls.call(call)
     }
 }
 

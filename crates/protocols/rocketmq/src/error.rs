@@ -87,8 +87,8 @@ impl Error {
         Self::new(ErrorKind::Invalid(argument), message)
     }
 
-    pub(crate) fn unexpected_reply() -> Self {
-        Self::new(ErrorKind::Unavailable, "the broker sent an unexpected reply")
+    pub(crate) fn internal() -> Self {
+        Self::new(ErrorKind::Unavailable, "internal error: unexpected result")
     }
 
     /// Converts the broker's rejection of an action, such as `send to topic orders`.

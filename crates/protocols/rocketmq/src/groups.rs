@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::{RocketMqGroup, RocketMqGroupSpec, RocketMqPosition};
 use broker_api::{
-    ConsumerError, ConsumerName, ConsumerOperation, ConsumerRequest, GroupPosition, Operation,
-    Position, Reply, Request, RequestError,
+    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerRequest, GroupPosition,
+    Operation, Position, Request, RequestError,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -83,12 +83,8 @@ pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup
         }
     }
     for stream in &state.streams {
-        let (replies, _) = in_each_queue(broker, group, stream, &ConsumerOperation::Describe).await;
-        let pages = replies
-            .into_iter()
-            .filter_map(|reply| if let Reply::Consumers(page) = reply { Some(page) } else { None });
-        let consumers = pages.flat_map(|page| page.consumers);
-        for status in consumers.filter(|status| status.config.metadata == METADATA) {
+        let (consumers, _) = in_each_queue(broker, group, stream, Call::describe_consumer).await;
+        for status in consumers.into_iter().filter(|status| status.config.metadata == METADATA) {
             let (key, next) =
                 ((stream.clone(), status.consumer.partition), status.delivered.offset);
             // The shared consumer moves to such an offset before its next delivery.
@@ -240,7 +236,8 @@ pub async fn filters_out(
 pub async fn delete(broker: &impl Broker, group: &str) -> Result<(), Error> {
     let state: GroupState = commands::for_group(broker, group, &Command::Delete).await?;
     for stream in &state.streams {
-        let (_, end) = in_each_queue(broker, group, stream, &ConsumerOperation::Delete).await;
+        let delete = |consumer| Call::from(consumer_request(consumer, ConsumerOperation::Delete));
+        let (_, end) = in_each_queue(broker, group, stream, delete).await;
         if end != RequestError::NotFound {
             return Err(Error::rejected(
                 format_args!("delete consumer {group} of stream {stream}"),
@@ -253,16 +250,16 @@ pub async fn delete(broker: &impl Broker, group: &str) -> Result<(), Error> {
 
 /// Applies an operation to a group's consumer in each queue. Returns the replies and the error that
 /// has ended the loop, which is `NotFound` after the last queue.
-async fn in_each_queue(
+async fn in_each_queue<T>(
     broker: &impl Broker,
     group: &str,
     stream: &str,
-    operation: &ConsumerOperation,
-) -> (Vec<Reply>, RequestError) {
+    operation: fn(ConsumerName) -> Call<T>,
+) -> (Vec<T>, RequestError) {
     let (stream, name) = (Bytes::from(stream.to_owned()), Bytes::from(group.to_owned()));
     let call = |partition| {
         let consumer = ConsumerName { stream: stream.clone(), partition, name: name.clone() };
-        broker.call(consumer_request(consumer, operation.clone()))
+        broker.call(operation(consumer))
     };
     let (mut replies, mut first) = (Vec::new(), 0_u32);
     loop {

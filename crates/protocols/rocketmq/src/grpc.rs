@@ -67,7 +67,7 @@ impl Protocol for Grpc {
         crate::message::own_fields(record)
     }
 
-    fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+    fn counters(&self, _: &broker_api::Node) -> Vec<(&'static str, &'static str, u64)> {
         self.0.counters().collect()
     }
 

@@ -43,7 +43,7 @@ impl Inbox {
         let name = self.name.get_or_try_init(|| Box::pin(subscribe(connection))).await?;
         let (token, (sender, messages)) = (connection.next_id(), mpsc::unbounded_channel());
         let subject = Subject::from_canonical(format!("_INBOX/{name}/{token}").into());
-        let subject = subject.map_err(|_| Error::unexpected_reply())?;
+        let subject = subject.map_err(|_| Error::internal())?;
         lock(&self.pulls).insert(token, OpenPull { sender, is_accepted: false });
         let to = broker_api::Inbox { exchange: Exchange::SHARED, subject };
         Ok(PullOutput { connection, inbox: self, token, to, messages })
@@ -101,8 +101,7 @@ fn give_back(connection: &Connection, message: &Message) {
 async fn subscribe(connection: &Connection) -> Result<String> {
     let name = format!("{:032x}", connection.random());
     let filter = Filter::nats(format!("_INBOX.{name}.*").as_bytes());
-    let subscribe =
-        Subscribe::live(0, Exchange::SHARED, filter.map_err(|_| Error::unexpected_reply())?);
+    let subscribe = Subscribe::live(0, Exchange::SHARED, filter.map_err(|_| Error::internal())?);
     let subscribed = connection.call(Request::Session(SessionRequest::Subscribe(subscribe))).await;
     subscribed
         .map(|_| name)

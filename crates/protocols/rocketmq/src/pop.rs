@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AckOutcome, ConsumerConfig, ConsumerError, ConsumerOperation, ConsumerOutput, ConsumerStart,
-    DeliveryMode, PullConfig, PullEnd, PullRequest, PutMode, Reply, RequestError, StartPosition,
-    WAITING_PULLS_MAX,
+    AckOutcome, Call, ConsumerConfig, ConsumerError, ConsumerOperation, ConsumerOutput,
+    ConsumerStart, DeliveryMode, PullConfig, PullEnd, PullRequest, PutMode, RequestError,
+    StartPosition, WAITING_PULLS_MAX,
 };
 use futures_util::future::try_join_all;
 
@@ -154,15 +154,14 @@ async fn put_consumer(
     queue: u32,
     is_fifo: bool,
 ) -> Result<u64> {
-    let call =
-        |operation| client.call(consumer_request(consumer(pop.group, topic, queue), operation));
+    let name = consumer(pop.group, topic, queue);
     let max_pending = is_fifo.then_some(FIFO_PENDING_MAX);
     let mut error = RequestError::Exists;
     // Another client can create the consumer between the two requests.
     for _ in 0..2 {
-        let status = match call(ConsumerOperation::Describe).await {
-            Ok(Reply::Consumers(page)) => page.consumers.into_iter().next(),
-            Ok(_) | Err(RequestError::Consumer(ConsumerError::NotFound)) => None,
+        let status = match client.call(Call::describe_consumer(name.clone())).await {
+            Ok(status) => Some(status),
+            Err(RequestError::Consumer(ConsumerError::NotFound)) => None,
             Err(error) => return Err(failed(client, pop.group, topic, &error)),
         };
         if status.as_ref().is_some_and(|status| status.config.metadata != METADATA) {
@@ -199,7 +198,7 @@ async fn put_consumer(
             Some(_) => PutMode::Update,
             None => PutMode::Create,
         };
-        match call(ConsumerOperation::Put(Box::new(config), mode)).await {
+        match client.call(Call::put_consumer(name.clone(), config, mode)).await {
             Ok(_) => return Ok(wait_ms),
             Err(other) => error = other,
         }

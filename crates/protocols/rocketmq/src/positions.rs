@@ -5,7 +5,7 @@
 //! consumer too, so that its backlog is that of the group.
 
 use broker_api::{
-    ConsumerError, ConsumerName, ConsumerOperation, ConsumerState, ConsumerStatus, Reply,
+    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerState, ConsumerStatus,
     RequestError, StartPosition,
 };
 use bytes::Bytes;
@@ -61,9 +61,8 @@ impl<B: Broker> GroupQueue<'_, B> {
         Queue::new(&self.topic.stream, self.queue)
     }
 
-    async fn call(&self, operation: ConsumerOperation) -> std::result::Result<Reply, RequestError> {
-        let name = consumer(self.group, self.topic, self.queue);
-        self.client.call(consumer_request(name, operation)).await
+    fn consumer(&self) -> ConsumerName {
+        consumer(self.group, self.topic, self.queue)
     }
 
     fn failed(&self, error: &RequestError) -> Error {
@@ -81,11 +80,8 @@ impl<B: Broker> GroupQueue<'_, B> {
     /// Returns the group's shared consumer. One that the client cannot see counts as missing, because
     /// it can belong to another protocol.
     pub(crate) async fn shared(&self) -> Result<Option<ConsumerStatus>> {
-        match self.call(ConsumerOperation::Describe).await {
-            Ok(Reply::Consumers(page)) => {
-                Ok(page.consumers.into_iter().find(|status| status.config.metadata == METADATA))
-            }
-            Ok(_) => Err(Error::unexpected_reply()),
+        match self.client.call(Call::describe_consumer(self.consumer())).await {
+            Ok(status) => Ok((status.config.metadata == METADATA).then_some(status)),
             Err(
                 RequestError::Consumer(ConsumerError::NotFound) | RequestError::PermissionDenied,
             ) => Ok(None),
@@ -105,7 +101,8 @@ impl<B: Broker> GroupQueue<'_, B> {
     /// Makes the shared consumer forget its deliveries and continue at an offset.
     async fn move_shared(&self, offset: u64) -> Result<()> {
         let state = ConsumerState { next: offset, floor_offset: offset, ..Default::default() };
-        let moved = self.call(ConsumerOperation::Import(Box::new(state))).await;
+        let import = ConsumerOperation::Import(Box::new(state));
+        let moved = self.client.call(consumer_request(self.consumer(), import)).await;
         moved.map(drop).map_err(|error| self.failed(&error))
     }
 

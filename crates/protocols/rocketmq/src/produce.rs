@@ -1,8 +1,8 @@
 //! Stores normal, FIFO and delayed messages, and dead letters.
 
 use broker_api::{
-    AckLevel, Checkpoint, FindPartition, NewRecord, PartitionRef, Publish, PublishExtras, Reply,
-    Request, RequestError, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
+    Call, Checkpoint, FindPartition, NewRecord, PartitionRef, Publish, PublishExtras, RequestError,
+    StreamViolation, WriteRecords, WriteTarget, Written,
 };
 use bytes::Bytes;
 use model::limits::SizeLimit;
@@ -103,8 +103,8 @@ pub(crate) fn delay_ms(client: &Client, message: &Message) -> u64 {
 /// the client cannot send to it.
 pub(crate) async fn find_queue(client: &Client, topic: &Topic, message: &Message) -> Result<u32> {
     let find = FindPartition { to: address(topic)?, key: message.group.clone().map(Bytes::from) };
-    match client.call(Request::Write(WriteRequest::FindPartition(find))).await {
-        Ok(Reply::Partition(found)) if found.name == topic.stream => Ok(topic
+    match client.call(Call::find_partition(find)).await {
+        Ok(found) if found.name == topic.stream => Ok(topic
             .settings
             .write_queues
             .map_or(found.partition, |count| found.partition % count.max(1))),
@@ -129,7 +129,7 @@ async fn send_to_write_queue(client: &Client, topic: &Topic, message: Message) -
         return publish(client, topic, Some(queue), message).await;
     }
     let offsets = send_to_queue(client, topic, queue, vec![message]).await?;
-    offsets.first().copied().ok_or_else(Error::unexpected_reply)
+    offsets.first().copied().ok_or_else(Error::internal)
 }
 
 /// Stores a message that enters the given queue when it is due.
@@ -155,12 +155,12 @@ async fn publish(
     }
     let publish = Publish::new(address(topic)?, message.into_record());
     let extras = PublishExtras { delay_ms, delayed_partition, ..PublishExtras::default() }.into();
-    let publish = Publish { ack_level: AckLevel::Captured, extras, ..publish };
-    match client.call(Request::Publish(publish)).await {
-        Ok(Reply::Stored(stored)) => Ok(stored.offset),
-        Ok(_) if delay_ms > 0 => Ok(0),
+    let publish = Publish { extras, ..publish };
+    match client.call(Call::publish_captured(publish)).await {
+        Ok(Some(stored)) => Ok(stored.offset),
+        Ok(None) if delay_ms > 0 => Ok(0),
         // No stream has captured the message, so the topic was deleted.
-        Ok(_) => Err(failed(client, topic, &RequestError::NotFound)),
+        Ok(None) => Err(failed(client, topic, &RequestError::NotFound)),
         Err(error) => Err(failed(client, topic, &error)),
     }
 }
@@ -171,17 +171,13 @@ pub(crate) fn write_request(
     queue: u32,
     messages: Vec<Message>,
     checkpoint: Option<Checkpoint>,
-) -> Result<Request> {
+) -> Result<Call<Written>> {
     let (to, partition) =
         (address(topic)?, PartitionRef { stream: topic.stream_ref(), partition: queue });
     let records =
         messages.into_iter().map(|message| NewRecord::new(to.clone(), message.into_record()));
     let target = WriteTarget::Publish(Some(partition));
-    Ok(Request::Write(WriteRequest::Records(Box::new(WriteRecords {
-        target,
-        records: records.collect(),
-        checkpoint,
-    }))))
+    Ok(Call::write_records(WriteRecords { target, records: records.collect(), checkpoint }))
 }
 
 /// Stores messages in one queue, atomically. Returns their offsets.
@@ -192,8 +188,7 @@ pub(crate) async fn send_to_queue(
     messages: Vec<Message>,
 ) -> Result<Vec<u64>> {
     match client.call(write_request(topic, queue, messages, None)?).await {
-        Ok(Reply::Written(written)) => Ok(written.records.iter().map(|at| at.offset).collect()),
-        Ok(_) => Err(Error::unexpected_reply()),
+        Ok(written) => Ok(written.records.iter().map(|at| at.offset).collect()),
         Err(error) => Err(failed(client, topic, &error)),
     }
 }

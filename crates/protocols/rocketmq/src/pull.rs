@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_api::{
-    GetRecords, PartitionOffset, Read, ReadRequest, RecordSelector, Reply, Request, RequestError,
-    SessionRequest, StartPosition, Tail, TailBatch,
+    Call, GetRecords, PartitionOffset, Read, RecordSelector, Request, RequestError, SessionRequest,
+    StartPosition, Tail, TailBatch,
 };
 use model::filter::{Filter, WildcardScope};
 
@@ -60,12 +60,9 @@ pub(crate) async fn authorize(client: &Client, group: &str) -> Result<()> {
 /// Checks that the client can consume all messages of a topic. Only such a client can move a group,
 /// because a pull omits the denied messages, and the other members would lose them.
 pub(crate) async fn authorize_all_messages(client: &impl Broker, topic: &Topic) -> Result<()> {
-    let read = Request::Read(ReadRequest::Batches(Read::permission_check([topic.stream_ref()])));
-    let checked = match client.call(read).await {
-        Ok(Reply::Read(outcomes)) => outcomes.into_iter().try_for_each(|it| it.authorization()),
-        Ok(_) => return Err(Error::unexpected_reply()),
-        Err(error) => Err(error),
-    };
+    let read = Call::read(Read::permission_check([topic.stream_ref()]));
+    let outcomes = client.call(read).await;
+    let checked = outcomes.and_then(|all| all.into_iter().try_for_each(|it| it.authorization()));
     checked.map_err(|error| {
         Error::rejected(format_args!("read all messages of topic {}", topic.name), &error)
     })
@@ -92,19 +89,16 @@ pub(crate) async fn tail(
     let (number, filter) = (connection.next_subscription(), Filter::everything(WildcardScope::All));
     let mut reader = Reader(connection, Some(number));
     let reply = connection
-        .call(Request::Read(ReadRequest::Tail(Tail {
+        .call(Call::tail(Tail {
             number,
             stream: topic.stream_ref(),
             filter,
             from,
             known_partitions: None,
-        })))
+        }))
         .await;
     reader.1.take();
-    let Reply::TailBatch(batch) = reply.map_err(|error| failed(topic, &error))? else {
-        return Err(Error::unexpected_reply());
-    };
-    Ok(batch)
+    reply.map_err(|error| failed(topic, &error))
 }
 
 /// Returns the next matching messages, and the offset at which the next pull continues. The result
@@ -123,7 +117,7 @@ pub(crate) async fn pull(client: &Client, pull: &Pull<'_>) -> Result<(Vec<Stored
             else {
                 break;
             };
-            ahead.end = batch.next_offsets.first().ok_or_else(Error::unexpected_reply)?.offset;
+            ahead.end = batch.next_offsets.first().ok_or_else(Error::internal)?.offset;
             ahead.messages = batch.messages.into();
         }
         while found.len() < pull.messages_max
@@ -159,9 +153,9 @@ pub(crate) async fn get(
     let (stream, selector) = (topic.stream_ref(), RecordSelector::Offset(offset));
     let get =
         GetRecords { stream, partition: queue, selector, batch: None, max_bytes: 1, direct: false };
-    let found = match client.call(Request::Read(ReadRequest::Records(get))).await {
-        Ok(Reply::Records(found)) => found.records.into_iter().next(),
-        Ok(_) | Err(RequestError::NotFound | RequestError::OutOfRange) => None,
+    let found = match client.call(Call::get_records(get)).await {
+        Ok(found) => found.records.into_iter().next(),
+        Err(RequestError::NotFound | RequestError::OutOfRange) => None,
         Err(error) => return Err(failed(topic, &error)),
     };
     let missing = || {

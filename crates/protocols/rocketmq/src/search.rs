@@ -6,8 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use broker_api::{
-    FoundRecord, GetRecords, Position, ReadRequest, RecordBound, RecordSelector, Reply, Request,
-    RequestError,
+    Call, FoundRecord, GetRecords, Position, RecordBound, RecordSelector, RequestError,
 };
 use model::filter::{Filter, WildcardScope};
 
@@ -139,9 +138,8 @@ impl Search<'_> {
             max_bytes: READ_BYTES,
             direct: false,
         };
-        match client.call(Request::Read(ReadRequest::Records(get))).await {
-            Ok(Reply::Records(found)) => Ok(found.records),
-            Ok(_) => Err(Error::unexpected_reply()),
+        match client.call(Call::get_records(get)).await {
+            Ok(found) => Ok(found.records),
             Err(RequestError::OutOfRange) => Ok(Vec::new()),
             Err(error) => {
                 Err(Error::rejected(format_args!("search topic {}", self.topic.name), &error))

@@ -1,4 +1,4 @@
-//! The settings and counters that all sessions of a process share.
+//! The settings and counters that all sessions of a server share.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

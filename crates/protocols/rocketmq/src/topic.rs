@@ -16,7 +16,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use broker_api::{
-    Action, AddPartitions, ApiCall, InspectStreams, Position, ReadRequest, RecordRules, Reply,
+    Action, AddPartitions, ApiCall, Call, InspectStreams, Position, ReadRequest, RecordRules,
     Request, RequestError, Retention, StreamDeclaration, StreamDetail, StreamRef, StreamRequest,
     StreamSelector,
 };
@@ -225,15 +225,10 @@ pub(crate) fn forget(client: &Client, name: &str) {
 pub(crate) async fn inspect(client: &impl Broker, name: &str) -> Result<Topic> {
     let (stream, subject) = stream_of(name)?;
     let selector = StreamSelector::One(StreamRef::Name(stream.clone()), 0);
-    let request = Request::Read(ReadRequest::Inspect(InspectStreams {
-        selector,
-        detail: StreamDetail::Bounds,
-    }));
+    let request = Call::inspect_streams(InspectStreams { selector, detail: StreamDetail::Bounds });
     let failed = |error| Error::rejected(format_args!("find topic {name}"), &error);
-    let Reply::StreamDetails(page) = client.call(request).await.map_err(failed)? else {
-        return Err(Error::unexpected_reply());
-    };
-    let declaration = &page.partitions.first().ok_or_else(Error::unexpected_reply)?.declaration;
+    let page = client.call(request).await.map_err(failed)?;
+    let declaration = &page.partitions.first().ok_or_else(Error::internal)?.declaration;
     let subject = match &declaration.filters[..] {
         [only] => only.as_literal().unwrap_or(subject),
         _ => subject,
@@ -342,14 +337,8 @@ pub(crate) async fn delete(client: &Client, name: &str) -> Result<()> {
 
 /// Returns the topics that the client can describe.
 pub(crate) async fn list(client: &Client) -> Result<Vec<ListedTopic>> {
-    let reply = client
-        .call(Request::Stream(StreamRequest::Describe { streams: None, create: false }))
-        .await;
-    let Reply::Streams(streams) =
-        reply.map_err(|error| Error::rejected(format_args!("list topics"), &error))?
-    else {
-        return Err(Error::unexpected_reply());
-    };
+    let reply = client.call(Call::describe_streams(None, false)).await;
+    let streams = reply.map_err(|error| Error::rejected(format_args!("list topics"), &error))?;
     let streams = streams.iter().filter(|stream| !stream.internal);
     let topics = streams.filter_map(|listed| {
         let stream = String::from_utf8_lossy(&listed.name).into_owned();
@@ -376,23 +365,17 @@ pub(crate) async fn locate(
     position: Position,
 ) -> Result<u64> {
     for position in [position, Position::Latest] {
-        match broker
-            .call(Request::Read(ReadRequest::ListOffset(
-                StreamRef::Name(stream.clone()),
-                queue,
-                position,
-            )))
-            .await
+        match broker.call(Call::list_offset(StreamRef::Name(stream.clone()), queue, position)).await
         {
-            Ok(Reply::Located(Some(located))) => return Ok(located.offset),
-            Ok(_) => {}
+            Ok(Some(located)) => return Ok(located.offset),
+            Ok(None) => {}
             Err(error) => {
                 let topic = describe_stream(stream);
                 return Err(Error::rejected(format_args!("find an offset in {topic}"), &error));
             }
         }
     }
-    Err(Error::unexpected_reply())
+    Err(Error::internal())
 }
 
 #[cfg(test)]

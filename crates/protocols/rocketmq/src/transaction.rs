@@ -6,10 +6,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{
-    Checkpoint, PartitionRef, ReadCheckpoint, Reply, Request, RequestError, StreamViolation,
-    WriteRequest,
-};
+use broker_api::{Call, Checkpoint, PartitionRef, ReadCheckpoint, RequestError, StreamViolation};
 use bytes::Bytes;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use prost::Message as _;
@@ -116,19 +113,15 @@ async fn read(client: &Client, id: u64, open: &Transaction) -> Result<Option<Hal
     let (topic, queue) = (topic::open(client, &open.topic, None).await?, open.queue.queue);
     let partition = PartitionRef { stream: topic.stream_ref(), partition: queue };
     let reply = client
-        .call(Request::Write(WriteRequest::ReadCheckpoint(ReadCheckpoint {
+        .call(Call::read_checkpoint(ReadCheckpoint {
             partition,
             key: checkpoint_key(id),
             entries_from: None,
-        })))
+        }))
         .await;
-    let Reply::Checkpoint(found) =
-        reply.map_err(|error| produce::failed(client, &topic, &error))?
-    else {
-        return Err(Error::unexpected_reply());
-    };
+    let found = reply.map_err(|error| produce::failed(client, &topic, &error))?;
     let Some(found) = found else { return Ok(None) };
-    let message = Message::decode(found.value).map_err(|_| Error::unexpected_reply())?;
+    let message = Message::decode(found.value).map_err(|_| Error::internal())?;
     let stored = StoredMessage { stored_ms: message.system.born_ms, message, queue, offset: 0 };
     Ok(Some(HalfMessage { id, topic, stored }))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use broker_api::{Operation, Request};
+use broker_api::{CoordinatorCommand, Operation};
 use model::limits::Limits;
 use model::reached_limits;
 use percent_encoding::percent_decode_str;
@@ -57,8 +57,8 @@ pub struct ApiRequest<'a> {
 pub struct Outcome {
     /// The body.
     pub body: String,
-    /// The broker request that must succeed before the body is sent.
-    pub write: Option<Request>,
+    /// The command that must succeed before the body is sent.
+    pub write: Option<CoordinatorCommand>,
 }
 
 /// A failed request.
@@ -68,19 +68,32 @@ pub struct ApiError {
     pub code: u32,
     /// The explanation.
     pub message: String,
+    /// The action that the caller lacks the permission for, as the audit log names it.
+    pub denied_action: Option<String>,
 }
 
 impl ApiError {
+    /// Creates an error from Confluent's code and an explanation.
+    pub fn new(code: u32, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), denied_action: None }
+    }
+
+    fn denied(action: Action, name: &str) -> Self {
+        let action = format!("{} schema {name}", action.as_str());
+        let message = format!("permission denied: cannot {action}");
+        Self { code: 40301, message, denied_action: Some(action) }
+    }
+
     /// Returns the error for a schema that is invalid or exceeds a limit.
     pub fn invalid_schema(reason: impl std::fmt::Display) -> Self {
-        Self { code: 42201, message: format!("Invalid schema: {reason}") }
+        Self::new(42201, format!("Invalid schema: {reason}"))
     }
 }
 
 type Result<T> = std::result::Result<T, ApiError>;
 
 fn error<T>(code: u32, message: impl Into<String>) -> Result<T> {
-    Err(ApiError { code, message: message.into() })
+    Err(ApiError::new(code, message))
 }
 
 /// Checks that one more object fits beside `count` others.
@@ -230,10 +243,7 @@ impl<'a> Api<'a> {
             );
         } else if !(self.access)(action, name) {
             let name = if name.is_empty() { "**" } else { name };
-            return error(
-                40301,
-                format!("permission denied: cannot {} schema {name}", action.as_str()),
-            );
+            return Err(ApiError::denied(action, name));
         }
         Ok(())
     }
@@ -243,8 +253,7 @@ impl<'a> Api<'a> {
         self.require(action, name)?;
         let is_context = !name.is_empty() && context_of(name) == name;
         if is_context && self.state.in_context(name).any(|(it, _)| !(self.access)(action, it)) {
-            let action = action.as_str();
-            return error(40301, format!("permission denied: cannot {action} schema {name}**"));
+            return Err(ApiError::denied(action, &format!("{name}**")));
         }
         Ok(())
     }

@@ -10,8 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use broker_api::{
-    ConnId, Coordinator, CoordinatorCommand, Effects, Now, Operation, Reply, Request, Requester,
-    SchemaRegistry, ServiceRequest,
+    ConnId, Coordinator, CoordinatorCommand, Effects, Now, Operation, Requester, SchemaRegistry,
 };
 use bytes::Bytes;
 use security::{Action, Decision, Permissions, ResourceKind};
@@ -206,15 +205,10 @@ pub(crate) fn write_request(
     subject: &str,
     operation: Operation,
     rows: &[Row],
-) -> Request {
+) -> CoordinatorCommand {
     let command = serde_json::to_vec(&(state.revision, rows)).unwrap_or_default().into();
     let (coordinator, key) = (MODULE.into(), Bytes::copy_from_slice(subject.as_bytes()));
-    Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
-        coordinator,
-        key,
-        operation,
-        command,
-    }))
+    CoordinatorCommand { coordinator, key, operation, command }
 }
 
 /// The result of storing a change.
@@ -229,12 +223,11 @@ pub enum WriteResult {
 }
 
 impl WriteResult {
-    /// Decodes the reply to [`crate::Outcome::write`].
-    pub fn of(reply: &Reply) -> Option<Self> {
-        let Reply::Coordinator(code) = reply else { return None };
+    /// Decodes the coordinator's response to [`crate::Outcome::write`].
+    pub fn of(response: &[u8]) -> Option<Self> {
         [Self::Stored, Self::Conflict, Self::Full]
             .into_iter()
-            .find(|outcome| code[..] == [*outcome as u8])
+            .find(|outcome| response == [*outcome as u8])
     }
 }
 

@@ -66,10 +66,10 @@ impl Version {
             {
                 Ok(())
             }
-            Ok(_) | Err(ApiError { code: UNKNOWN_SCHEMA, .. }) => Err(ApiError {
-                code: StatusCode::CONFLICT.as_u16().into(),
-                message: "it has another schema or id here; delete it permanently".to_owned(),
-            }),
+            Ok(_) | Err(ApiError { code: UNKNOWN_SCHEMA, .. }) => Err(ApiError::new(
+                StatusCode::CONFLICT.as_u16().into(),
+                "it has another schema or id here; delete it permanently".to_owned(),
+            )),
             Err(error) => Err(error),
         }
     }

@@ -286,7 +286,7 @@ impl Forwarder {
         let Some(number) = requester.number else {
             self.count_error(reply);
             if matched == Some(0) {
-                let reply = self.destination.send(ReadRequest::CountReceivers(to).into());
+                let reply = self.destination.send(ReadRequest::CountReceivers(to));
                 self.track(Step::DestinationCount(requester), 0, reply);
             }
             return;
@@ -307,7 +307,7 @@ impl Forwarder {
     }
 
     fn count_others(&mut self, requester: Box<Requester>) {
-        let reply = self.source.send(ReadRequest::CountReceivers(requester.asked.clone()).into());
+        let reply = self.source.send(ReadRequest::CountReceivers(requester.asked.clone()));
         self.track(Step::SourceCount(requester), 0, reply);
     }
 

@@ -8,7 +8,7 @@
 //! backlog    the messages that wait for an import
 //! responses  the requests that wait for a response
 //! forwarder  the task of one import
-//! registry   the current imports of this process
+//! registry   the current imports of a server
 //! ```
 
 mod backlog;
@@ -20,6 +20,6 @@ mod responses;
 mod rules;
 mod status;
 
-pub use registry::{Source, declare, describe_exports, describe_imports, on_tenant_created, start};
+pub use registry::{Registry, Source};
 pub use resolve::{Rejection, check};
 pub use rules::{Export, Import, Kind, ResponseType, Rules};

@@ -1,9 +1,9 @@
-//! The current exports and imports of this process, and the tasks that run them.
+//! The current exports and imports of a server, and the tasks that run them.
 //!
 //! Every node of a cluster has the declarations, and the leader of shard 0 runs them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use admin_api::{TenantExport, TenantImport};
@@ -32,120 +32,124 @@ pub enum Source {
 /// The importing tenant and the name of an import.
 type ImportKey = (String, String);
 
-#[derive(Default)]
-struct Registry {
+/// The exports and imports of a server.
+#[derive(Debug, Default)]
+pub struct Registry {
     sources: Mutex<BTreeMap<Source, Rules>>,
     imports: watch::Sender<BTreeMap<ImportKey, Arc<ImportEntry>>>,
     tenant_created: Notify,
 }
 
-static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::default);
-
-fn sources() -> MutexGuard<'static, BTreeMap<Source, Rules>> {
-    REGISTRY.sources.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Replaces the declarations of a source. Unchanged imports keep running, and those that are not
-/// permitted are logged. It can be called on any thread.
-pub fn declare(source: Source, rules: Rules) {
-    let mut sources = sources();
-    let own = sources.entry(source).or_default();
-    if *own == rules {
-        return;
+impl Registry {
+    fn sources(&self) -> MutexGuard<'_, BTreeMap<Source, Rules>> {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    *own = rules;
-    let all = Rules {
-        exports: sources.values().flat_map(|rules| rules.exports.clone()).collect(),
-        imports: sources.values().flat_map(|rules| rules.imports.clone()).collect(),
-    };
-    let (routes, old) = (resolve(&all), REGISTRY.imports.borrow().clone());
-    let mut entries = BTreeMap::new();
-    for (index, (mut import, route)) in all.imports.into_iter().zip(routes).enumerate() {
-        while entries.contains_key(&(import.tenant.clone(), import.name.clone())) {
-            import.name = format!("{}-{index}", import.name);
-        }
-        let key = (import.tenant.clone(), import.name.clone());
-        let kept = old.get(&key).filter(|old| old.import == import && old.route == route).cloned();
-        if let (None, Err(reason)) = (&kept, &route) {
-            let (tenant, import) = (key.0.as_str(), key.1.as_str());
-            tracing::warn!(tenant, import, "rejected an import: {reason}");
-        }
-        entries.insert(key, kept.unwrap_or_else(|| Arc::new(ImportEntry::new(import, route))));
-    }
-    REGISTRY.imports.send_replace(entries);
-}
 
-/// Starts the imports that wait for a tenant, without the delay of their next attempt.
-pub fn on_tenant_created() {
-    REGISTRY.tenant_created.notify_waiters();
-}
-
-/// Describes all imports, ordered by tenant and name. The counters are those of this process.
-pub fn describe_imports() -> Vec<TenantImport> {
-    REGISTRY.imports.borrow().values().map(|entry| entry.describe()).collect()
-}
-
-/// Describes all exports, in the order of their declaration.
-pub fn describe_exports() -> Vec<TenantExport> {
-    let sources = sources();
-    let all = sources.values().flat_map(|rules| &rules.exports).map(|export| {
-        let is_service = export.kind == Kind::Service;
-        let threshold_ms = u64::try_from(export.threshold().as_millis()).unwrap_or(u64::MAX);
-        TenantExport {
-            tenant: export.tenant.clone(),
-            kind: export.kind.as_str().to_owned(),
-            subject: export.subject.clone(),
-            importers: export.importers.clone(),
-            account_token_position: export.account_token_position.map(|at| at as u64),
-            response_type: is_service.then(|| export.response_type.as_str().to_owned()),
-            response_threshold_ms: is_service.then_some(threshold_ms),
-        }
-    });
-    all.collect()
-}
-
-/// Runs the current and the future imports in the kernel of shard 0, until its runtime ends.
-pub fn start(context: &ServiceContext, node: Arc<Node>) {
-    context.spawn(supervise(context.clone(), node));
-}
-
-async fn supervise(context: ServiceContext, node: Arc<Node>) {
-    let mut declared = REGISTRY.imports.subscribe();
-    let mut running = HashMap::<ImportKey, (Arc<ImportEntry>, JoinHandle<()>)>::new();
-    loop {
-        let wanted = declared.borrow_and_update().clone();
-        let ended = running
-            .extract_if(|key, (entry, _)| {
-                wanted.get(key).is_none_or(|new| !Arc::ptr_eq(new, entry))
-            })
-            .collect::<Vec<_>>();
-        ended.iter().for_each(|(_, (_, task))| task.abort());
-        for (_, (_, task)) in ended {
-            // A message would cross twice if the successor started before this subscription ends.
-            let _ = task.await;
-        }
-        for (key, entry) in wanted.into_iter().filter(|(_, entry)| entry.route.is_ok()) {
-            running.entry(key).or_insert_with_key(|(tenant, _)| {
-                let task = context.for_tenant(tenant).spawn(run(
-                    context.clone(),
-                    node.clone(),
-                    entry.clone(),
-                ));
-                (entry, task)
-            });
-        }
-        if declared.changed().await.is_err() {
+    /// Replaces the declarations of a source. Unchanged imports keep running, and those that are not
+    /// permitted are logged. It can be called on any thread.
+    pub fn declare(&self, source: Source, rules: Rules) {
+        let mut sources = self.sources();
+        let own = sources.entry(source).or_default();
+        if *own == rules {
             return;
         }
-    }
-}
-
-async fn run(context: ServiceContext, node: Arc<Node>, entry: Arc<ImportEntry>) {
-    loop {
-        if let Some(forwarder) = Forwarder::connect(&context, &node, &entry).await {
-            forwarder.run().await;
+        *own = rules;
+        let all = Rules {
+            exports: sources.values().flat_map(|rules| rules.exports.clone()).collect(),
+            imports: sources.values().flat_map(|rules| rules.imports.clone()).collect(),
+        };
+        let routes = resolve(&all);
+        let old = self.imports.borrow().clone();
+        let mut entries = BTreeMap::new();
+        for (index, (mut import, route)) in all.imports.into_iter().zip(routes).enumerate() {
+            while entries.contains_key(&(import.tenant.clone(), import.name.clone())) {
+                import.name = format!("{}-{index}", import.name);
+            }
+            let key = (import.tenant.clone(), import.name.clone());
+            let kept =
+                old.get(&key).filter(|old| old.import == import && old.route == route).cloned();
+            if let (None, Err(reason)) = (&kept, &route) {
+                let (tenant, import) = (key.0.as_str(), key.1.as_str());
+                tracing::warn!(tenant, import, "rejected an import: {reason}");
+            }
+            entries.insert(key, kept.unwrap_or_else(|| Arc::new(ImportEntry::new(import, route))));
         }
-        // Either event is a reason to try again.
-        let _ = tokio::time::timeout(RETRY_INTERVAL, REGISTRY.tenant_created.notified()).await;
+        self.imports.send_replace(entries);
+    }
+
+    /// Starts the imports that wait for a tenant, without the delay of their next attempt.
+    pub fn on_tenant_created(&self) {
+        self.tenant_created.notify_waiters();
+    }
+
+    /// Describes all imports, ordered by tenant and name. The counters are those of this server.
+    pub fn describe_imports(&self) -> Vec<TenantImport> {
+        self.imports.borrow().values().map(|entry| entry.describe()).collect()
+    }
+
+    /// Describes all exports, in the order of their declaration.
+    pub fn describe_exports(&self) -> Vec<TenantExport> {
+        let sources = self.sources();
+        let all = sources.values().flat_map(|rules| &rules.exports).map(|export| {
+            let is_service = export.kind == Kind::Service;
+            let threshold_ms = u64::try_from(export.threshold().as_millis()).unwrap_or(u64::MAX);
+            TenantExport {
+                tenant: export.tenant.clone(),
+                kind: export.kind.as_str().to_owned(),
+                subject: export.subject.clone(),
+                importers: export.importers.clone(),
+                account_token_position: export.account_token_position.map(|at| at as u64),
+                response_type: is_service.then(|| export.response_type.as_str().to_owned()),
+                response_threshold_ms: is_service.then_some(threshold_ms),
+            }
+        });
+        all.collect()
+    }
+
+    /// Runs the current and the future imports in the kernel of shard 0, until its runtime ends.
+    pub fn start(self: &Arc<Self>, context: &ServiceContext, node: Arc<Node>) {
+        context.spawn(self.clone().supervise(context.clone(), node));
+    }
+
+    async fn supervise(self: Arc<Self>, context: ServiceContext, node: Arc<Node>) {
+        let mut declared = self.imports.subscribe();
+        let mut running = HashMap::<ImportKey, (Arc<ImportEntry>, JoinHandle<()>)>::new();
+        loop {
+            let wanted = declared.borrow_and_update().clone();
+            let ended = running
+                .extract_if(|key, (entry, _)| {
+                    wanted.get(key).is_none_or(|new| !Arc::ptr_eq(new, entry))
+                })
+                .collect::<Vec<_>>();
+            ended.iter().for_each(|(_, (_, task))| task.abort());
+            for (_, (_, task)) in ended {
+                // A message would cross twice if the successor started before this subscription ends.
+                let _ = task.await;
+            }
+            for (key, entry) in wanted.into_iter().filter(|(_, entry)| entry.route.is_ok()) {
+                running.entry(key).or_insert_with_key(|(tenant, _)| {
+                    let task = self.clone().run(context.clone(), node.clone(), entry.clone());
+                    (entry, context.for_tenant(tenant).spawn(task))
+                });
+            }
+            if declared.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn run(
+        self: Arc<Self>,
+        context: ServiceContext,
+        node: Arc<Node>,
+        entry: Arc<ImportEntry>,
+    ) {
+        loop {
+            if let Some(forwarder) = Forwarder::connect(&context, &node, &entry).await {
+                forwarder.run().await;
+            }
+            // Either event is a reason to try again.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.tenant_created.notified()).await;
+        }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::fmt::Display;
 
-use broker_api::RequestError;
+use broker_api::{Limit, RequestError};
 use service::task::TaskError;
 
 /// The broker's error for a record with more than `limits.max_headers` headers.
-pub(crate) const TOO_MANY_HEADERS: RequestError = RequestError::Limit("headers per message");
+pub(crate) const TOO_MANY_HEADERS: RequestError = RequestError::Limit(Limit::HeadersPerMessage);
 /// The broker's error for a full stream that rejects new records.
-pub(crate) const STREAM_FULL: RequestError = RequestError::Limit("records per stream");
+pub(crate) const STREAM_FULL: RequestError = RequestError::Limit(Limit::RecordsPerStream);
 
 /// The reason why copying has stopped. The copy is tried again later.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,8 +62,8 @@ impl CopyError {
         Self::Other(reason.to_string())
     }
 
-    pub(crate) fn unexpected_reply() -> Self {
-        Self::other("the broker sent an unexpected reply")
+    pub(crate) fn unexpected_response() -> Self {
+        Self::other("the hub sent an unexpected response")
     }
 
     /// Returns `true` if the broker has rejected a request for this reason.

@@ -66,8 +66,8 @@ impl Error {
         Self::new(ErrorKind::Invalid, message)
     }
 
-    pub(crate) fn unexpected_reply() -> Self {
-        Self::new(ErrorKind::Unavailable, "internal error: unexpected reply from the broker")
+    pub(crate) fn internal() -> Self {
+        Self::new(ErrorKind::Unavailable, "internal error: unexpected result")
     }
 
     pub(crate) fn no_tenant(name: &str) -> Self {

@@ -4,10 +4,10 @@
 //! publishes or subscribes to. Clients therefore reach its records only by the stream's name.
 
 use broker_api::{
-    AckLevel, Durability, FoundRecord, GetRecords, InspectStreams, OFFSETS_MAX, Publish,
-    PurgeSelector, PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request,
-    RequestError, Retention, StreamDeclaration, StreamDetail, StreamDetails, StreamOptions,
-    StreamRef, StreamRequest, StreamSelector, WriteRequest,
+    Call, Durability, FoundRecord, GetRecords, InspectStreams, OFFSETS_MAX, Publish, PurgeSelector,
+    PurgeStream, RecordBound, RecordSelector, Request, RequestError, Retention, StreamDeclaration,
+    StreamDetail, StreamDetails, StreamOptions, StreamRef, StreamRequest, StreamSelector,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -117,11 +117,11 @@ impl InternalStream {
     ) -> impl Future<Output = Result<u64>> + Send + use<> {
         let reply = self.subject(tokens).map(|subject| {
             let publish = Publish::new(Address::Subject(self.exchange.clone(), subject), record);
-            client.send(Request::Publish(Publish { ack_level: AckLevel::Captured, ..publish }))
+            client.send(Call::publish_captured(publish))
         });
         let name = self.name.clone();
         async move {
-            if let Reply::Stored(stored) = reply?.await?
+            if let Some(stored) = reply?.await?
                 && stored.stream == name
             {
                 return Ok(stored.offset);
@@ -138,7 +138,7 @@ impl InternalStream {
     ) -> Result<Vec<FoundRecord>> {
         let (stream, max_bytes) = (self.reference(), PAGE_BYTES);
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
-        Ok(calls::get_records(client, get).await?.records)
+        Ok(client.send(Call::get_records(get)).await?.records)
     }
 
     /// Reads the record at an offset.
@@ -178,12 +178,8 @@ impl InternalStream {
             let detail = StreamDetail::Contents { subjects, deleted: false };
             let list =
                 InspectStreams { selector: StreamSelector::One(self.reference(), 0), detail };
-            let reply = client.send(Request::Read(ReadRequest::Inspect(list))).await?;
-            let Reply::StreamDetails(mut page) = reply else {
-                return Err(Error::unexpected_reply());
-            };
-            let found =
-                page.partitions.pop().ok_or_else(Error::unexpected_reply)?.contents.subjects;
+            let mut page = client.send(Call::inspect_streams(list)).await?;
+            let found = page.partitions.pop().ok_or_else(Error::internal)?.contents.subjects;
             if found.is_empty() {
                 break;
             }

@@ -1,17 +1,15 @@
-//! Broker requests with typed replies.
+//! The lookups of streams and records that several services need.
 //!
-//! Each function fails with the broker's error. A reply of another type counts as
-//! [`RequestError::UnknownOutcome`].
+//! Each function fails with the broker's error.
 
 #![expect(clippy::missing_errors_doc, reason = "all functions fail alike, as described above")]
 
 use std::ops::Range;
 
 use broker_api::{
-    FindPartition, FoundRecords, GetRecords, InspectStreams, PartitionOffset, PartitionRef,
-    ReadRequest, RecordBound, RecordSelector, Reply, Request, RequestError, StartPosition,
-    StreamDetail, StreamDetails, StreamPage, StreamRef, StreamRequest, StreamSelector,
-    StreamStatus, Tail, TailBatch, TargetPartition, WriteRequest,
+    Call, FindPartition, GetRecords, InspectStreams, PartitionOffset, PartitionRef, RecordBound,
+    RecordSelector, RequestError, StartPosition, StreamDetail, StreamDetails, StreamPage,
+    StreamRef, StreamSelector, StreamStatus, Tail, TailBatch, TargetPartition,
 };
 use bytes::Bytes;
 use driver::LocalClient;
@@ -19,16 +17,13 @@ use model::filter::{Filter, WildcardScope};
 use model::record::Address;
 use model::subject::Subject;
 
-const UNEXPECTED: RequestError = RequestError::UnknownOutcome;
-
 /// Returns the settings and the bounds of partitions.
 pub async fn inspect(
     client: &LocalClient,
     selector: StreamSelector,
 ) -> Result<StreamPage, RequestError> {
     let request = InspectStreams { selector, detail: StreamDetail::Bounds };
-    let reply = client.send(Request::Read(ReadRequest::Inspect(request))).await?;
-    if let Reply::StreamDetails(page) = reply { Ok(page) } else { Err(UNEXPECTED) }
+    client.send(Call::inspect_streams(request)).await
 }
 
 /// Returns the settings, the bounds and the epochs of one partition.
@@ -49,15 +44,8 @@ pub async fn inspect_deleted(
 ) -> Result<StreamDetails, RequestError> {
     let selector = StreamSelector::One(stream, partition);
     let request = InspectStreams { selector, detail: StreamDetail::Deleted(offsets) };
-    let reply = client.send(Request::Read(ReadRequest::Inspect(request))).await?;
-    let Reply::StreamDetails(mut page) = reply else { return Err(UNEXPECTED) };
+    let mut page = client.send(Call::inspect_streams(request)).await?;
     page.partitions.pop().ok_or(RequestError::NotFound)
-}
-
-/// Waits for the records after a position.
-pub async fn tail(client: &LocalClient, tail: Tail) -> Result<TailBatch, RequestError> {
-    let reply = client.send(Request::Read(ReadRequest::Tail(tail))).await?;
-    if let Reply::TailBatch(batch) = reply { Ok(batch) } else { Err(UNEXPECTED) }
 }
 
 /// Waits for the records of all subjects from an offset of one partition on. `number` is a subscription
@@ -70,7 +58,7 @@ pub async fn tail_partition(
 ) -> Result<TailBatch, RequestError> {
     let filter = Filter::everything(WildcardScope::All);
     let from = StartPosition::Offsets(vec![PartitionOffset { partition, offset }]);
-    tail(client, Tail { number, stream, filter, from, known_partitions: None }).await
+    client.send(Call::tail(Tail { number, stream, filter, from, known_partitions: None })).await
 }
 
 /// Returns the id and the number of partitions of an existing stream.
@@ -78,11 +66,9 @@ pub async fn describe_stream(
     client: &LocalClient,
     name: Bytes,
 ) -> Result<StreamStatus, RequestError> {
-    let request =
-        StreamRequest::Describe { streams: Some(vec![StreamRef::Name(name)]), create: false };
-    let reply = client.send(Request::Stream(request)).await?;
-    let Reply::Streams(mut streams) = reply else { return Err(UNEXPECTED) };
-    let mut stream = streams.pop().ok_or(UNEXPECTED)?;
+    let request = Call::describe_streams(Some(vec![StreamRef::Name(name)]), false);
+    let mut streams = client.send(request).await?;
+    let mut stream = streams.pop().ok_or(RequestError::UnknownOutcome)?;
     stream.error.take().map_or(Ok(stream), Err)
 }
 
@@ -92,17 +78,7 @@ pub async fn target_partition(
     subject: Subject,
 ) -> Result<TargetPartition, RequestError> {
     let find = FindPartition { to: Address::shared(subject), key: None };
-    let reply = client.send(Request::Write(WriteRequest::FindPartition(find))).await?;
-    if let Reply::Partition(partition) = reply { Ok(partition) } else { Err(UNEXPECTED) }
-}
-
-/// Reads records without waiting for new ones.
-pub async fn get_records(
-    client: &LocalClient,
-    get: GetRecords,
-) -> Result<FoundRecords, RequestError> {
-    let reply = client.send(Request::Read(ReadRequest::Records(get))).await?;
-    if let Reply::Records(found) = reply { Ok(found) } else { Err(UNEXPECTED) }
+    client.send(Call::find_partition(find)).await
 }
 
 /// Returns `true` if a record at or after an offset matches a filter.
@@ -126,5 +102,5 @@ pub async fn find_record(
 ) -> Result<Option<u64>, RequestError> {
     let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(from));
     let get = GetRecords { stream, partition, selector, batch: None, max_bytes: 1, direct: false };
-    Ok(get_records(client, get).await?.records.first().map(|found| found.offset))
+    Ok(client.send(Call::get_records(get)).await?.records.first().map(|found| found.offset))
 }

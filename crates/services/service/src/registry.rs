@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use broker::{CallerInfo, ServiceCompletion, ServiceHost};
-use broker_api::{ConnId, RequestError, ServiceCall};
+use broker_api::{ConnId, Limit, RequestError, ServiceCall};
 use futures_util::future::BoxFuture;
 use model::record::Record;
 use tokio::sync::watch;
@@ -50,8 +50,8 @@ impl Connections {
         let idle = || InFlight { calls: 0, bytes: 0, connection: watch::Sender::new(()) };
         let own = connections.entry(conn).or_insert_with(idle);
         if own.calls >= CALLS_MAX || own.bytes >= CALL_BYTES_MAX {
-            let limit = "service calls in flight";
-            model::reached_limits::report(limit);
+            let limit = Limit::ServiceCallsInFlight;
+            model::reached_limits::report(limit.name());
             return Err(RequestError::Limit(limit));
         }
         own.calls += 1;

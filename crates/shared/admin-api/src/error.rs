@@ -20,6 +20,9 @@ pub struct ApiError {
     /// A suggested remedy, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// `true` if the request needs an administrator, but no user exists yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub setup_required: bool,
 }
 
 /// Error codes. Each maps to one HTTP status.

@@ -23,7 +23,7 @@
 //! event       live events over WebSocket
 //! trace       client traces
 //! profile     CPU profiles
-//! stream      streams, retention and records
+//! stream      streams and records; stream_settings defines what a user can choose
 //! produce     writing records to a stream
 //! dead_letter the dead letters in streams and mailboxes
 //! schema      the subjects of the schema registry
@@ -100,6 +100,7 @@ mod search;
 mod site;
 mod storage;
 mod stream;
+mod stream_settings;
 mod subject;
 mod task;
 mod tenant;
@@ -145,6 +146,7 @@ pub use search::*;
 pub use site::*;
 pub use storage::*;
 pub use stream::*;
+pub use stream_settings::*;
 pub use subject::*;
 pub use task::*;
 pub use tenant::*;

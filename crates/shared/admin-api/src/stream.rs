@@ -1,9 +1,9 @@
-//! Streams, their retention settings and their records.
+//! Streams and their records.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::Content;
+use crate::{Content, StreamSettings};
 
 /// A stream, or a view that presents one subject, or the subjects of a filter, as a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -22,8 +22,8 @@ pub struct Stream {
     pub filters: Vec<String>,
     /// The point at which writes are acknowledged.
     pub durability: Durability,
-    /// The retention settings.
-    pub retention: Retention,
+    /// The limits and the other settings.
+    pub settings: StreamSettings,
     /// Number of partitions.
     pub partitions: u32,
     /// Number of visible records; `null` for a view.
@@ -70,85 +70,6 @@ pub enum Durability {
     Memory,
 }
 
-/// The behavior of a stream or queue that has reached a size or count limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Discard {
-    /// Drop the oldest messages.
-    #[default]
-    Old,
-    /// Reject new messages.
-    New,
-}
-
-/// Determines whether consumption deletes the records of a stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum RetentionPolicy {
-    /// Keep records until a limit deletes them.
-    #[default]
-    Limits,
-    /// Also delete records once all consumers have acknowledged them.
-    Interest,
-}
-
-/// The cleanup policy of a stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Cleanup {
-    /// Delete records by age, size and count.
-    #[default]
-    Delete,
-    /// Keep only the newest record of each key.
-    Compact,
-    /// Apply both policies.
-    Both,
-}
-
-/// The retention settings of a stream. `null` means no limit, or the default.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct Retention {
-    /// Maximum age of a record in milliseconds.
-    pub max_age_ms: Option<u64>,
-    /// Maximum size of a partition in bytes.
-    pub max_bytes: Option<u64>,
-    /// Maximum number of records per partition.
-    pub max_records: Option<u64>,
-    /// Maximum number of records per subject, from 1 to 1,000,000.
-    pub max_per_subject: Option<u32>,
-    /// The behavior when `max_bytes` or `max_records` is reached.
-    pub discard: Discard,
-    /// Whether records are also deleted once all consumers have acknowledged them.
-    pub retention_policy: RetentionPolicy,
-    /// The cleanup policy.
-    pub cleanup: Cleanup,
-    /// Time in milliseconds for which compaction keeps a tombstone (Kafka's `delete.retention.ms`).
-    pub delete_retention_ms: Option<u64>,
-    /// Minimum age in milliseconds before a record takes part in compaction (Kafka's
-    /// `min.compaction.lag.ms`).
-    pub min_compaction_lag_ms: Option<u64>,
-    /// Age in milliseconds of the oldest uncompacted record that starts a compaction regardless of
-    /// `min_dirty_percent` (Kafka's `max.compaction.lag.ms`).
-    pub max_compaction_lag_ms: Option<u64>,
-    /// Minimum percentage of uncompacted data in a partition that starts a compaction.
-    pub min_dirty_percent: Option<u8>,
-    /// Maximum size of a message in bytes.
-    pub max_message_bytes: Option<u32>,
-    /// Maximum bytes of expired records that one session or queue can pin.
-    pub max_pinned_bytes: Option<u64>,
-    /// Maximum time in milliseconds for which a session or queue can pin an expired record.
-    pub max_pinned_age_ms: Option<u64>,
-    /// Age in milliseconds from which records that are in the object tier leave the local disk.
-    /// `null` selects `tier.local_max_age`.
-    pub local_max_age_ms: Option<u64>,
-    /// Bytes of a partition that stay on the local disk once they are in the object tier. `null`
-    /// selects `tier.local_max_bytes`.
-    pub local_max_bytes: Option<u64>,
-    /// The subject in the schema registry that every payload must conform to.
-    pub schema: Option<String>,
-}
-
 /// The desired state of a new stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -160,8 +81,8 @@ pub struct StreamSpec {
     pub partitions: u32,
     /// The point at which writes are acknowledged.
     pub durability: Durability,
-    /// The retention settings.
-    pub retention: Retention,
+    /// The limits and the other settings.
+    pub settings: StreamSettings,
 }
 
 /// The desired state of a new view.

@@ -17,10 +17,19 @@ pub struct AtomicPublish {
     pub publishes: Vec<Publish>,
     /// For each message, the result of an earlier [`crate::WriteRequest::FindQueues`], which replaces the
     /// present bindings. A message without an entry is routed now.
-    pub queues: Vec<Option<Vec<bytes::Bytes>>>,
+    pub queues: Vec<Option<Vec<FoundQueue>>>,
     /// The settlements. Acknowledgements are part of the write, and the other outcomes follow it.
     /// The request fails with `OutOfRange` if one of their deliveries is not outstanding.
     pub settlements: Vec<Settle>,
+}
+
+/// A queue that a publish would reach.
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+pub struct FoundQueue {
+    /// The name.
+    pub name: bytes::Bytes,
+    /// The id, which tells the queue from a later one of the same name.
+    pub id: u64,
 }
 
 /// The result of an [`AtomicPublish`].

@@ -1,5 +1,7 @@
 //! What a session reports about the channels of its connection, for monitoring.
 
+use model::counter::Counter;
+
 /// The channels of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ChannelDetails {
@@ -46,4 +48,25 @@ pub struct ConsumerStats {
     pub timeout_ms: Option<u64>,
     /// The arguments in the encoding of the protocol.
     pub arguments: bytes::Bytes,
+}
+
+/// The events of all AMQP channels since the start of a server.
+#[derive(Debug, Default)]
+pub struct ChannelTotals {
+    /// Channels opened.
+    pub channels_opened: Counter,
+    /// Channels closed.
+    pub channels_closed: Counter,
+    /// Channels that have published.
+    pub publishers_opened: Counter,
+    /// Closed channels that had published.
+    pub publishers_closed: Counter,
+    /// Publishes on channels in confirm mode.
+    pub confirms_requested: Counter,
+    /// Publishes confirmed with basic.ack.
+    pub confirmed: Counter,
+    /// Declarations of queues that were not passive.
+    pub queues_declared: Counter,
+    /// AMQP 1.0 outcomes with annotations, which are discarded because a stored message cannot change.
+    pub discarded_annotations: Counter,
 }

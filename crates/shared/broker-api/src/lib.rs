@@ -17,6 +17,8 @@
 mod acquire;
 mod atomic;
 mod authentication;
+mod blocked;
+mod call;
 mod channel_stats;
 mod client_event;
 mod consumer;
@@ -29,6 +31,7 @@ mod exchange;
 mod group_admin;
 mod handover;
 mod leaf_link;
+mod limit;
 mod member;
 mod meter;
 mod outbox;
@@ -58,12 +61,14 @@ mod transaction;
 mod write;
 
 pub use acquire::{Acquire, Acquired, AcquiredRange, RangeOutcome};
-pub use atomic::{ATOMIC_MESSAGES_MAX, AtomicPublish, AtomicPublished};
+pub use atomic::{ATOMIC_MESSAGES_MAX, AtomicPublish, AtomicPublished, FoundQueue};
 pub use authentication::{
     Authenticate, Authenticated, Certificate, ConnectionType, Credentials, ListenerRules, PeerInfo,
     Secret, UserJwt, VerifiedLogin,
 };
-pub use channel_stats::{ChannelDetails, ChannelStats, ConsumerStats};
+pub use blocked::BlockedReason;
+pub use call::{Call, ReplyReader};
+pub use channel_stats::{ChannelDetails, ChannelStats, ChannelTotals, ConsumerStats};
 pub use client_event::{
     ClientChange, ClientDescription, ClientEvent, ClientEventKind, ClientReport, ConnectionReport,
     DisconnectReason, KnownClient, SessionOptions, SubscriptionDetails,
@@ -95,6 +100,7 @@ pub use handover::Handover;
 pub use leaf_link::{
     Interest, InterestChanges, LeafLinkOpened, LeafLinkRequest, LeafLinkSubscribe, OpenLeafLink,
 };
+pub use limit::Limit;
 pub use member::{GroupInfo, Member, MemberFilter, member_token};
 pub use meter::{EventCount, METER_INTERVAL_MS, MessageEvent, MessageMeter};
 pub use outbox::{Outbox, RequestQueue};
@@ -152,7 +158,7 @@ pub use sync::{
     SYNC_UP_STREAM, SYNC_URGENT_STREAM, is_buffered_copy, is_site_buffer, is_site_stream,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
-pub use task::{Calls, ReplyFuture, Task};
+pub use task::{Calls, ReplyFuture, RequestExecutor, Task};
 pub use tenant::{QueueType, TenantSettings};
 pub use topology::{ClusterNode, CurrentTopology, NodeEndpoint, ReplicaKind, Topology};
 pub use transaction::{

@@ -92,13 +92,22 @@ pub enum Reply {
     Acquired(crate::Acquired),
     /// Reply to `PublishAtomic`.
     AtomicPublished(crate::AtomicPublished),
-    /// Reply to `FindQueues`. Each name is followed by its queue's id, so that it does not match a
-    /// later queue of that name.
-    QueueNames(Vec<Bytes>),
+    /// Reply to `FindQueues`.
+    FoundQueues(Vec<crate::FoundQueue>),
     /// The request was not executed, because its partition is on this other shard. `None` stands for
     /// the tenant's home. A request without an id gets this reply with [`crate::RequestId::NONE`].
     /// Routers consume it, so sessions never see it.
     Moved(Option<crate::ShardId>, Box<crate::Request>),
+}
+
+impl Reply {
+    /// Returns the error of a reply that lacks the expected result.
+    ///
+    /// A result of another type can only come from a faulty broker, possibly on another node. It
+    /// says nothing about the effect of the request, so it gives [`RequestError::UnknownOutcome`].
+    pub fn error(&self) -> &RequestError {
+        if let Self::Error(error) = self { error } else { &RequestError::UnknownOutcome }
+    }
 }
 
 /// The reason why a request failed.
@@ -141,9 +150,9 @@ pub enum RequestError {
     /// The message is too large. Contains the limit in bytes.
     #[display("message exceeds the size limit of {_0} bytes")]
     TooLarge(usize),
-    /// A limit was reached. Contains its name, for which [`model::reached_limits`] has the setting.
-    #[display("{}", model::reached_limits::describe(_0))]
-    Limit(&'static str),
+    /// A limit was reached.
+    #[display("{}", model::reached_limits::describe(_0.name()))]
+    Limit(crate::Limit),
     /// The offset is outside the log.
     #[display("offset out of range")]
     OutOfRange,

@@ -60,7 +60,7 @@ pub enum WriteRequest {
     /// subject is never stored.
     FindPartition(FindPartition),
     /// Finds the queues that a publish would reach now, without those of shared subscriptions. It
-    /// needs the permissions of that publish. Reply: `QueueNames` or `Error`.
+    /// needs the permissions of that publish. Reply: `FoundQueues` or `Error`.
     FindQueues(Box<Publish>),
     /// Reads a checkpoint of a partition. Reply: `Checkpoint` or `Error`.
     ReadCheckpoint(ReadCheckpoint),

@@ -318,6 +318,8 @@ pub struct Node {
     pub stream_limits: crate::StreamLimits,
     /// The nodes of the cluster.
     pub topology: crate::CurrentTopology,
+    /// The counters that the channels of all sessions share.
+    pub channel_totals: Arc<crate::ChannelTotals>,
 }
 
 impl Node {
@@ -566,7 +568,7 @@ pub trait Protocol: Send + Sync {
     }
 
     /// Returns the name, the help text and the value of each metric that only this protocol counts.
-    fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+    fn counters(&self, _node: &Node) -> Vec<(&'static str, &'static str, u64)> {
         Vec::new()
     }
 

@@ -24,7 +24,7 @@ pub const LAST_PER_SUBJECT_MAX: usize = 1_024;
 /// The settings of a stream other than its limits. They apply to every protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamOptions {
-    /// The effect of acknowledgements by shared consumers on the records. It cannot be changed.
+    /// The retention policy. It cannot be changed to or from a work queue.
     pub consumption: Consumption,
     /// Maximum number of shared consumers per partition.
     pub max_consumers: Option<u32>,
@@ -83,6 +83,21 @@ impl StreamOptions {
     /// The default of [`Self::dedup_window_ms`], which is that of nats-server.
     pub const DEFAULT_DEDUP_WINDOW_MS: u64 = 120_000;
 
+    /// Returns these options with those of `old` that only a protocol or a service sets.
+    pub fn with_internal_of(&self, old: &Self) -> Self {
+        Self {
+            flush_interval_ms: old.flush_interval_ms,
+            // A marker is a rollup.
+            markers: if self.allow_rollup { old.markers.clone() } else { None },
+            private_exchange: old.private_exchange.clone(),
+            no_capture: old.no_capture,
+            copied_filters: old.copied_filters.clone(),
+            sources: old.sources.clone(),
+            metadata: old.metadata.clone(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the time in milliseconds for which the stream `name` remembers message ids.
     ///
     /// A stream without its own window has the default, up to its age limit, because a gateway repeats
@@ -125,13 +140,14 @@ pub struct RecordOrigin<'a> {
     pub headers_only: bool,
 }
 
-/// The effect of acknowledgements by shared consumers on the records of a stream.
+/// The retention policy of a stream, which is the effect of acknowledgements on its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum Consumption {
     /// Only the limits remove records.
     #[default]
     Limits,
-    /// A record is kept while a consumer whose filter matches has not acknowledged it.
+    /// A record is kept until every consumer and durable session that reads it has acknowledged it.
+    /// See also [`Retention::keep_unread`].
     Interest,
     /// A record is kept until a consumer acknowledges it.
     WorkQueue,
@@ -286,7 +302,7 @@ pub enum StreamViolation {
     SourceCycle,
     /// The change undoes `deny_delete` or `deny_purge`, or turns a work queue into another kind
     /// of stream or the reverse.
-    #[display("work-queue retention and the deny options are permanent")]
+    #[display("work-queue retention, the counter and the deny options are permanent")]
     PermanentOption,
     /// The filters cannot be changed, because the stream has several partitions or records in
     /// another log, or because a new filter matches the subject of a view.

@@ -15,7 +15,19 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use crate::{Reply, Request, RequestId};
+use crate::{Call, Now, Reply, ReplyReader, Request, RequestError, RequestId};
+
+/// An authenticated connection to the broker whose replies can be awaited, such as a local client.
+pub trait RequestExecutor: fmt::Debug + Send + Sync {
+    /// Executes a request.
+    fn execute(&self, request: Request) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>>;
+
+    /// Sends a request that gets no reply.
+    fn send_oneway(&self, request: Request);
+
+    /// Reads the clocks.
+    fn now(&self) -> Now;
+}
 
 /// The broker requests of one or more tasks. Clones refer to the same requests.
 #[derive(Clone, Debug, Default)]
@@ -41,18 +53,37 @@ impl Calls {
     }
 
     /// Sends a request at once, so requests keep the order of the calls. Their ids count up from 0.
-    pub fn call(&self, request: impl Into<Request>) -> ReplyFuture<'_> {
+    pub fn call<T>(&self, call: impl Into<Call<T>>) -> ReplyFuture<'_, T> {
+        let (request, reader) = call.into().into_parts();
+        ReplyFuture { calls: self, id: self.send(request), reader }
+    }
+
+    fn send(&self, request: Request) -> RequestId {
         let mut table = self.table();
         let id = RequestId(table.next_id);
         table.next_id += 1;
-        table.requests.push((Some(id), request.into()));
+        table.requests.push((Some(id), request));
         table.awaited.insert(id, AwaitedReply::default());
-        ReplyFuture { calls: self, id }
+        id
+    }
+
+    fn poll_reply(&self, id: RequestId, context: &Context<'_>) -> Poll<Reply> {
+        let mut table = self.table();
+        let awaited = table.awaited.entry(id).or_default();
+        if let Some(reply) = awaited.reply.take() {
+            return Poll::Ready(*reply);
+        }
+        awaited.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    fn discard_reply(&self, id: RequestId) {
+        self.table().awaited.remove(&id);
     }
 
     /// Sends several requests together, and returns their replies in the same order.
-    pub async fn call_all(&self, requests: Vec<Request>) -> Vec<Reply> {
-        let pending: Vec<_> = requests.into_iter().map(|request| self.call(request)).collect();
+    pub async fn call_all<T>(&self, calls: Vec<Call<T>>) -> Vec<Result<T, RequestError>> {
+        let pending: Vec<_> = calls.into_iter().map(|call| self.call(call)).collect();
         let mut replies = Vec::with_capacity(pending.len());
         for reply in pending {
             replies.push(reply.await);
@@ -77,6 +108,34 @@ impl Calls {
         self.table().requests.push((None, request.into()));
     }
 
+    /// Runs a task without a session. `executor` gets its requests one by one.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the task waits for anything other than these calls.
+    pub async fn run<F: Future>(&self, executor: &dyn RequestExecutor, task: F) -> F::Output {
+        let mut task = std::pin::pin!(task);
+        loop {
+            let progress = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            let requests = self.take_requests();
+            assert!(
+                progress.is_ready() || !requests.is_empty(),
+                "a task waits only for the broker"
+            );
+
+            // A task that has ended can have left requests, such as an advisory.
+            for (id, request) in requests {
+                match id {
+                    Some(id) => self.complete(id, executor.execute(request).await),
+                    None => executor.send_oneway(request),
+                }
+            }
+            if let Poll::Ready(output) = progress {
+                return output;
+            }
+        }
+    }
+
     /// Removes the requests that the session must pass to the broker.
     pub fn take_requests(&self) -> Vec<(Option<RequestId>, Request)> {
         std::mem::take(&mut self.table().requests)
@@ -95,28 +154,23 @@ impl Calls {
 /// The reply to a request. Dropping it discards the reply, but does not cancel the request.
 #[derive(Debug)]
 #[must_use]
-pub struct ReplyFuture<'a> {
+pub struct ReplyFuture<'a, T> {
     calls: &'a Calls,
     id: RequestId,
+    reader: ReplyReader<T>,
 }
 
-impl Future for ReplyFuture<'_> {
-    type Output = Reply;
+impl<T> Future for ReplyFuture<'_, T> {
+    type Output = Result<T, RequestError>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reply> {
-        let mut table = self.calls.table();
-        let awaited = table.awaited.entry(self.id).or_default();
-        if let Some(reply) = awaited.reply.take() {
-            return Poll::Ready(*reply);
-        }
-        awaited.waker = Some(context.waker().clone());
-        Poll::Pending
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.calls.poll_reply(self.id, context).map(|reply| self.reader.read(reply))
     }
 }
 
-impl Drop for ReplyFuture<'_> {
+impl<T> Drop for ReplyFuture<'_, T> {
     fn drop(&mut self) {
-        self.calls.table().awaited.remove(&self.id);
+        self.calls.discard_reply(self.id);
     }
 }
 
@@ -157,22 +211,16 @@ impl<T> fmt::Debug for Task<T> {
 
 #[cfg(test)]
 mod tests {
-    use crate::ServiceRequest;
 
     use super::*;
 
     #[test]
     fn late_replies_are_discarded_and_the_others_keep_the_order_of_their_requests() {
-        let two = || {
-            vec![
-                Request::Service(ServiceRequest::InitProducerId),
-                Request::Service(ServiceRequest::InitProducerId),
-            ]
-        };
-        let mut task =
-            Task::new(
-                |calls| async move { (calls.call_any(two()).await, calls.call_all(two()).await) },
-            );
+        let two = || [Call::init_producer_id(), Call::init_producer_id()];
+        let mut task = Task::new(|calls| async move {
+            let first = calls.call_any(two().map(Request::from).into()).await;
+            (first, calls.call_all(two().into()).await)
+        });
         for (sent, id) in [(2, 1), (2, 0), (0, 3), (0, 2)] {
             assert!(task.poll().is_pending());
             assert_eq!(task.calls().take_requests().len(), sent);
@@ -180,7 +228,7 @@ mod tests {
         }
         let Poll::Ready((first, replies)) = task.poll() else { panic!("the task still waits") };
         assert_eq!(first, Some(1));
-        assert!(matches!(replies[..], [Reply::ProducerId(2), Reply::ProducerId(3)]));
+        assert_eq!(replies, [Ok(2), Ok(3)]);
         assert!(task.calls().table().awaited.is_empty());
     }
 }

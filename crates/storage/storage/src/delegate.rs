@@ -52,6 +52,7 @@ macro_rules! delegate_log_methods {
             fn skipped_offsets() -> Vec<Range<Offset>>;
             fn deleted(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
             fn excluded(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+            fn acked_offsets() -> Option<Vec<Range<Offset>>>;
             fn retention() -> Option<RetentionPolicy>;
         }
     };
@@ -72,6 +73,7 @@ macro_rules! state_queries {
             fn bounds($log: LogId) -> Option<Bounds>;
             fn deleted($log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
             fn excluded($log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+            fn acked_offsets($log: LogId) -> Option<Vec<Range<Offset>>>;
             fn retention($log: LogId) -> Option<RetentionPolicy>;
             fn get(table: Table, key: &[u8]) -> Option<Bytes>;
             fn scan(table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;

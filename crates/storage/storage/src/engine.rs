@@ -302,9 +302,8 @@ pub struct RetentionPolicy {
     pub max_per_subject: Option<u32>,
     /// The behavior when `max_records` or `max_bytes` is exceeded.
     pub discard: DiscardPolicy,
-    /// If `true`, a record expires once every cursor on the log has acknowledged it. Records are
-    /// kept while the log has no cursor.
-    pub interest_based: bool,
+    /// If `true`, the cursors of the log are indexed for [`Engine::acked_offsets`].
+    pub indexes_cursors: bool,
     /// The time for which message ids ([`Append::dedup_id`]) are remembered, on the engine clock. 0
     /// disables deduplication.
     pub dedup_window_ms: u64,
@@ -411,16 +410,6 @@ pub struct CursorState {
 }
 
 impl CursorState {
-    /// Returns the offsets that were acknowledged since `before`.
-    pub(crate) fn acked_since(&self, before: Option<&Self>) -> Vec<Range<Offset>> {
-        let Some(before) = before else { return self.acked.clone() };
-        let mut done = self.acked.clone();
-        if before.floor < self.floor {
-            ranges::add(&mut done, before.floor..self.floor);
-        }
-        ranges::subtract(&done, &before.acked)
-    }
-
     /// Returns the subset of `records` that all `cursors` have acknowledged. The cursors must be in
     /// ascending floor order, which allows an early exit.
     pub(crate) fn acked_by_all(
@@ -971,6 +960,10 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
 
     /// Returns up to `limit` cursors ordered by name and log, starting at the name `from`.
     fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;
+
+    /// Returns the ascending offsets that every cursor on a log has acknowledged, or `None` if it has
+    /// no cursor. Those above the lowest floor need [`RetentionPolicy::indexes_cursors`].
+    fn acked_offsets(&self, log: LogId) -> Option<Vec<Range<Offset>>>;
 
     /// Returns up to `limit` unsettled references of a queue in order, starting at the queue offset
     /// `from`.

@@ -40,6 +40,11 @@ pub fn gaps(range: &Range<u64>, set: &[Range<u64>]) -> Vec<Range<u64>> {
     subtract(std::slice::from_ref(range), set)
 }
 
+/// Returns the offsets that are in both sets.
+pub fn intersect(set: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
+    subtract(set, &subtract(set, other))
+}
+
 /// Returns the offsets of `set` that are not in `other`. The ranges of `other` can be adjacent.
 pub fn subtract(set: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut left = Vec::new();

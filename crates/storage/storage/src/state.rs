@@ -418,7 +418,7 @@ impl<P: Location> State<P> {
     }
 
     fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
-        let readers = policy.interest_based.then(|| self.readers(id).collect());
+        let readers = policy.indexes_cursors.then(|| self.readers(id).collect());
         if self.log_mut(id).extra().policy.restarts_counting(policy) {
             self.restart_counting(id);
         }
@@ -436,7 +436,6 @@ impl<P: Location> State<P> {
             self.trim_sizes(id, Offset::MAX);
         }
         self.changed(id);
-        self.expire_acked(id, Vec::new());
         self.share_policy(id);
     }
 
@@ -558,13 +557,8 @@ impl<P: Location> State<P> {
             return;
         }
         let log = self.log_mut(id);
-        let interest_based = log.extra().policy.interest_based;
         let floor = before.as_ref().map(|before| before.floor);
         let freed = log.move_floor(name, floor, state.map(|state| state.floor));
-        if interest_based {
-            let new = state.map(|state| state.acked_since(before.as_ref()));
-            self.expire_acked(id, new.unwrap_or_default());
-        }
         if let Some((from, to)) = freed {
             self.clear_unpinned(id, to);
             self.free(id, from, to);
@@ -584,26 +578,6 @@ impl<P: Location> State<P> {
     /// Iterates over the positions of all cursors on a log.
     fn readers(&self, id: LogId) -> impl Iterator<Item = Reader> {
         self.cursors.of_log(id)
-    }
-
-    /// Applies interest retention by expiring the records that all cursors have acknowledged. `new`
-    /// contains the offsets that one cursor has just acknowledged.
-    fn expire_acked(&mut self, id: LogId, new: Vec<Range<Offset>>) {
-        let Some(log) = self.logs.get(id) else { return };
-        if !log.extra().policy.interest_based {
-            return;
-        }
-        let Some(floor) = log.floor() else { return };
-        let readers = log.extra().readers.iter();
-        let states = readers.filter_map(|(_, name)| self.cursors.get(name, id));
-        let removed = CursorState::acked_by_all(ranges::from(&new, floor), states);
-        if !removed.is_empty() {
-            // Also unpin them, so that a cursor with a lower floor does not keep them.
-            self.apply_unpin(id, &removed);
-            self.apply_delete(id, &removed);
-        }
-        let next = self.logs.get(id).map_or(0, |log| log.row.next);
-        self.trim(id, floor.min(next));
     }
 
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
@@ -859,6 +833,21 @@ impl<P: Location> State<P> {
     /// See [`Engine::cursors`](crate::Engine::cursors).
     pub fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
         self.cursors.scan(from).take(limit).collect()
+    }
+
+    /// See [`Engine::acked_offsets`](crate::Engine::acked_offsets).
+    pub fn acked_offsets(&self, id: LogId) -> Option<Vec<Range<Offset>>> {
+        let log = self.existing(id)?;
+        let floor = log.floor()?;
+
+        let readers = log.extra().readers.iter();
+        let mut states = readers.filter_map(|(_, name)| self.cursors.get(name, id));
+        let of_lowest = states.next().map(|lowest| ranges::from(&lowest.acked, floor));
+        let mut acked = CursorState::acked_by_all(of_lowest.unwrap_or_default(), states);
+        if floor > 0 {
+            ranges::add(&mut acked, 0..floor);
+        }
+        Some(acked)
     }
 
     /// See [`Engine::refs`](crate::Engine::refs).

@@ -189,6 +189,7 @@ impl Engine for TurnTakingEngine {
         fn clock_fault() -> Option<ClockFault>;
         fn damage() -> Vec<Damage>;
         fn deleted(log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+        fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
         fn get(table: Table, key: &[u8]) -> Option<Bytes>;
         fn cursors(from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;

@@ -186,7 +186,7 @@ fn start_mailboxes(context: ServiceContext) -> Arc<Mq9> {
         result_retention: LONG_TIME,
         embedder: None,
         notifier: None,
-        cipher: &PlainText,
+        cipher: Arc::new(PlainText),
         metrics: Arc::default(),
     };
     Mq9::start(context, limits, no_agents)

@@ -143,6 +143,7 @@ impl Engine for FaultyEngine {
         fn appended_since(log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;
         fn clock_ms() -> i64;
         fn deleted(log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+        fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
         fn get(table: Table, key: &[u8]) -> Option<Bytes>;
         fn cursors(from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;

@@ -205,12 +205,12 @@ def test_policies_set_alternate_exchanges_and_the_retention_of_streams(server, g
             publish(guest, "unbound", exchange, exchange=exchange)
         assert take(guest, "rest", ackmode="ack_requeue_true") == ["old", "new"] * (1 + is_restarted)
         for name in ("log", "log2"):
-            assert Api(server).get(f"streams/{name}")["retention"]["max_age_ms"] == 3_600_000
+            assert Api(server).get(f"streams/{name}")["settings"]["max_age_ms"] == 3_600_000
     publish(guest, "log", "a", "b")
     wait_until(lambda: guest.get("queues", "/", "log")["messages"] == 2, "the stream has both messages")
     guest.delete("policies", "/", "p")
     assert guest.post("exchanges", "/", "old", "publish", routing_key="", payload="") == {"routed": False}
-    assert Api(server).get("streams/log")["retention"].get("max_age_ms") is None
+    assert Api(server).get("streams/log")["settings"].get("max_age_ms") is None
 
 
 def test_policymaker_changes_only_policies_of_own_virtual_hosts(server, admin):
@@ -460,10 +460,10 @@ def test_empty_hash_removes_the_password_except_in_an_import(server, admin):
 
 def test_policies_keep_the_retention_of_an_existing_stream(server, guest):
     def limits():
-        retention = Api(server).get("streams/old")["retention"]
+        retention = Api(server).get("streams/old")["settings"]
         return retention.get("max_age_ms"), retention.get("max_bytes")
 
-    assert Api(server).request("PUT", "streams/old", {"retention": {"max_age_ms": 86_400_000}})[0] < 300
+    assert Api(server).request("PUT", "streams/old", {"settings": {"max_age_ms": 86_400_000}})[0] < 300
     guest.put("policies", "/", "p", pattern=".*", definition={"max-age": "1h"})
     guest.put("queues", "/", "old", arguments=STREAM | {"x-max-length-bytes": 5_000_000})
     assert limits() == (86_400_000, 5_000_000)

@@ -98,7 +98,7 @@ def test_jetstream_consumer_stays_stopped_after_a_restart(own_server):
 
 
 def test_stream_with_retention_by_interest_gets_no_further_partition(own_server):
-    body = {"filters": ["jobs"], "retention": {"retention_policy": "interest"}}
+    body = {"filters": ["jobs"], "settings": {"retention_policy": "interest"}}
     assert Api(own_server).request("PUT", "streams/jobs", body)[0] == 201
     with pytest.raises(KafkaException, match="retention by interest"):
         add_partitions(own_server, "jobs", 2)

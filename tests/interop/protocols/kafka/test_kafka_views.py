@@ -155,7 +155,7 @@ def test_the_schema_registry_requires_permissions(broker):
 def test_a_stream_can_require_only_a_schema_that_its_creator_can_describe(broker):
     add_user(broker, "sam", "allow all stream sam**", "allow describe schema public")
     for schema, status in (("secret", 403), ("public", 201)):
-        body = {"retention": {"schema": schema}}
+        body = {"settings": {"schema": schema}}
         assert Api(broker, "sam", PASSWORD).request("PUT", f"streams/sam-{schema}", body)[0] == status
 
 
@@ -300,8 +300,8 @@ def test_an_empty_cleanup_policy_suspends_the_retention(broker, token):
     admin = admin_client(broker)
     admin.create_topics([NewTopic(token, 1, config={"cleanup.policy": "", "retention.ms": "5000"})])[token].result(10)
     assert retention_ms(broker, token) == 5_000
-    assert broker.admin.get(f"streams/{token}")["retention"].get("max_age_ms") is None
+    assert broker.admin.get(f"streams/{token}")["settings"].get("max_age_ms") is None
     entry = ConfigEntry("cleanup.policy", "delete", incremental_operation=AlterConfigOpType.SET)
     resource = ConfigResource("topic", token, incremental_configs=[entry])
     admin.incremental_alter_configs([resource])[resource].result(10)
-    assert broker.admin.get(f"streams/{token}")["retention"]["max_age_ms"] == 5_000
+    assert broker.admin.get(f"streams/{token}")["settings"]["max_age_ms"] == 5_000

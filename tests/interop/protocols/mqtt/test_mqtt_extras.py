@@ -34,7 +34,7 @@ max_per_subject = 1
 [[stream]]
 name = "compacted"
 filters = ["compacted/#"]
-compact = true
+cleanup = "compact"
 """
 
 

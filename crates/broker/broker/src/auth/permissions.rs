@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use broker_api::RequestError;
 pub(crate) use broker_api::can_receive;
+use broker_api::{Limit, RequestError};
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::record::{Address, Exchange};
@@ -100,7 +100,7 @@ pub(crate) fn check_matching_cost(
     let of_patterns = steps_per_byte.saturating_mul(names + filters);
     let of_filters = permissions.steps_per_filter_byte().saturating_mul(filters);
     if of_patterns.saturating_add(of_filters) > STEPS_MAX {
-        return Err(RequestError::Limit("permission steps per request"));
+        return Err(RequestError::Limit(Limit::PermissionStepsPerRequest));
     }
     Ok(())
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    Declare, Durability, ExchangeDeclaration, Now, QueueOptions, Retention, StreamDeclaration,
+    Alter, Declare, Durability, ExchangeDeclaration, Now, QueueOptions, Retention,
+    StreamDeclaration, StreamOptions, StreamRef,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -14,6 +15,7 @@ use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::options::{BrokerOptions, DefaultStream};
 use super::state::BrokerState;
 use crate::auth::audit::AuditLog;
+use crate::broker::handlers::publish::record_rules::complete_retention;
 use crate::broker::handlers::stream::register_capture;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
@@ -32,7 +34,6 @@ use crate::routing::bindings::exchange_named;
 use crate::routing::groups::is_deleted_when_unused;
 use crate::routing::router::SubjectRouter;
 use crate::routing::target::target_stream_of;
-use crate::sharding::shards::placement::home_setting;
 use crate::shared::SharedState;
 use crate::streams::checkpoints;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
@@ -221,7 +222,7 @@ impl BrokerState {
         self.deadlines.arm_timer(cx, &mut self.timers, clock);
     }
 
-    /// Creates a stream from the configuration, or updates its retention if it exists.
+    /// Creates a stream from the configuration, or updates its settings if it exists.
     pub(super) fn configure_stream(
         &mut self,
         cx: &RequestContext<'_>,
@@ -232,7 +233,7 @@ impl BrokerState {
             reason,
         };
         let mut ops = Vec::new();
-        if let Some(mut stream) = self.catalog.stream(&declaration.name).cloned() {
+        if let Some(stream) = self.catalog.stream(&declaration.name).cloned() {
             let differs = !declaration.filters.is_empty() && stream.filters != declaration.filters;
             // A client that updates a stream must not be able to prevent the next start.
             if differs && *stream.options != declaration.options {
@@ -248,20 +249,11 @@ impl BrokerState {
                     configured: declaration.filters.iter().map(ToString::to_string).collect(),
                 });
             }
-            if !declaration.retention.is_valid() {
-                return Err(fail("a retention limit is out of range".to_owned()));
-            }
+            complete_retention(&self.coordinators, &mut declaration.retention.clone())
+                .map_err(|reason| fail(reason.to_string()))?;
             check_durability(&stream, declaration.durability)?;
-            let rules = stream.retention.rules.clone();
-            let retention = Retention { rules, ..declaration.retention.clone() };
-            if stream.retention != retention && !stream.options.sealed {
-                stream.retention = retention;
-                if let Some(reason) = home_setting(&stream).filter(|_| !stream.shards.is_empty()) {
-                    return Err(fail(reason.to_owned()));
-                }
-                store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
-                register_capture(cx, &stream);
-                self.consumers.configure_stream(cx, &mut self.timers, &stream);
+            if !stream.options.sealed {
+                self.reconfigure_stream(cx, &stream, declaration, &mut ops);
             }
         } else {
             self.stream_handler()
@@ -269,6 +261,52 @@ impl BrokerState {
                 .map_err(|reason| fail(reason.to_string()))?;
         }
         if ops.is_empty() { Ok(()) } else { write_at_start(&*cx.shared.engine, ops) }
+    }
+
+    /// Gives an existing stream its configured settings.
+    fn reconfigure_stream(
+        &mut self,
+        cx: &RequestContext<'_>,
+        old: &Stream,
+        declaration: &StreamDeclaration,
+        ops: &mut Vec<Op>,
+    ) {
+        let mut retention =
+            Retention { rules: old.retention.rules.clone(), ..declaration.retention.clone() };
+        if let Some(configured) = &declaration.retention.rules {
+            let rules = Arc::make_mut(retention.rules.get_or_insert_default());
+            rules.schema.clone_from(&configured.schema);
+        }
+        let mut new = Stream { retention: retention.clone(), ..old.clone() };
+        // This setting changes only together with the retention policy.
+        new.retention.keep_unread = old.retention.keep_unread;
+
+        // The options that a protocol's client has chosen stay while the configuration has none.
+        let options = declaration.options.with_internal_of(&old.options);
+        let is_left_to_client =
+            !old.options.metadata.is_empty() && declaration.options == StreamOptions::default();
+        if retention != new.retention || (options != *old.options && !is_left_to_client) {
+            let stream = StreamRef::Name(old.name.clone());
+            let alter =
+                Alter { stream, retention, filters: None, options: Some(options), dry_run: false };
+            match self.stream_handler().altered(cx, old, &alter) {
+                Ok(altered) => new = altered,
+                // A client that sets a permanent option must not prevent the next start.
+                Err(error) => tracing::warn!(
+                    "stream {:?} gets only the limits of its configuration: {error}; correct the \
+                     other settings in the configuration",
+                    String::from_utf8_lossy(&old.name)
+                ),
+            }
+        }
+        if new == *old {
+            return;
+        }
+
+        store_stream(&mut self.catalog, &cx.shared.shards, &new, ops);
+        self.stream_handler().record_rule_creators(cx, &new.name, &old.options, &new.options, ops);
+        register_capture(cx, &new);
+        self.consumers.configure_stream(cx, &mut self.timers, &new);
     }
 
     /// Adds the captures of streams and all bindings to the router.

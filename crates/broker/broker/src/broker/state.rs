@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker_api::{SecureRandom, TenantSettings};
+use broker_api::{BlockedReason, SecureRandom, TenantSettings};
 use catalog::Catalog;
 
 use crate::auth::creators::Creators;
@@ -100,7 +100,7 @@ pub(crate) struct BrokerState {
     /// Memory of sessions and connections at the last measurement.
     pub(super) memory_usage: MemoryUsage,
     /// The reason why publishing was blocked at the last resource check.
-    pub(super) blocked_reason: Option<&'static str>,
+    pub(super) blocked_reason: Option<BlockedReason>,
 }
 
 impl BrokerState {

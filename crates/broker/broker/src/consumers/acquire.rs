@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AckOutcome, AckPolicy, Acquire, Acquired, AcquiredRange, ConsumerError, RangeOutcome, Reply,
-    RequestError,
+    AckOutcome, AckPolicy, Acquire, Acquired, AcquiredRange, ConsumerError, Limit, RangeOutcome,
+    Reply, RequestError,
 };
 use model::filter::Filter;
 use storage::{Bounds, Isolation, LogId, ReadError, StoredBatch};
@@ -273,7 +273,7 @@ impl SharedConsumers {
             outcome.range.last.saturating_sub(outcome.range.first).saturating_add(1)
         });
         if lengths.fold(0, u64::saturating_add) > SETTLED_MAX {
-            return Err(RequestError::Limit("records per settlement"));
+            return Err(RequestError::Limit(Limit::RecordsPerSettlement));
         }
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
         let (clock_ms, log) = (cx.engine().clock_ms(), consumer.log());

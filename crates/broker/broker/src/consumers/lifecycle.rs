@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use broker_api::{
     AckPolicy, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumerConfig, ConsumerError, ConsumerName,
-    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, PullEnd, PutMode, Reply, RequestError,
-    ShardId, WAITING_PULLS_MAX,
+    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, Limit, PullEnd, PutMode, Reply,
+    RequestError, ShardId, WAITING_PULLS_MAX,
 };
 use bytes::Bytes;
 use catalog::Stream;
@@ -49,7 +49,7 @@ impl PendingPut {
         let keeps_creator = is_temporary(config);
         let groups = match &mut config.mode {
             DeliveryMode::Pull(pull) if !(1..=WAITING_PULLS_MAX).contains(&pull.max_waiting) => {
-                return Err(RequestError::Limit("waiting pull requests per consumer"));
+                return Err(RequestError::Limit(Limit::WaitingPullRequestsPerConsumer));
             }
             DeliveryMode::Pull(pull) => {
                 self.creator.take_if(|_| !keeps_creator);
@@ -65,12 +65,12 @@ impl PendingPut {
             return Err(RequestError::InvalidName);
         }
         if config.filters.len() > CONSUMER_FILTERS_MAX {
-            return Err(RequestError::Limit("filters per consumer"));
+            return Err(RequestError::Limit(Limit::FiltersPerConsumer));
         }
         if config.metadata.len() > METADATA_BYTES_MAX
             || groups.len().max(config.ack_wait_ms.len()) > LIST_MAX
         {
-            return Err(RequestError::Limit("the size of a consumer's configuration"));
+            return Err(RequestError::Limit(Limit::BytesPerConsumerConfig));
         }
         if config.max_pending == Some(0) || config.max_deliveries == Some(0) {
             return Err(RequestError::InvalidNumber);
@@ -180,10 +180,16 @@ impl SharedConsumers {
             // A consumer without a position row is restored at offset 0.
             let has_position = consumer.position.next.max(consumer.position.snapshot_end) > 0;
             ops.extend(has_position.then(|| rows::position_op(id, &consumer)));
-            ops.extend(rules.needs_cursors.then(|| rows::cursor_op(id, &consumer, true)));
         }
+        let skipped = 0..consumer.position.next;
         self.insert(id, Box::new(consumer), rules);
         write_config(cx, ops, put.reply_to, id, None);
+
+        // The records before the consumer's start may have waited for their first reader.
+        if rules.keeps_unread {
+            self.by_log.entry(put.log).and_modify(|partition| partition.queue_scan(skipped));
+            self.schedule_scan(cx, put.log);
+        }
     }
 
     /// Applies a put to an existing consumer.
@@ -330,10 +336,9 @@ impl SharedConsumers {
         id: ConsumerId,
         ops: &mut Vec<Op>,
     ) {
-        let Some((consumer, rules)) = self.take(cx, id, true) else { return };
+        let Some((consumer, _)) = self.take(cx, id, true) else { return };
         if consumer.config.is_stored {
             rows::remove_ops(id, &consumer, ops);
-            ops.extend(rules.needs_cursors.then(|| rows::cursor_op(id, &consumer, false)));
         }
         self.dismiss(cx, timers, id, consumer, PullEnd::ConsumerDeleted);
     }
@@ -411,21 +416,17 @@ impl SharedConsumers {
             }
             let name =
                 ConsumerName { stream: stream.name.clone(), partition: number, name: Bytes::new() };
-            if before.consumption != rules.consumption {
+            if before.consumption != rules.consumption || before.keeps_unread != rules.keeps_unread
+            {
                 self.apply_consumption(&name, log);
             }
             self.update_partition(log);
             if before.partitions != rules.partitions {
                 self.set_partitions(cx, &name, rules.partitions);
             }
-            if before.needs_cursors == rules.needs_cursors {
-                continue;
+            if rules.keeps_unread {
+                self.keeping_unread.insert(log);
             }
-            let stored = self.of_partition(&name).filter(|(.., config)| config.is_stored);
-            let consumers = stored.filter_map(|(id, ..)| Some((id, self.map.get(&id)?)));
-            let ops =
-                consumers.map(|(id, consumer)| rows::cursor_op(id, consumer, rules.needs_cursors));
-            cx.submit_detached(ops.collect(), WriteMode::Async);
         }
     }
 
@@ -437,6 +438,7 @@ impl SharedConsumers {
         let has_interest = partition.has_interest_retention();
         // Concurrent writes can still hold the former index, which must stay complete for them.
         partition.interested = Default::default();
+        partition.acked_by_sessions = None;
         for id in ids {
             let Some(consumer) = self.map.get_mut(&id) else { continue };
             consumer.holds_records = partition.rules.consumption != Consumption::Limits;

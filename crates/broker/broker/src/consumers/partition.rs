@@ -2,7 +2,8 @@
 //!
 //! An append does not visit the consumers. A consumer that has demand registers its filters, the
 //! subjects of new records are looked up in that index, and only the matches are woken. On a stream
-//! with interest retention the same scan finds the records that no consumer needs.
+//! with interest retention the same scan finds the records that no consumer needs. A stream that
+//! keeps unread records also waits for its sessions, and scans the records again that they acknowledge.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -28,8 +29,8 @@ pub(super) type ConsumerMap = HashMap<ConsumerId, Box<Consumer>>;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamRules {
     pub(crate) consumption: Consumption,
-    /// The engine expires the records that all cursors have passed, so consumers need cursors.
-    pub(crate) needs_cursors: bool,
+    /// See [`broker_api::Retention::keep_unread`].
+    pub(crate) keeps_unread: bool,
     /// The stream limits its records, its bytes or the records per subject.
     pub(crate) is_limited: bool,
     pub(crate) partitions: u32,
@@ -39,7 +40,7 @@ impl StreamRules {
     pub(crate) fn of(stream: &Stream) -> Self {
         Self {
             consumption: stream.options.consumption,
-            needs_cursors: stream.retention.interest_based,
+            keeps_unread: stream.retention.keep_unread,
             is_limited: stream.retention.max_records.or(stream.retention.max_bytes).is_some()
                 || stream.retention.max_per_subject.is_some(),
             partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
@@ -58,6 +59,9 @@ pub(super) struct PartitionConsumers {
     pub(super) waiting_filtered: ConsumerIndex,
     /// All consumers, if the stream has interest retention.
     pub(super) interested: SharedIndex,
+    /// The offsets that all durable sessions have acknowledged, if the stream keeps unread records and
+    /// has such sessions.
+    pub(super) acked_by_sessions: Option<Vec<Range<u64>>>,
     /// The records below this offset were scanned or are listed in `unscanned`.
     pub(super) scanned_to: u64,
     /// The offsets whose subjects must be scanned, in any order.
@@ -134,23 +138,57 @@ impl PartitionConsumers {
         if self.needs_subjects() { all } else { Vec::new() }
     }
 
-    /// Marks those records of a run for removal that no consumer has yet to acknowledge.
+    /// Takes note of the progress of the sessions, and queues the scan of the records that it releases.
+    pub(super) fn set_acked_by_sessions(&mut self, acked: Option<Vec<Range<u64>>>) {
+        let released = match (self.acked_by_sessions.take(), &acked) {
+            (before, Some(acked)) => ranges::subtract(acked, &before.unwrap_or_default()),
+            // The last session has ended.
+            (Some(before), None) => ranges::gaps(&(0..self.scanned_to), &before),
+            (None, None) => Vec::new(),
+        };
+        released.into_iter().for_each(|range| self.queue_scan(range));
+        self.acked_by_sessions = acked;
+    }
+
+    /// Returns those of `offsets` that all sessions have acknowledged after a record that one has not.
+    pub(super) fn acked_out_of_order(&self, offsets: &[Range<u64>]) -> Vec<Range<u64>> {
+        match self.acked_by_sessions.as_deref() {
+            None => Vec::new(),
+            Some([Range { start: 0, .. }, later @ ..] | later) => ranges::intersect(offsets, later),
+        }
+    }
+
+    /// Marks those records of a run for removal that interest retention no longer keeps.
     pub(super) fn release_unneeded(
         &mut self,
         consumers: &ConsumerMap,
         run: Range<u64>,
         subject: &Subject,
     ) {
-        let (mut passed, mut held) = (run, Vec::new());
+        let mut passed = run;
+        let mut held = Vec::new();
+        let mut has_stored_consumer = false;
         self.interested.read().matches(subject, |id| {
-            let Some(consumer) = consumers.get(&id).filter(|_| !passed.is_empty()) else { return };
-            passed.end = passed.end.min(consumer.position.next).max(passed.start);
-            held.extend(consumer.acks.held(passed.clone()));
+            if !passed.is_empty()
+                && let Some(consumer) = consumers.get(&id)
+            {
+                passed.end = passed.end.min(consumer.position.next).max(passed.start);
+                held.extend(consumer.acks.held(passed.clone()));
+                has_stored_consumer |= consumer.config.is_stored;
+            }
         });
-        if !passed.is_empty() {
-            held.sort_unstable();
-            held.dedup();
-            self.removable.extend(ranges::subtract(&[passed], &ranges::of(held)));
+        if passed.is_empty() {
+            return;
+        }
+
+        held.sort_unstable();
+        held.dedup();
+        let unneeded = ranges::subtract(&[passed], &ranges::of(held));
+        match &self.acked_by_sessions {
+            Some(acked) => self.removable.extend(ranges::intersect(&unneeded, acked)),
+            // The records wait for their first durable reader.
+            None if self.rules.keeps_unread && !has_stored_consumer => {}
+            None => self.removable.extend(unneeded),
         }
     }
 }

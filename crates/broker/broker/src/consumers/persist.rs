@@ -69,7 +69,12 @@ impl SharedConsumers {
         {
             let ranges = ranges.to_vec();
             let reason = Op::CountRemovals(storage::RemovalReason::NoInterest);
-            let ops = vec![reason, Op::Delete { log, ranges: ranges.clone() }];
+            let mut ops = vec![reason];
+            // A cursor pins all records above its floor, including those that it has acknowledged.
+            for acked in partition.acked_out_of_order(&ranges).chunks(DELETED_RANGES_MAX) {
+                ops.push(Op::Unpin { log, ranges: acked.to_vec() });
+            }
+            ops.push(Op::Delete { log, ranges: ranges.clone() });
             cx.submit(ops, WriteMode::Async, cx.worker(), move |result| {
                 ConsumerEvent::Removed(log, if result.is_ok() { Vec::new() } else { ranges })
             });
@@ -97,7 +102,6 @@ impl SharedConsumers {
             let pages = consumer.acks.take_changed();
             ops.push(rows::position_op(id, consumer));
             ops.extend(pages.iter().map(|page| rows::page_op(id, consumer, *page)));
-            ops.extend(partition.rules.needs_cursors.then(|| rows::cursor_op(id, consumer, true)));
             written.push((id, pages));
         }
         partition.writing = Some(written);

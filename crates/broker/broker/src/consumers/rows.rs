@@ -9,7 +9,7 @@
 use broker_api::{ConsumerConfig, ConsumerName};
 use bytes::{BufMut, Bytes};
 use catalog::row::{DecodeError, Reader, Writer};
-use storage::{CursorState, LogId, Op};
+use storage::{LogId, Op};
 
 use super::consumer::Consumer;
 use super::reader::ReadPosition;
@@ -70,14 +70,6 @@ pub(super) fn page_op(id: ConsumerId, consumer: &Consumer, page: u64) -> Op {
             Op::Put { table, key, value }
         }
     }
-}
-
-/// Returns the operation that sets or removes the cursor through which the engine's own interest
-/// retention sees a consumer. Its name has nine bytes, and that of a session's cursor has eight.
-pub(super) fn cursor_op(id: ConsumerId, consumer: &Consumer, exists: bool) -> Op {
-    let name = [&b"g"[..], &id.0.to_be_bytes()].concat().into();
-    let state = exists.then(|| CursorState { floor: consumer.floor(), ..CursorState::default() });
-    Op::Cursor { name, log: consumer.log(), state }
 }
 
 /// Adds the operations that remove all rows of a consumer.

@@ -123,6 +123,31 @@ impl SharedConsumers {
         };
         let ids: Vec<ConsumerId> = self.saturated.iter().filter(can_continue).copied().collect();
         ids.into_iter().for_each(|id| self.wake(cx, id));
+
+        // Cursors also change outside of flushes, for example when a session ends.
+        for log in self.keeping_unread.clone() {
+            self.on_cursors_changed(cx, log);
+        }
+    }
+
+    /// Returns `true` if the acknowledgements of sessions can remove the records of a log.
+    pub(crate) fn waits_for_sessions(&self, log: LogId) -> bool {
+        self.keeping_unread.contains(&log)
+    }
+
+    /// Applies interest retention to the records that the stored cursors of sessions have passed.
+    pub(crate) fn on_cursors_changed(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
+        let partition = self.by_log.get_mut(&log);
+        let Some(partition) = partition.filter(|partition| partition.rules.keeps_unread) else {
+            // The stream was changed or deleted.
+            self.keeping_unread.remove(&log);
+            return;
+        };
+
+        partition.set_acked_by_sessions(cx.engine().acked_offsets(log));
+        if partition.has_unscanned() {
+            self.schedule_scan(cx, log);
+        }
     }
 
     /// Adds a pull request.
@@ -361,6 +386,11 @@ impl SharedConsumers {
                 return self.confirm_scanned(cx, log);
             }
         };
+        // The first session can have subscribed since the last sweep. Further ones start at the end.
+        if partition.rules.keeps_unread && partition.acked_by_sessions.is_none() {
+            partition.set_acked_by_sessions(cx.engine().acked_offsets(log));
+        }
+
         let mut woken = Vec::new();
         for (run, subject) in runs {
             let known = woken.len();

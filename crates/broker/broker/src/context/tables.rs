@@ -1,6 +1,6 @@
 //! Names of the storage tables and system streams, and functions that read and write table rows.
 
-use broker_api::{RequestError, StreamViolation};
+use broker_api::{Limit, RequestError, StreamViolation};
 use bytes::{BufMut, Bytes, BytesMut};
 use catalog::RowChange;
 use security::ChangeError;
@@ -138,6 +138,12 @@ pub enum OpenError {
     /// A stored row is corrupt or has an unknown version.
     #[error("failed to decode a row of table {0}: it is corrupt or was written by a newer version")]
     Row(&'static str),
+    /// A stored stream has a setting that no longer exists.
+    #[error(
+        "stream {0:?} has the interest retention of an earlier development build; change its \
+         retention policy to limits with that build, or use a new data directory"
+    )]
+    OutdatedStream(String),
     /// A stream in the configuration is invalid or conflicts with the stored one.
     #[error("invalid stream {name:?} in the configuration: {reason}")]
     Stream {
@@ -271,7 +277,7 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
         SubmitError::NoLog(_) => RequestError::NotFound,
         SubmitError::OutOfOrder => RequestError::OutOfOrder,
         SubmitError::Fenced => RequestError::Fenced,
-        SubmitError::Limit(_) => RequestError::Limit("records per stream"),
+        SubmitError::Limit(_) => RequestError::Limit(Limit::RecordsPerStream),
         SubmitError::Condition(failed) => RequestError::Stream(match failed {
             FailedCondition::Closed => StreamViolation::Sealed,
             FailedCondition::End(end) => StreamViolation::WrongEnd(*end),
@@ -281,7 +287,7 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
             FailedCondition::OpenTransaction => StreamViolation::OpenTransaction,
             FailedCondition::Unresolved => return RequestError::ResourceExhausted,
         }),
-        SubmitError::Bound(_) => RequestError::Limit("bytes per write"),
+        SubmitError::Bound(_) => RequestError::Limit(Limit::BytesPerWrite),
         SubmitError::Busy | SubmitError::Full => RequestError::ResourceExhausted,
         SubmitError::Poisoned | SubmitError::NotLeader => RequestError::StorageUnavailable,
         SubmitError::InDoubt => RequestError::UnknownOutcome,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use broker_api::RequestError;
+use broker_api::{Limit, RequestError};
 use model::budget::{MemoryAccount, MemoryClass};
 
 /// The memory of a message's routing result, its operation and the engine's plan for it, in bytes.
@@ -60,9 +60,9 @@ impl CommitCharge {
         let ignored = [MemoryClass::TailCache, MemoryClass::IndexCache];
         let ignored: u64 = ignored.into_iter().map(|class| account.used_by(class)).sum();
         if account.used().saturating_sub(ignored) > account.limit() / 100 * SHARE {
-            Err(RequestError::Limit("memory for commits (memory.budget)"))
+            Err(RequestError::Limit(Limit::CommitMemoryPerNode))
         } else if account.usage() > account.quota() / 100 * SHARE {
-            Err(RequestError::Limit("memory for commits (quota memory_bytes)"))
+            Err(RequestError::Limit(Limit::CommitMemoryPerTenant))
         } else {
             Ok(())
         }

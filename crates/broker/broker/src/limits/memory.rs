@@ -6,7 +6,7 @@
 //! below the levels at which publishes and connections are rejected. The share depends on the
 //! [`Priority`] of the request, so a client that takes all it can leaves memory for the others.
 
-use broker_api::RequestError;
+use broker_api::{Limit, RequestError};
 use model::budget::MemoryAccount;
 
 /// The default memory quota of a named tenant, in percent of the budget.
@@ -16,10 +16,8 @@ const SMALL_TENANT_SHARE: u64 = 5;
 /// The percentage of the budget that is reserved for small tenants, above the limit of a priority.
 const RESERVE_SHARE: u64 = 10;
 
-const NODE_LIMIT: RequestError =
-    RequestError::Limit("memory for subscriptions, sessions and queues (memory.budget)");
-const TENANT_LIMIT: RequestError =
-    RequestError::Limit("memory for subscriptions, sessions and queues (quota memory_bytes)");
+const NODE_LIMIT: RequestError = RequestError::Limit(Limit::StateMemoryPerNode);
+const TENANT_LIMIT: RequestError = RequestError::Limit(Limit::StateMemoryPerTenant);
 
 /// The priority of a request for long-lived memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

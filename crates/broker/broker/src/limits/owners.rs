@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{ConnId, RequestError};
+use broker_api::{ConnId, Limit, RequestError};
 use bytes::Bytes;
 use catalog::Catalog;
 use hashbrown::{HashMap, HashSet};
@@ -87,10 +87,10 @@ impl ResourceOwners {
         let of_tenant = authorizer.tenant_quota();
         let (own, all, [of_user, of_all]) = match kind {
             OwnedKind::Stream => {
-                (quota.streams, of_tenant.streams, ["streams per user", "streams per tenant"])
+                (quota.streams, of_tenant.streams, [Limit::StreamsPerUser, Limit::StreamsPerTenant])
             }
             OwnedKind::Queue => {
-                (quota.queues, of_tenant.queues, ["queues per user", "queues per tenant"])
+                (quota.queues, of_tenant.queues, [Limit::QueuesPerUser, Limit::QueuesPerTenant])
             }
         };
         let count = self.counts.get(&(kind, user)).copied().unwrap_or_default();

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use broker_api::RequestError;
+use broker_api::{BlockedReason, RequestError};
 use catalog::Stream;
 use model::budget::{MemoryAccount, MemoryClass, PressureLevel};
 use storage::{Engine, Health, LogId, SubmitError};
@@ -30,12 +30,6 @@ const HEALTHY_CHECKS: u8 = 5;
 const SUBJECTS_SHARE: u64 = 20;
 /// The percentage of the memory quota at which memory streams reject messages.
 const MEMORY_STREAMS_SHARE: u64 = 50;
-/// The reasons why publishing is blocked, as shown to the operator.
-pub(crate) const DISK_FULL: &str = "the disk of the data directory is full";
-pub(crate) const STORAGE_FAILED: &str = "a write or fsync in the data directory failed";
-pub(crate) const LOW_MEMORY: &str = "memory usage is over 90 % of the budget or of the quota";
-pub(crate) const OVER_QUOTA: &str =
-    "the tenant has reached its storage quota or its share of the disk";
 // Ordered by severity, so that `fetch_max` keeps the worse state.
 const HEALTH_GOOD: u8 = 0;
 const HEALTH_FULL: u8 = 1;
@@ -144,12 +138,14 @@ impl ResourceMonitor {
     }
 
     /// Returns the reason why publishing is blocked, or `None` if it is not.
-    pub(crate) fn blocked_reason(&self) -> Option<&'static str> {
+    pub(crate) fn blocked_reason(&self) -> Option<BlockedReason> {
         match self.health.load(Ordering::Relaxed) {
-            HEALTH_GOOD if self.low_memory.load(Ordering::Relaxed) => Some(LOW_MEMORY),
-            HEALTH_GOOD => self.is_over_quota().then_some(OVER_QUOTA),
-            HEALTH_POISONED => Some(STORAGE_FAILED),
-            _ => Some(DISK_FULL),
+            HEALTH_GOOD if self.low_memory.load(Ordering::Relaxed) => {
+                Some(BlockedReason::LowMemory)
+            }
+            HEALTH_GOOD => self.is_over_quota().then_some(BlockedReason::OverQuota),
+            HEALTH_POISONED => Some(BlockedReason::StorageFailed),
+            _ => Some(BlockedReason::DiskFull),
         }
     }
 
@@ -265,26 +261,34 @@ pub(crate) fn stored_bytes(cx: &impl Context, stream: &Stream) -> u64 {
 /// Logs a change of the reason for blocking, with the remedy.
 pub(crate) fn log_blocked_change(
     tenant: &str,
-    before: Option<&str>,
-    now: Option<&str>,
+    before: Option<BlockedReason>,
+    now: Option<BlockedReason>,
     budget: &MemoryAccount,
 ) {
-    match now {
-        Some(DISK_FULL) => tracing::error!(
-            "publishing blocked: {DISK_FULL}; free disk space or lower the streams' max_bytes \
+    let Some(reason) = now else {
+        if let Some(before) = before {
+            tracing::info!("publishing resumed; it was blocked because {}", before.text());
+        }
+        return;
+    };
+
+    let why = reason.text();
+    match reason {
+        BlockedReason::DiskFull => tracing::error!(
+            "publishing blocked: {why}; free disk space or lower the streams' max_bytes \
                  or max_age; reads and acknowledgements still work, and publishing resumes \
                  automatically"
         ),
-        Some(STORAGE_FAILED) => tracing::error!(
-            "publishing blocked: {STORAGE_FAILED}; check the disk, then restart the server; \
+        BlockedReason::StorageFailed => tracing::error!(
+            "publishing blocked: {why}; check the disk, then restart the server; \
                  stored messages can still be read"
         ),
-        Some(OVER_QUOTA) => tracing::warn!(
+        BlockedReason::OverQuota => tracing::warn!(
             tenant,
-            "publishing blocked: {OVER_QUOTA}; lower the retention limits of its streams, or \
+            "publishing blocked: {why}; lower the retention limits of its streams, or \
                  raise its stored_bytes quota"
         ),
-        Some(why) => tracing::warn!(
+        BlockedReason::LowMemory => tracing::warn!(
             used = budget.used(),
             limit = budget.limit(),
             tenant_used = budget.usage(),
@@ -293,9 +297,5 @@ pub(crate) fn log_blocked_change(
                  check the memory metrics for the cause; publishing resumes automatically \
                  below 80 %"
         ),
-        None => {
-            let before = before.unwrap_or_default();
-            tracing::info!("publishing resumed; it was blocked because {before}");
-        }
     }
 }

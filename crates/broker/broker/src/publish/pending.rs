@@ -29,6 +29,8 @@ use crate::will::WillClient;
 pub(crate) struct PendingFlush {
     pub(crate) flush: u64,
     pub(crate) sessions: Vec<SessionId>,
+    /// The logs whose interest retention waits for these cursors.
+    pub(crate) logs: std::collections::BTreeSet<LogId>,
     /// The operations on queue references.
     pub(crate) queues: Vec<Op>,
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker_api::{
-    ConnId, Consume, Delivery, DeliveryTag, Matched, Notice, Reply, RequestError, Settlement,
+    ConnId, Consume, Delivery, DeliveryTag, Limit, Matched, Notice, Reply, RequestError, Settlement,
 };
 use hashbrown::HashMap;
 use storage::Op;
@@ -140,12 +140,12 @@ impl Queues {
         }
         let own = self.clients.entry(conn).consumers.len();
         if own >= CONSUMERS_MAX {
-            return cx.reject(reply_to, RequestError::Limit("consumers per connection"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::ConsumersPerConnection));
         }
         let queue = self.get_mut(id).expect("the name index has only live ids");
         let on_queue = || queue.consumers.all.iter().filter(|other| other.conn == conn).count();
         if own >= CONSUMERS_PER_QUEUE_MAX && on_queue() >= CONSUMERS_PER_QUEUE_MAX {
-            return cx.reject(reply_to, RequestError::Limit("consumers per connection and queue"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::ConsumersPerConnectionAndQueue));
         }
         let consumer = QueueConsumer {
             conn,

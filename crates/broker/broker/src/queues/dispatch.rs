@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker_api::{
-    ConnId, Delivery, Matched, Message, MessageEvent, Notice, Overflow, Pull, Pulled, Reply,
+    ConnId, Delivery, Limit, Matched, Message, MessageEvent, Notice, Overflow, Pull, Pulled, Reply,
     RequestError,
 };
 use bytes::Bytes;
@@ -91,7 +91,7 @@ impl Queues {
         message: &Message,
     ) -> Result<QueueTargets, RequestError> {
         if !self.has_capacity() {
-            return Err(RequestError::Limit("messages in all queues"));
+            return Err(RequestError::Limit(Limit::MessagesInAllQueues));
         }
         let properties = message.record.properties.as_deref();
         let priority = properties.and_then(|p| p.priority);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker_api::{Message, Overflow, RequestError};
+use broker_api::{Limit, Message, Overflow, RequestError};
 
 use super::entry::QueueEntry;
 use super::{Queue, Queues};
@@ -123,10 +123,10 @@ impl Queues {
                 Overflow::RejectPublishDlx => !can_dead_letter || options.dead_letter.is_none(),
             };
             if is_limited && queue.would_exceed(added) {
-                return Err(RequestError::Limit("messages per queue"));
+                return Err(RequestError::Limit(Limit::MessagesPerQueue));
             }
             if added.transient_bytes > 0 && !self.has_memory(queue, added.transient_bytes, total) {
-                return Err(RequestError::Limit("memory for transient messages"));
+                return Err(RequestError::Limit(Limit::MemoryForTransientMessages));
             }
         }
         Ok(())

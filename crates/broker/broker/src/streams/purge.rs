@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use broker_api::{OFFSETS_MAX, PurgeSelector, Reply, RequestError, StreamPurged, StreamRef};
+use broker_api::{Limit, OFFSETS_MAX, PurgeSelector, Reply, RequestError, StreamPurged, StreamRef};
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 use storage::{Engine, LogId, Op, RemovalReason, WriteMode, ranges};
@@ -354,7 +354,7 @@ fn plan_purge(
             matching(engine, source, &filter, first..upto, keep)
         }
         PurgeSelector::Offsets(offsets) if offsets.len() > OFFSETS_MAX => {
-            Err(RequestError::Limit("offsets per purge"))
+            Err(RequestError::Limit(Limit::OffsetsPerPurge))
         }
         PurgeSelector::Offsets(mut offsets) => {
             offsets.sort_unstable();

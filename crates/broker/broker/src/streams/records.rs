@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use broker_api::{
-    FoundRecord, FoundRecords, LAST_PER_SUBJECT_MAX, Message, RecordBound, RecordSelector,
+    FoundRecord, FoundRecords, LAST_PER_SUBJECT_MAX, Limit, Message, RecordBound, RecordSelector,
     RequestError,
 };
 use model::budget::MemoryAccount;
@@ -134,7 +134,7 @@ fn last_per_subject(
     range: Range<u64>,
     is_bounded: bool,
 ) -> Outcome<Vec<u64>> {
-    let too_many = Ok(Err(RequestError::Limit("subjects per request")));
+    let too_many = Ok(Err(RequestError::Limit(Limit::SubjectsPerRequest)));
     if filters.len() > LAST_PER_SUBJECT_MAX {
         return too_many;
     }

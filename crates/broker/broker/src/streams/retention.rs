@@ -137,7 +137,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
             true => DiscardPolicy::New,
             false => DiscardPolicy::Old,
         },
-        interest_based: retention.interest_based,
+        indexes_cursors: retention.keep_unread,
         dedup_window_ms: stream.options.effective_dedup_window_ms(&stream.name, retention),
         local_max_age_ms: retention.local_max_age_ms,
         local_max_bytes: retention.local_max_bytes,

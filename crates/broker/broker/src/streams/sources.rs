@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    CONSUMER_FILTERS_MAX, RequestError, SOURCES_MAX, StreamOptions, StreamSource, StreamSources,
-    StreamViolation,
+    CONSUMER_FILTERS_MAX, Limit, RequestError, SOURCES_MAX, StreamOptions, StreamSource,
+    StreamSources, StreamViolation,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -73,7 +73,7 @@ pub(crate) fn resolve(
             deduplicate(&mut own.renamed_filters);
         }
         if own.renamed_filters.len() > RENAMED_FILTERS_MAX {
-            return Err(RequestError::Limit("renamed subjects per stream"));
+            return Err(RequestError::Limit(Limit::RenamedSubjectsPerStream));
         }
     }
     deduplicate(&mut own.renamed_filters);
@@ -112,12 +112,12 @@ fn deduplicate(filters: &mut Vec<Filter>) {
 fn check_limits(sources: &StreamSources, options: &StreamOptions) -> Result<(), RequestError> {
     let all = &sources.sources;
     if all.len() > SOURCES_MAX {
-        Err(RequestError::Limit("sources per stream"))
+        Err(RequestError::Limit(Limit::SourcesPerStream))
     } else if all
         .iter()
         .any(|source| source.filters.len().max(source.transforms.len()) > CONSUMER_FILTERS_MAX)
     {
-        Err(RequestError::Limit("filters per source"))
+        Err(RequestError::Limit(Limit::FiltersPerSource))
     } else if sources.is_mirror && (all.len() != 1 || !options.no_capture) {
         Err(RequestError::InvalidRecord("a mirror has one origin, and captures no subjects"))
     } else {
@@ -170,7 +170,7 @@ fn check_cycle(
         for source in options.sources.iter().flat_map(|sources| &sources.sources) {
             *steps += 1 + source.filters.len() * first.filters.len();
             if *steps > SEARCH_STEPS_MAX {
-                return Err(RequestError::Limit("sources of sources"));
+                return Err(RequestError::Limit(Limit::SourcesOfSources));
             }
             let is_unfiltered =
                 is_unfiltered || !source.transforms.is_empty() || options.transform.is_some();

@@ -31,7 +31,7 @@ impl Tenants {
             .shared
             .check_connection_share(conn, 0);
         if let Err(RequestError::Limit(limit)) = checked {
-            model::reached_limits::report(limit);
+            model::reached_limits::report(limit.name());
         }
         checked
     }

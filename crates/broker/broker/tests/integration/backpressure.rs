@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    AckLevel, Append, AttachSession, Declare, Expiry, Notice, Position, Publish, Published,
-    PutSessionState, QueueRequest, ReadRequest, Reply, Request, RequestError, Retention,
+    AckLevel, Append, AttachSession, BlockedReason, Declare, Expiry, Notice, Position, Publish,
+    Published, PutSessionState, QueueRequest, ReadRequest, Reply, Request, RequestError, Retention,
     SessionRequest, Settle, Settlement, StreamRef, StreamRequest, Subscribe, SubscriptionGroup,
     WriteRequest,
 };
@@ -51,7 +51,7 @@ fn full_disk_rejects_only_stored_publishes_and_recovers() {
         broker.is_publishing_blocked(0) && broker.is_publishing_blocked(1),
         "the first failed write blocks publishing"
     );
-    assert!(broker.inner.blocked_reason().is_some_and(|why| why.contains("disk")));
+    assert_eq!(broker.inner.blocked_reason(), Some(BlockedReason::DiskFull));
     let live = broker.publish(conn(3), "a/x", "live", AtMostOnce);
     assert!(matches!(live, Reply::Published(Published { matched: 2, .. })), "{live:?}");
     assert_eq!(broker.take(conn(2)), ["live"], "non-persistent messages are still delivered");
@@ -332,7 +332,7 @@ fn low_memory_blocks_publishing_until_below_80_percent() {
     assert!(is_resource_exhausted(&broker.publish(conn(1), "a", "x", AtLeastOnce)));
     broker.advance(TICK);
     assert!(broker.is_publishing_blocked(0));
-    assert!(broker.inner.blocked_reason().is_some_and(|why| why.contains("memory")));
+    assert_eq!(broker.inner.blocked_reason(), Some(BlockedReason::LowMemory));
     budget.set(MemoryClass::Connections, 850_000);
     broker.advance(TICK);
     assert!(

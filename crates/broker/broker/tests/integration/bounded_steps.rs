@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    AttachSession, Binding, Declare, Delete, ExchangeDeclaration, Expiry, Publish, Pull,
+    AttachSession, Binding, Declare, Delete, ExchangeDeclaration, Expiry, Limit, Publish, Pull,
     QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, SessionRequest,
     StreamDeclaration, StreamRequest,
 };
@@ -187,6 +187,6 @@ fn stream_is_refused_if_its_filters_take_too_long_to_compare_with_others() {
 
     assert!(matches!(declare_stream("a", 500), Some(Reply::Declared(_))));
     assert!(matches!(declare_stream("b", 10), Some(Reply::Declared(_))));
-    let limit = RequestError::Limit("comparisons with the filters of other streams");
+    let limit = RequestError::Limit(Limit::FilterComparisons);
     assert!(matches!(declare_stream("c", 500), Some(Reply::Error(error)) if error == limit));
 }

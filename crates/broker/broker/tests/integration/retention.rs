@@ -1,4 +1,4 @@
-//! Stream retention by age, count, subject and consumption.
+//! Stream retention by age, count and subject.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use broker_api::{
     Alter, Declare, Declared, Durability, Published, QueueRequest, ReadRequest, Reply, Request,
-    RequestError, Retention, SessionRequest, StreamDeclaration, StreamRef, StreamRequest,
+    RequestError, Retention, StreamDeclaration, StreamRef, StreamRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -139,25 +139,6 @@ fn retention_with_discard_new_rejects_publish_when_full() {
     let reply = broker.publish(conn(1), "t/a", "3", AtLeastOnce);
     assert!(matches!(reply, Reply::Error(RequestError::Limit(_))), "{reply:?}");
     assert_eq!(visible(&mut broker, "t"), ["1", "2"]);
-}
-
-#[test]
-fn retention_by_interest_removes_records_acked_by_all_sessions() {
-    let mut broker = setup();
-    declare(&mut broker, "t", "t/#", Retention { interest_based: true, ..Retention::default() });
-    for n in 1..=2 {
-        broker.attach(conn(n), if n == 1 { "one" } else { "two" }, false, 10);
-        broker.subscribe(conn(n), 1, "t/#", true);
-    }
-    publish_all(&mut broker, "t/a", &["x"]);
-    for n in 1..=2 {
-        assert_eq!(visible(&mut broker, "t"), ["x"], "a session has not acknowledged the record");
-        let tags = broker.take_deliveries(conn(n)).iter().filter_map(|d| d.tag).collect();
-        let outcome = broker_api::Settlement::Ack;
-        broker.request(conn(n), SessionRequest::Settle(broker_api::Settle { tags, outcome }));
-        advance_secs(&mut broker, 1);
-    }
-    assert!(visible(&mut broker, "t").is_empty());
 }
 
 #[test]

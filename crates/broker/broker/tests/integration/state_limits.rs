@@ -38,7 +38,7 @@ fn until_limit(
 ) -> (u32, &'static str) {
     for number in 0..100_000 {
         match broker.request(client, request(number)) {
-            Some(Reply::Error(RequestError::Limit(limit))) => return (number, limit),
+            Some(Reply::Error(RequestError::Limit(limit))) => return (number, limit.name()),
             reply => assert!(!matches!(reply, None | Some(Reply::Error(_))), "{reply:?}"),
         }
     }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use broker::{Ban, Change, TenantError};
 use broker_api::{
-    AccessRequest, AtomicPublish, ConnId, Declare, Notice, Publish, QueueOptions, QueueRequest,
-    Read, ReadRequest, Reply, Request, RequestError, StreamRef, StreamRequest, ViewDeclaration,
-    WriteRequest,
+    AccessRequest, AtomicPublish, ConnId, Declare, Limit, Notice, Publish, QueueOptions,
+    QueueRequest, Read, ReadRequest, Reply, Request, RequestError, StreamRef, StreamRequest,
+    ViewDeclaration, WriteRequest,
 };
 use model::budget::{MemoryBudget, MemoryClass};
 use model::filter::Filter;
@@ -354,7 +354,7 @@ fn request_with_many_names_is_refused_if_the_grants_make_it_slow() {
         for request in requests(count) {
             let reply = broker.request(client, request);
 
-            let limit = RequestError::Limit("permission steps per request");
+            let limit = RequestError::Limit(Limit::PermissionStepsPerRequest);
             let is_limit = matches!(reply, Some(Reply::Error(error)) if error == limit);
             assert_eq!(is_limit, is_refused, "{count} names of {client:?}");
         }

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use broker_api::{Request, RequestError, WriteRequest};
+use broker_api::{Limit, Request, RequestError, WriteRequest};
 
 use super::{LocalClient, LocalClients};
 use crate::limits::rate_buckets::{Rate, SharedRates, as_f64};
@@ -13,7 +13,7 @@ use crate::telemetry::metrics::published_count;
 /// The longest delay of a response. A request that finds a longer debt is rejected.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-const LIMIT: &str = "publish rate over HTTP";
+const LIMIT: Limit = Limit::PublishRateOverHttp;
 
 impl LocalClients {
     /// Returns the token buckets of this node.
@@ -54,7 +54,7 @@ impl LocalClient {
         let buckets =
             self.clients.rates().buckets(&state.of_client().0.rate_limits(self.conn), now);
         if buckets.inbound_debt(now) > DELAY_MAX {
-            model::reached_limits::report(LIMIT);
+            model::reached_limits::report(LIMIT.name());
             return Err(RequestError::Limit(LIMIT));
         }
         buckets.take(now, Rate::MessagesIn, as_f64(messages as u64));

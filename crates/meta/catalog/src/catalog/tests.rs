@@ -78,7 +78,7 @@ fn stream_row_round_trips_all_settings() {
         max_records: Some(3),
         max_per_subject: Some(4),
         discard_new: true,
-        interest_based: true,
+        keep_unread: true,
         cleanup: Cleanup::Both,
         compaction: Compaction {
             delete_retention_ms: Some(5),
@@ -103,6 +103,18 @@ fn stream_row_round_trips_all_settings() {
             assert_eq!(read(row.slice(..length)), Err(DecodeError));
         }
     }
+}
+
+#[test]
+fn stream_row_is_outdated_only_with_the_former_interest_setting() {
+    let outdated = |row: Bytes| Catalog::outdated_stream(&[kind::STREAM], &row);
+    let retention = OutdatedRetention { interest_based: true };
+    let old = OutdatedStream { name: "jobs".into(), retention };
+    assert_eq!(outdated(row::encode(&old)), Some(old.name));
+
+    let current = row::encode(&stream(Retention { keep_unread: true, ..Retention::default() }));
+    assert!(row::decode::<OutdatedStream>(current.clone()).is_ok());
+    assert_eq!(outdated(current), None);
 }
 
 #[test]

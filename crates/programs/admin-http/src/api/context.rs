@@ -21,7 +21,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use broker::{Actor, AuditKind, AuthResult, BanTarget, Broker, BrokerHandle};
 use broker_api::{
-    AccessRequest, ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret,
+    AccessRequest, Call, ConnId, CoordinatorCommand, Credentials, PeerInfo, Request, RequestError,
+    Secret,
 };
 use bytes::Bytes;
 use driver::CallError;
@@ -310,17 +311,17 @@ impl ApiContext {
     }
 
     /// Sends a request to the broker.
-    pub(super) async fn request(&self, request: Request) -> Result<Reply, HttpError> {
-        self.request_with(request, Ok).await
+    pub(super) async fn request<T>(&self, call: impl Into<Call<T>>) -> Result<T, HttpError> {
+        self.client.request(call).await.map_err(|error| self.explain(error.into()))
     }
 
-    /// Like [`Self::request`], for replies that `read` must decode to tell success from failure.
-    pub(super) async fn request_with<T>(
+    /// Sends a command to a coordinator, whose response `read` decodes to tell success from failure.
+    pub(super) async fn call_coordinator<T>(
         &self,
-        request: Request,
-        read: impl FnOnce(Reply) -> Result<T, RequestError>,
+        command: CoordinatorCommand,
+        read: impl FnOnce(Bytes) -> Result<T, RequestError>,
     ) -> Result<T, HttpError> {
-        let result = self.client.request(request).await;
+        let result = self.client.request(Call::coordinator(command)).await;
         let result = result.and_then(|reply| read(reply).map_err(CallError::Rejected));
         result.map_err(|error| self.explain(error.into()))
     }
@@ -336,10 +337,10 @@ impl ApiContext {
         drop(self.client.send(request));
     }
 
-    /// Describes the caller as the peer of a protocol session in this process.
+    /// Describes the caller to the functions of a protocol.
     pub(super) fn protocol_peer(&self) -> ApiResult<broker_api::Peer> {
         let mut seed = broker_api::Seed([0; 32]);
-        getrandom::fill(&mut seed.0).map_err(|_| HttpError::unexpected_reply())?;
+        getrandom::fill(&mut seed.0).map_err(|_| HttpError::internal())?;
         Ok(broker_api::Peer {
             remote: self.peer.address,
             local: self.peer.address,
@@ -467,11 +468,12 @@ impl ApiContext {
             if self.confined_to().is_some() && !security::is_tenant_area(action, area) {
                 hint += " and a user of the default tenant";
             }
+            let mut error = HttpError::new(Code::PermissionDenied, text);
             if self.identity.is_anonymous() {
                 hint += ", but no users exist; create the first administrator with \
                     `robust-ctl setup`";
+                error = error.setup_required();
             }
-            let error = HttpError::new(Code::PermissionDenied, text);
             return Err(self.explain(error.hint(hint)));
         }
         self.services()
@@ -688,7 +690,7 @@ pub(super) async fn authenticate(
     match services.auth.identify(origin, credentials, resource, policy).await {
         AuthResult::Success(identity, _) => Ok(identity),
         AuthResult::Failure(user) => Err(authentication_failed(services, peer, user.as_deref())),
-        AuthResult::Challenge(_) => Err(HttpError::unexpected_reply()),
+        AuthResult::Challenge(_) => Err(HttpError::internal()),
         AuthResult::Unavailable => Err(HttpError::new(
             Code::Unavailable,
             "authentication is unavailable or throttled after repeated failures; retry later",

@@ -1,123 +1,109 @@
-//! Declares queues, exchanges and bindings on an in-process AMQP channel. The admin API therefore has
-//! the checks and the permissions of that protocol (ADRs 22 and 83).
+//! Declares queues, exchanges and bindings with the rules and the permissions that they have in AMQP
+//! (ADR 22).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use admin_api::{Code, ExchangeSpec, QueueSpec};
-use broker_api::{Binding, Now, Protocol, QueueRequest, Reply, Request, Session};
-use rabbitmq_management::{ApiError, BoxFuture, BrokerClient, Channel};
-use serde_json::{Value, json};
+use broker_api::{Binding, Node, RequestError};
 
+use super::executor::Executor;
 use super::{ApiContext, ApiResult, HttpError};
+use node::registry::protocols::queue_admin::{
+    BindDestination, BindingSpec, Client, Declaration, Error, table,
+};
 
-/// The caller's connection to one tenant, for an in-process session.
-#[derive(Clone)]
-pub(super) struct SessionClient {
-    cx: Arc<ApiContext>,
-    observed: Arc<Mutex<Observed>>,
+impl From<Error> for HttpError {
+    fn from(Error { status, reason }: Error) -> Self {
+        Self::new(if status < 500 { Code::Invalid } else { Code::Unavailable }, reason)
+    }
 }
 
-/// What the requests of a session tell beyond its own answers.
-#[derive(Default)]
-struct Observed {
-    /// The last error of the broker.
-    rejection: Option<HttpError>,
-    /// The first binding that the session has requested.
-    binding: Option<Binding>,
+/// The declarations of one caller.
+pub(super) struct Declarations<'a> {
+    cx: &'a ApiContext,
+    executor: Executor<&'a ApiContext>,
+    node: Arc<Node>,
 }
 
-impl SessionClient {
-    pub(super) fn new(cx: Arc<ApiContext>) -> Self {
-        Self { cx, observed: Arc::default() }
+impl<'a> Declarations<'a> {
+    pub(super) fn new(cx: &'a ApiContext) -> ApiResult<Self> {
+        Ok(Self { cx, executor: Executor::new(cx), node: cx.services()?.config.node() })
     }
 
-    fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Declares a queue whose `arguments` include those for its other settings.
+    pub(super) async fn queue(&self, name: &str, spec: &QueueSpec) -> ApiResult<()> {
+        let declaration = Declaration {
+            name: checked_name(name)?,
+            durable: spec.durable,
+            auto_delete: spec.auto_delete,
+            arguments: table(&spec.arguments)?,
+        };
+        let declared = self.client().declare_queue(declaration).await;
+        declared.map_err(|error| self.not_declared(error, "queue", name))
     }
 
-    /// Opens a channel for a request about the resources with these names.
-    async fn channel(&self, names: &[&str]) -> ApiResult<Channel> {
-        // The session would remove these characters, and act on another name.
-        if let Some(name) = names.iter().find(|name| name.contains(['\r', '\n'])) {
-            return Err(HttpError::invalid(format!("the name {name:?} has a line break")));
-        }
-        let tenant = self.cx.broker().tenant().to_string();
-        let vhost = if tenant.is_empty() { security::DEFAULT_TENANT } else { &tenant };
-        let opened = Channel::open_on(Box::new(self.clone()), self.cx.describe(), vhost).await;
-        opened.map_err(|error| self.failed(error))
+    /// Declares an exchange.
+    pub(super) async fn exchange(&self, name: &str, spec: &ExchangeSpec) -> ApiResult<()> {
+        let declaration = Declaration {
+            name: checked_name(name)?,
+            durable: spec.durable,
+            auto_delete: spec.auto_delete,
+            arguments: table(&spec.arguments)?,
+        };
+        let declared = self.client().declare_exchange(declaration, &spec.kind, spec.internal).await;
+        declared.map_err(|error| self.not_declared(error, "exchange", name))
     }
 
-    /// Converts the exception of a channel. The broker's error has the more exact code.
-    fn failed(&self, ApiError { status, reason }: ApiError) -> HttpError {
-        let own = if status < 500 { Code::Invalid } else { Code::Unavailable };
-        HttpError::new(self.observed().rejection.as_ref().map_or(own, HttpError::code), reason)
+    /// Binds a queue or an exchange to the source exchange, and returns the binding.
+    pub(super) async fn binding(
+        &self,
+        source: &str,
+        spec: &admin_api::BindingSpec,
+    ) -> ApiResult<Binding> {
+        let destination = match (&spec.queue, &spec.exchange) {
+            (Some(queue), None) => BindDestination::Queue(checked_name(queue)?),
+            (None, Some(exchange)) => BindDestination::Exchange(checked_name(exchange)?),
+            _ => return Err(HttpError::invalid("specify exactly one of queue and exchange")),
+        };
+        let binding = BindingSpec {
+            source: checked_name(source)?,
+            destination,
+            key: &spec.key,
+            arguments: table(&spec.arguments)?,
+        };
+
+        let failed = |error: Error| match self.executor.take_rejection() {
+            Some(rejection) => HttpError::new(rejection.code(), error.reason),
+            None => error.into(),
+        };
+        self.client().bind(&binding).await.map_err(failed)?;
+        self.client().resolve_binding(&binding).await.map_err(failed)
     }
 
-    /// Like [`Self::failed`], for the declaration of a resource.
-    fn not_declared(&self, error: ApiError, kind: &str, name: &str) -> HttpError {
-        // The session looks a reserved name up before it rejects it.
-        let rejection = self.observed().rejection.take().filter(|it| !it.is(Code::NotFound));
-        match rejection {
-            Some(rejection) if error.reason.starts_with("inequivalent") => {
+    fn client(&self) -> Client<'_> {
+        let tenant: &str = self.cx.broker().tenant();
+        let vhost = if tenant.is_empty() { security::DEFAULT_TENANT } else { tenant };
+        Client { broker: &self.executor, node: &self.node, vhost, user: self.cx.user() }
+    }
+
+    fn not_declared(&self, error: Error, kind: &str, name: &str) -> HttpError {
+        let Some(rejection) = self.executor.take_rejection() else { return error.into() };
+        match rejection.cause() {
+            // A reserved name is looked up before it is rejected.
+            Some(RequestError::NotFound) => error.into(),
+            // Only the protocol can name the argument that differs.
+            Some(RequestError::DifferentQueue(_) | RequestError::DifferentExchange(_)) => {
                 rejection.for_resource(kind, name).hint(error.reason)
             }
-            Some(rejection) => rejection.for_resource(kind, name),
-            None => self.failed(error),
+            Some(_) | None => rejection.for_resource(kind, name),
         }
     }
 }
 
-impl BrokerClient for SessionClient {
-    fn request(&self, request: Request) -> BoxFuture<'_, Reply> {
-        Box::pin(async move {
-            if let Request::Queue(QueueRequest::Bind(binding)) = &request {
-                self.observed().binding.get_or_insert_with(|| binding.clone());
-            }
-            self.cx.request(request).await.unwrap_or_else(|error| {
-                let reply = Reply::Error(error.broker_error());
-                self.observed().rejection = Some(error);
-                reply
-            })
-        })
+/// Rejects line breaks, because the rules of AMQP would remove them and act on another name.
+fn checked_name(name: &str) -> ApiResult<&str> {
+    if name.contains(['\r', '\n']) {
+        return Err(HttpError::invalid(format!("the name {name:?} has a line break")));
     }
-
-    fn open(&self, protocol: &dyn Protocol) -> Option<Box<dyn Session>> {
-        Some(protocol.open(self.now(), self.cx.protocol_peer().ok()?))
-    }
-
-    fn now(&self) -> Now {
-        driver::read_clocks()
-    }
-}
-
-/// Declares a queue whose `arguments` include those for its other settings.
-pub(super) async fn queue(cx: Arc<ApiContext>, name: &str, spec: &QueueSpec) -> ApiResult<()> {
-    let client = SessionClient::new(cx);
-    let mut channel = client.channel(&[name]).await?;
-    let declared = rabbitmq_management::declare_queue(&mut channel, name, &json!(spec)).await;
-    declared.map_err(|error| client.not_declared(error, "queue", name))
-}
-
-/// Declares an exchange.
-pub(super) async fn exchange(cx: Arc<ApiContext>, name: &str, to: &ExchangeSpec) -> ApiResult<()> {
-    let (client, mut body) = (SessionClient::new(cx), json!(to));
-    body["type"] = to.kind.as_str().into();
-    let mut channel = client.channel(&[name]).await?;
-    let declared = rabbitmq_management::declare_exchange(&mut channel, name, &body).await;
-    declared.map_err(|error| client.not_declared(error, "exchange", name))
-}
-
-/// Binds a queue or an exchange to the source exchange, and returns the binding.
-pub(super) async fn binding(cx: Arc<ApiContext>, to: admin_api::BindingSpec) -> ApiResult<Binding> {
-    let (source, kind, name) = match (&to.source, &to.queue, &to.exchange) {
-        (Some(source), Some(queue), None) => (source.as_str(), "queue", queue.as_str()),
-        (Some(source), None, Some(exchange)) => (source.as_str(), "exchange", exchange.as_str()),
-        _ => return Err(HttpError::invalid("specify exactly one of queue and exchange")),
-    };
-    let client = SessionClient::new(cx);
-    let body: Value = json!({ "routing_key": to.key, "arguments": to.arguments });
-    let mut channel = client.channel(&[source, name]).await?;
-    let bound = rabbitmq_management::bind(&mut channel, source, kind, name, &body).await;
-    bound.map_err(|error| client.failed(error))?;
-    client.observed().binding.take().ok_or_else(HttpError::unexpected_reply)
+    Ok(name)
 }

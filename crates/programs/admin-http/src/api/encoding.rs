@@ -1,10 +1,11 @@
 //! Converts bytes, subjects and headers to and from their JSON forms.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use admin_api::{Content, Guarantee, Header, Message, MessageProperties};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broker_api::Protocol;
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Properties, Record};
@@ -62,9 +63,12 @@ pub(super) fn content_type_of(record: &Record) -> Option<String> {
 
 /// Converts the properties of a message that have no field of their own in the API.
 pub(super) fn properties_of(message: &broker_api::Message) -> MessageProperties {
+    // The fields depend only on the record, so these protocols belong to no server.
+    static DECODERS: LazyLock<Vec<Box<dyn Protocol>>> = LazyLock::new(protocols::all);
+
     let (record, none) = (&message.record, Properties::default());
     let properties = record.properties.as_deref().unwrap_or(&none);
-    let fields = protocols::message_fields(record);
+    let fields = protocols::message_fields(&DECODERS, record);
     let spelling = Spelling::of_protocol(protocols::publisher_of(record));
     MessageProperties {
         guarantee: match record.guarantee {

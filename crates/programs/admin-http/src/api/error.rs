@@ -4,7 +4,7 @@ use admin_api::{ApiError, Code, ErrorResponse};
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use broker_api::RequestError;
+use broker_api::{Limit, RequestError};
 use driver::CallError;
 use tokio::task::JoinError;
 
@@ -21,7 +21,8 @@ pub(crate) struct HttpError {
 
 impl HttpError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { body: Box::new(ApiError { code, message: message.into(), hint: None }), cause: None }
+        let body = ApiError { code, message: message.into(), hint: None, setup_required: false };
+        Self { body: Box::new(body), cause: None }
     }
 
     /// Returns the body, to pass it to another node.
@@ -33,6 +34,12 @@ impl HttpError {
     /// Adds a hint on how to resolve the error.
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.body.hint = Some(hint.into());
+        self
+    }
+
+    /// Marks an error that no login can resolve, because no user exists.
+    pub(super) fn setup_required(mut self) -> Self {
+        self.body.setup_required = true;
         self
     }
 
@@ -51,9 +58,8 @@ impl HttpError {
         Self::new(Code::NotFound, format!("{kind} {name:?} not found"))
     }
 
-    /// Creates the error for an internal failure, such as a reply of the wrong type from the
-    /// broker.
-    pub(super) fn unexpected_reply() -> Self {
+    /// Creates the error for an internal failure, such as a panic of a background task.
+    pub(super) fn internal() -> Self {
         Self::new(
             Code::Internal,
             "internal error: unexpected result from the broker or a background task",
@@ -75,7 +81,7 @@ impl HttpError {
         self.body.code
     }
 
-    /// Returns the error as a session expects it. After a timeout, the outcome is unknown.
+    /// Returns the error as a protocol expects it. After a timeout, the outcome is unknown.
     pub(super) fn broker_error(&self) -> RequestError {
         self.cause.clone().unwrap_or(RequestError::UnknownOutcome)
     }
@@ -87,6 +93,7 @@ impl HttpError {
     }
 
     /// Returns the message without the hint.
+    #[cfg(feature = "standard")]
     pub(super) fn into_message(self) -> String {
         self.body.message
     }
@@ -137,7 +144,7 @@ impl From<ApiError> for HttpError {
 
 impl From<JoinError> for HttpError {
     fn from(_: JoinError) -> Self {
-        Self::unexpected_reply()
+        Self::internal()
     }
 }
 
@@ -184,10 +191,10 @@ impl From<RequestError> for HttpError {
             RequestError::PermissionDenied => Code::PermissionDenied,
             RequestError::UnknownOutcome => Code::UnknownOutcome,
         };
-        let described = if error == RequestError::Limit("records per stream") {
+        let described = if error == RequestError::Limit(Limit::RecordsPerStream) {
             Self::new(code, "the stream is full and rejects new messages")
                 .hint("purge the stream, raise its max_records or max_bytes, or set discard to old")
-        } else if error == RequestError::Limit("messages per queue") {
+        } else if error == RequestError::Limit(Limit::MessagesPerQueue) {
             Self::new(code, "the queue is full and rejects new messages")
                 .hint("consume or purge its messages")
         } else if error == RequestError::UnknownOutcome {

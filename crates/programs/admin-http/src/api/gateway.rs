@@ -28,7 +28,7 @@ use service::Caller;
 
 use super::pagination::{PageRequest, Paginator};
 use super::routes::{consumers, groups, mailboxes, streams};
-use super::{ApiContext, ApiResult, HttpError, RequestLimits};
+use super::{AnsweredBy, ApiContext, ApiResult, HttpError, RequestLimits, RouteGroup};
 use crate::erased_handler::erased;
 use crate::{Peer, ServerStatus};
 
@@ -42,15 +42,17 @@ const SMALL_BODY_CHARGE: usize = 32 << 10;
 /// The size of the parts in which a large body counts against the rate quotas, in bytes.
 const METERED_BYTES: usize = 2 << 20;
 
-pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
-    Router::new()
+pub(super) fn routes(status: &Arc<ServerStatus>) -> [RouteGroup; 2] {
+    let endpoints = Router::new()
         .route("/mcp", post(erased!(mcp)))
         .route("/mcp/{name}", post(erased!(mcp)))
         .route_layer(from_fn_with_state(status.clone(), challenge))
-        .route(&format!("{METADATA_PATH}/{{*path}}"), get(erased!(resource_metadata)))
         .route("/a2a/{agent}", post(erased!(a2a)))
         .route("/a2a/{agent}/", post(erased!(a2a)))
-        .route(&format!("/a2a/{{agent}}{CARD_PATH}"), get(erased!(agent_card)))
+        .route(&format!("/a2a/{{agent}}{CARD_PATH}"), get(erased!(agent_card)));
+    let metadata =
+        Router::new().route(&format!("{METADATA_PATH}/{{*path}}"), get(erased!(resource_metadata)));
+    [(AnsweredBy::Home, endpoints), (AnsweredBy::Meta, metadata)]
 }
 
 /// The admin API as one caller of the gateway sees it.

@@ -1,4 +1,4 @@
-//! Sends the requests about a tenant to the kernel of its home shard (ADR 89).
+//! Sends a request to the shard that its route declares, usually the tenant's home (ADR 89).
 //!
 //! Shard 0 has the login sessions, so it authenticates every request. It passes the identity on in
 //! a header, which only a data shard accepts. Clients cannot reach one: their nodes forward to shard 0.
@@ -6,10 +6,11 @@
 use std::sync::{Arc, Mutex};
 
 use admin_api::{Code, EventQuery};
+use axum::Router;
 use axum::extract::{ConnectInfo, FromRequestParts, Query, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Uri};
-use axum::middleware::Next;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,71 +20,25 @@ use security::Identity;
 
 use super::context::{ApiContext, Authenticated, Delegated};
 use super::routes::connections::{home::id_at, read_id_on};
-use super::{ApiResult, HttpError, ROOT, cluster_access};
+use super::{AnsweredBy, ApiResult, HttpError, cluster_access};
 use crate::{ClusterFront, Peer, ServerStatus, Services, front};
 use node::cluster::messages::{AdminRequest, HttpClient};
 
 const IDENTITY: HeaderName = HeaderName::from_static("robust-identity");
 
-/// The first path segments of the resources that can be at a tenant's home.
-const RESOURCES: &[&str] = &[
-    "a2a",
-    "access-checks",
-    "agent-runs",
-    "agent-search",
-    "agent-tasks",
-    "agent-tools",
-    "agent-workflows",
-    "agents",
-    "bindings",
-    "buckets",
-    "connections",
-    "connectors",
-    "connz",
-    "consumers",
-    "events",
-    "exchanges",
-    "groups",
-    "jsz",
-    "kv",
-    "lag",
-    "leafz",
-    "links",
-    "mailboxes",
-    "mcp",
-    "members",
-    "messages",
-    "moves",
-    "pipelines",
-    "policies",
-    "queues",
-    "retained",
-    "rocketmq",
-    "schema-registry",
-    "schemas",
-    "sessions",
-    "site-groups",
-    "sites",
-    "storage",
-    "streams",
-    "subject",
-    "subject-tree",
-    "subjects",
-    "subscriptions",
-    "tenant",
-    "trace",
-    "transactions",
-    "views",
-];
-
-fn resource(path: &str) -> &str {
-    path.strip_prefix(ROOT).unwrap_or(path).split('/').nth(1).unwrap_or_default()
+/// Adds the layer that brings the requests for these routes to the shard that answers them.
+pub(super) fn with_forwarding(
+    routes: Router<Arc<ServerStatus>>,
+    status: &Arc<ServerStatus>,
+    answered_by: AnsweredBy,
+) -> Router<Arc<ServerStatus>> {
+    routes.route_layer(from_fn_with_state((status.clone(), answered_by), route))
 }
 
 /// On shard 0, forwards a request if its tenant has another home. On a data shard, accepts the
 /// identity that shard 0 has sent.
-pub(super) async fn route(
-    State(status): State<Arc<ServerStatus>>,
+async fn route(
+    State((status, answered_by)): State<(Arc<ServerStatus>, AnsweredBy)>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -93,15 +48,17 @@ pub(super) async fn route(
     let (mut parts, body) = request.into_parts();
     if services.tenants.shard() != ShardId::META {
         let Some(identity) = sent_identity(&parts) else {
-            return HttpError::unexpected_reply().into_response();
+            return HttpError::internal().into_response();
         };
         parts.extensions.insert(Delegated(identity));
-    } else if RESOURCES.contains(&resource(parts.uri.path())) {
+    } else if !matches!(answered_by, AnsweredBy::Node | AnsweredBy::Meta) {
         let cx = ApiContext::from_request_parts(&mut parts, &status).await;
-        let home = cx.as_ref().map_or(ShardId::META, |cx| home_of(cx, services, &parts));
+        let home =
+            cx.as_ref().map_or(ShardId::META, |cx| shard_of(answered_by, cx, services, &parts));
         match cx {
             Ok(cx) if home != ShardId::META => {
-                let forwarded = forward(front, cx, home, Request::from_parts(parts, body));
+                let forwarded =
+                    forward(front, cx, answered_by, home, Request::from_parts(parts, body));
                 return forwarded.await.unwrap_or_else(IntoResponse::into_response);
             }
             cx => drop(parts.extensions.insert(Authenticated(Arc::new(Mutex::new(Some(cx)))))),
@@ -114,11 +71,21 @@ fn sent_identity(parts: &Parts) -> Option<Identity> {
     wire::decode(&STANDARD.decode(parts.headers.get(IDENTITY)?).ok()?.into()).ok()
 }
 
-fn home_of(cx: &ApiContext, services: &Services, parts: &Parts) -> ShardId {
-    let path = parts.uri.path();
-    match resource(path) {
+fn shard_of(
+    answered_by: AnsweredBy,
+    cx: &ApiContext,
+    services: &Services,
+    parts: &Parts,
+) -> ShardId {
+    match answered_by {
+        AnsweredBy::Node | AnsweredBy::Meta => ShardId::META,
+        AnsweredBy::DefaultHome => ShardId::DEFAULT_HOME,
+        AnsweredBy::Home | AnsweredBy::HomeWithConnectionId | AnsweredBy::HomeWithClientId => {
+            cx.broker().home()
+        }
         // Shard 0 lists all connections, but the id of a single one can name another shard.
-        "connections" => {
+        AnsweredBy::ShardOfConnection => {
+            let path = parts.uri.path();
             let named = path.rsplit('/').next().and_then(read_id_on).map(|(shard, _)| shard);
             let topology = services.config.node().topology.get().unwrap_or_default();
             let exists = |shard: &ShardId| topology.shards.iter().any(|known| known.id == *shard);
@@ -126,7 +93,7 @@ fn home_of(cx: &ApiContext, services: &Services, parts: &Parts) -> ShardId {
         }
         // Only the messages are at the home. A browser cannot set a header on a WebSocket, so this
         // route has the tenant in its query.
-        "events" => {
+        AnsweredBy::HomeForTail => {
             let query = Query::<EventQuery>::try_from_uri(&parts.uri).ok();
             let Some(Query(query)) = query.filter(|query| query.tail.is_some()) else {
                 return ShardId::META;
@@ -136,19 +103,30 @@ fn home_of(cx: &ApiContext, services: &Services, parts: &Parts) -> ShardId {
             named.as_ref().unwrap_or(cx.broker()).home()
         }
         // Shard 0 lists all connections, but only the home knows their subscriptions.
-        "connz" if !parts.uri.query().is_some_and(|query| query.contains("subs=")) => ShardId::META,
-        "storage" if !path.ends_with("/damage") => ShardId::META,
-        "leafz" | "links" => ShardId::DEFAULT_HOME,
-        _ => cx.broker().home(),
+        AnsweredBy::HomeForSubscriptions => {
+            let has_subscriptions = parts.uri.query().is_some_and(|query| query.contains("subs="));
+            if has_subscriptions { cx.broker().home() } else { ShardId::META }
+        }
     }
 }
 
 /// Replaces the id that shard 0 has given a connection in a query with its id at the home.
-async fn translate_connection(cx: &ApiContext, home: ShardId, uri: &mut Uri) -> ApiResult<()> {
-    let (prefix, area) = match resource(uri.path()) {
-        "members" | "subscriptions" => ("connection=", "connections"),
-        "trace" => ("client=", "trace"),
-        _ => return Ok(()),
+async fn translate_connection(
+    cx: &ApiContext,
+    answered_by: AnsweredBy,
+    home: ShardId,
+    uri: &mut Uri,
+) -> ApiResult<()> {
+    let (prefix, area) = match answered_by {
+        AnsweredBy::HomeWithConnectionId => ("connection=", "connections"),
+        AnsweredBy::HomeWithClientId => ("client=", "trace"),
+        AnsweredBy::Node
+        | AnsweredBy::Meta
+        | AnsweredBy::Home
+        | AnsweredBy::DefaultHome
+        | AnsweredBy::HomeForTail
+        | AnsweredBy::HomeForSubscriptions
+        | AnsweredBy::ShardOfConnection => return Ok(()),
     };
     let mut pairs: Vec<_> = uri.query().unwrap_or_default().split('&').map(str::to_owned).collect();
     let Some(pair) = pairs.iter_mut().find(|pair| pair.starts_with(prefix)) else { return Ok(()) };
@@ -157,7 +135,7 @@ async fn translate_connection(cx: &ApiContext, home: ShardId, uri: &mut Uri) -> 
     if let Some(id) = id_at(cx, home, conn).await? {
         *pair = format!("{prefix}{id}");
         let translated = format!("{}?{}", uri.path(), pairs.join("&")).parse();
-        *uri = translated.map_err(|_| HttpError::unexpected_reply())?;
+        *uri = translated.map_err(|_| HttpError::internal())?;
     }
     Ok(())
 }
@@ -165,15 +143,16 @@ async fn translate_connection(cx: &ApiContext, home: ShardId, uri: &mut Uri) -> 
 async fn forward(
     front: &ClusterFront,
     cx: ApiContext,
+    answered_by: AnsweredBy,
     ShardId(home): ShardId,
     mut request: Request,
 ) -> ApiResult<Response> {
-    translate_connection(&cx, ShardId(home), request.uri_mut()).await?;
+    translate_connection(&cx, answered_by, ShardId(home), request.uri_mut()).await?;
     let peer = request.extensions().get::<ConnectInfo<Peer>>().map(|info| info.0);
     let Peer { address, encrypted, login_methods, has_cluster_secret, .. } =
-        peer.ok_or_else(HttpError::unexpected_reply)?;
+        peer.ok_or_else(HttpError::internal)?;
     let identity = HeaderValue::try_from(STANDARD.encode(wire::encode(&*cx.actor().identity)));
-    request.headers_mut().insert(IDENTITY, identity.map_err(|_| HttpError::unexpected_reply())?);
+    request.headers_mut().insert(IDENTITY, identity.map_err(|_| HttpError::internal())?);
     let client =
         AdminRequest::Http(HttpClient { address, encrypted, login_methods, has_cluster_secret });
     let stream = front.connect_patiently(home, &client).await.map_err(|error| {
@@ -191,11 +170,15 @@ async fn forward(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{ROOT, resources};
 
     #[test]
-    fn resource_is_the_first_segment_below_the_root() {
-        assert_eq!(resource("/api/v1/streams/orders"), "streams");
-        assert_eq!(resource("/schema-registry/subjects"), "schema-registry");
-        assert_eq!(resource("/api/v1"), "");
+    fn node_answers_exactly_the_routes_that_declare_it() {
+        for route in resources() {
+            let (_, described, _) = route.operation;
+            let path = described.paths.keys().next().expect("an operation has a path");
+            let is_local = front::is_answered_locally(&format!("{ROOT}{path}"));
+            assert_eq!(is_local, route.answered_by == AnsweredBy::Node, "{path}");
+        }
     }
 }

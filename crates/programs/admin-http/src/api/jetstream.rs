@@ -1,63 +1,86 @@
-//! Sends requests to the JetStream API for the caller. The admin API therefore has the checks and the
-//! permissions of that API, including the grants for its subjects (ADR 22).
+//! Manages consumers and key-value buckets with the checks and the permissions of the JetStream API,
+//! including the grants for its subjects (ADR 22).
 
-use admin_api::Code;
-use broker_api::{ConsumerName, ConsumerOperation, ConsumerStatus, Reply};
-use driver::read_clocks;
+use admin_api::{Code, ConsumerSettings};
+use broker_api::{Call, ConsumerName, ConsumerStatus};
 use serde_json::Value;
 
 use super::encoding::text;
-use super::routes::consumers::operate;
+use super::executor::Executor;
+use super::routes::consumers::call_consumer;
 use super::{ApiContext, ApiResult, HttpError};
-use node::registry::protocols::{LocalCall, StreamName, is_client_consumer};
+use node::registry::protocols::jetstream_admin::{Action, Client, Error};
+#[cfg(feature = "standard")]
+use node::registry::protocols::key_value::{Bucket, BucketSettings};
+use node::registry::protocols::{StreamName, is_client_consumer};
 
-/// Executes a request and returns its response. `subject` follows `$JS.API.`, and `object` names the
-/// resource in an error.
-pub(super) async fn call(
-    cx: &ApiContext,
-    subject: &str,
-    body: &Value,
-    object: &str,
-) -> ApiResult<Value> {
-    let mut call = LocalCall::start(read_clocks(), cx.protocol_peer()?, subject, body);
-    let mut rejection = None;
-    while let Some((id, request)) = call.next_request() {
-        let Some(id) = id else {
-            cx.send_oneway(request);
-            continue;
-        };
-        let reply = cx.request(request).await.unwrap_or_else(|error| {
-            let reply = Reply::Error(error.broker_error());
-            rejection = Some(error);
-            reply
-        });
-        call.on_reply(read_clocks(), id, reply);
+/// One operation of the caller.
+struct Operation<'a> {
+    cx: &'a ApiContext,
+    executor: Executor<&'a ApiContext>,
+    /// The resource, as errors name it.
+    object: String,
+}
+
+impl<'a> Operation<'a> {
+    fn new(cx: &'a ApiContext, object: String) -> Self {
+        Self { cx, executor: Executor::new(cx), object }
     }
-    let (code, reason) = match (call.finish(), rejection) {
-        (Some(Ok(response)), _) => return Ok(response),
-        (Some(Err(error)), rejection) => {
-            // JetStream also has the status 500 for many invalid requests.
-            let code = match (error.code, rejection) {
-                (404, _) => Code::NotFound,
-                (_, Some(rejection)) => rejection.code(),
-                (503, None) => Code::Unavailable,
-                (_, None) => Code::Invalid,
-            };
-            (code, error.description)
-        }
-        (None, Some(rejection)) if rejection.cause().is_none() => return Err(rejection),
-        (None, Some(rejection)) => {
-            (rejection.code(), format!("$JS.API.{subject}: {}", rejection.into_message()))
-        }
-        (None, None) => (Code::Invalid, "the name is invalid".to_owned()),
-    };
-    Err(HttpError::new(code, format!("{object}: {reason}")))
+
+    fn client(&self) -> ApiResult<Client<'_>> {
+        Ok(Client::new(&self.executor, self.cx.protocol_peer()?))
+    }
+
+    fn failed(&self, error: Error) -> HttpError {
+        let broker_code = match self.executor.take_rejection() {
+            // The broker has not answered, so the protocol's error would claim too much.
+            Some(rejection) if rejection.cause().is_none() => return rejection,
+            rejection => rejection.as_ref().map(HttpError::code),
+        };
+
+        let (code, reason) = match error {
+            Error::InvalidName => (Code::Invalid, "the name is invalid".to_owned()),
+            Error::NotAdmitted(subject, cause) => {
+                (broker_code.unwrap_or(Code::PermissionDenied), format!("{subject}: {cause}"))
+            }
+            Error::Api(error) => {
+                let code = match error.code {
+                    404 => Code::NotFound,
+                    503 => broker_code.unwrap_or(Code::Unavailable),
+                    // JetStream also has the status 500 for many invalid requests.
+                    _ => broker_code.unwrap_or(Code::Invalid),
+                };
+                (code, error.description)
+            }
+        };
+        HttpError::new(code, format!("{}: {reason}", self.object))
+    }
+}
+
+/// Creates a key-value bucket, unless it exists with the same settings.
+#[cfg(feature = "standard")]
+pub(super) async fn create_bucket(
+    cx: &ApiContext,
+    bucket: &Bucket,
+    settings: &BucketSettings,
+) -> ApiResult<()> {
+    let operation = Operation::new(cx, format!("bucket {:?}", bucket.name()));
+    let created = operation.client()?.create_bucket(bucket, settings).await;
+    created.map_err(|error| operation.failed(error))
+}
+
+/// Deletes a key-value bucket.
+#[cfg(feature = "standard")]
+pub(super) async fn delete_bucket(cx: &ApiContext, bucket: &Bucket) -> ApiResult<()> {
+    let operation = Operation::new(cx, format!("bucket {:?}", bucket.name()));
+    let deleted = operation.client()?.delete_bucket(bucket).await;
+    deleted.map_err(|error| operation.failed(error))
 }
 
 /// A consumer, with the names by which the JetStream API knows it.
 #[derive(Debug)]
 pub(super) struct JetStreamConsumer {
-    pub(super) stream: String,
+    stream: String,
     pub(super) name: String,
 }
 
@@ -82,8 +105,7 @@ impl JetStreamConsumer {
         cx: &ApiContext,
         consumer: ConsumerName,
     ) -> ApiResult<(Self, ConsumerStatus)> {
-        let status = operate(cx, consumer, ConsumerOperation::Describe).await?.consumers.pop();
-        let status = status.ok_or_else(HttpError::unexpected_reply)?;
+        let status = call_consumer(cx, consumer, Call::describe_consumer).await?;
         if !is_client_consumer(&status.config.metadata) {
             let (name, stream) = (text(&status.consumer.name), text(&status.consumer.stream));
             let message = format!("{name:?} of stream {stream:?} is not a JetStream consumer");
@@ -93,10 +115,45 @@ impl JetStreamConsumer {
         Ok((Self::new(&status.consumer, status.partitions)?, status))
     }
 
-    /// Sends `$JS.API.CONSUMER.{verb}` for this consumer.
-    pub(super) async fn call(&self, cx: &ApiContext, verb: &str, body: &Value) -> ApiResult<Value> {
-        let Self { stream, name } = self;
-        let object = format!("consumer {name:?} of stream {stream:?}");
-        call(cx, &format!("CONSUMER.{verb}.{stream}.{name}"), body, &object).await
+    /// Returns the configuration.
+    pub(super) async fn settings(&self, cx: &ApiContext) -> ApiResult<ConsumerSettings> {
+        let operation = self.operation(cx);
+        let config = operation.client()?.consumer_config(&self.stream, &self.name).await;
+        config.map(settings_of).map_err(|error| operation.failed(error))
     }
+
+    /// Stores a configuration, and returns it with all defaults.
+    pub(super) async fn put(
+        &self,
+        cx: &ApiContext,
+        action: Action,
+        settings: ConsumerSettings,
+    ) -> ApiResult<ConsumerSettings> {
+        // The JetStream API would replace another name silently.
+        if settings.0.get("name").is_some_and(|name| !name.is_null() && *name != self.name) {
+            return Err(HttpError::invalid("the name in the configuration differs from the path"));
+        }
+
+        let config = Value::from_iter(settings.0);
+        let operation = self.operation(cx);
+        let stored =
+            operation.client()?.put_consumer(&self.stream, &self.name, &config, action).await;
+        stored.map(settings_of).map_err(|error| operation.failed(error))
+    }
+
+    /// Makes the consumer continue at an offset.
+    pub(super) async fn reset(&self, cx: &ApiContext, offset: u64) -> ApiResult<()> {
+        let operation = self.operation(cx);
+        let reset = operation.client()?.reset_consumer(&self.stream, &self.name, offset).await;
+        reset.map_err(|error| operation.failed(error))
+    }
+
+    fn operation<'a>(&self, cx: &'a ApiContext) -> Operation<'a> {
+        Operation::new(cx, format!("consumer {:?} of stream {:?}", self.name, self.stream))
+    }
+}
+
+fn settings_of(config: Value) -> ConsumerSettings {
+    let Value::Object(fields) = config else { unreachable!("a configuration is a struct") };
+    ConsumerSettings(fields.into_iter().collect())
 }

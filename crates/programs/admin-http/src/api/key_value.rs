@@ -3,9 +3,8 @@
 
 use admin_api::{KvEntry, KvOperation};
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, InspectStreams, Isolation, Read, ReadItem, ReadRequest,
-    RecordSelector, Reply, Request, RequestError, StreamDetail, StreamRef, StreamSelector,
-    StreamViolation,
+    Call, FoundRecord, FoundRecords, GetRecords, InspectStreams, Isolation, Read, ReadItem,
+    RecordSelector, RequestError, StreamDetail, StreamRef, StreamSelector, StreamViolation,
 };
 use bytes::Bytes;
 use driver::read_clocks;
@@ -63,10 +62,7 @@ impl KeyValueStore {
         let mut store = Self { cx, bucket: bucket_named(name)?, is_mirror: false };
         let selector = StreamSelector::One(store.stream(), 0);
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        let Reply::StreamDetails(mut page) = store.read(ReadRequest::Inspect(inspect)).await?
-        else {
-            return Err(HttpError::unexpected_reply());
-        };
+        let mut page = store.read(Call::inspect_streams(inspect)).await?;
         let details = page.partitions.pop().filter(|it| it.declaration.partitions == 1);
         let details = details.ok_or_else(|| HttpError::not_found("bucket", name))?;
         let bucket = store.bucket.clone().stored_in(&details);
@@ -83,8 +79,8 @@ impl KeyValueStore {
         self.cx.explain(error.for_resource("bucket", self.bucket.name()))
     }
 
-    async fn read(&self, request: ReadRequest) -> ApiResult<Reply> {
-        self.cx.request(Request::Read(request)).await.map_err(|error| self.failed(error))
+    async fn read<T>(&self, call: Call<T>) -> ApiResult<T> {
+        self.cx.request(call).await.map_err(|error| self.failed(error))
     }
 
     /// Returns the subject of a key.
@@ -101,10 +97,7 @@ impl KeyValueStore {
     ) -> ApiResult<FoundRecords> {
         let (stream, max_bytes) = (self.stream(), max_bytes as u64);
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
-        let Reply::Records(found) = self.read(ReadRequest::Records(get)).await? else {
-            return Err(HttpError::unexpected_reply());
-        };
-        Ok(found)
+        self.read(Call::get_records(get)).await
     }
 
     /// Returns the last revision of a key, which can be a deletion.
@@ -126,9 +119,7 @@ impl KeyValueStore {
     }
 
     async fn read_batches(&self, read: Read) -> ApiResult<()> {
-        let Reply::Read(outcomes) = self.read(ReadRequest::Batches(read)).await? else {
-            return Err(HttpError::unexpected_reply());
-        };
+        let outcomes = self.read(Call::read(read)).await?;
         // The read of the records that follows finds out what the bucket has.
         match outcomes.into_iter().find_map(|outcome| outcome.error) {
             None | Some(RequestError::OutOfRange | RequestError::NotFound) => Ok(()),
@@ -153,7 +144,7 @@ impl KeyValueStore {
         let append = |expected: Option<u64>| {
             let now_ms = read_clocks().unix_ms;
             let publish = self.bucket.publish(&subject, operation, value.clone(), expected, now_ms);
-            self.cx.request(Request::Publish(publish))
+            self.cx.request(Call::publish_captured(publish))
         };
         let mut result = append(expected).await;
         if expected == Some(0)
@@ -172,7 +163,7 @@ impl KeyValueStore {
             };
             HttpError::conflict(message).hint("read the key again before you change it")
         })?;
-        let Reply::Stored(stored) = reply else {
+        let Some(stored) = reply else {
             let message = format!("the stream of bucket {name:?} does not capture key {key:?}");
             return Err(HttpError::conflict(message));
         };

@@ -11,18 +11,18 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use broker_api::Node;
+use broker_api::{Node, RequestExecutor};
 use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use rabbitmq_management::{ApiError, Backend, BoxFuture, BrokerClient, ServerState};
+use rabbitmq_management::{ApiError, Backend, BoxFuture, ServerState};
 use security::{Grant, Identity, LoginMethods};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tower_service::Service as _;
 
 use super::context::{Delegated, TENANT};
-use super::declarations::SessionClient;
+use super::executor::Executor;
 use super::{ApiContext, ApiResult, HttpError, ROOT, RequestLimits, not_found};
 use crate::{Peer, ServerStatus};
 
@@ -69,7 +69,7 @@ async fn execute(
         identity.grants =
             identity.grants.iter().cloned().chain(grants.into_iter().flatten()).collect();
     }
-    let limits = parts.extensions.get::<RequestLimits>().ok_or_else(HttpError::unexpected_reply)?;
+    let limits = parts.extensions.get::<RequestLimits>().ok_or_else(HttpError::internal)?;
     // The body enforces the limits itself.
     let body = to_bytes(body, usize::MAX).await;
     let body = body.map_err(|_| HttpError::new(Code::TooLarge, "the request body is too large"))?;
@@ -161,7 +161,7 @@ impl Caller {
     ) -> Result<Bytes, ApiError> {
         // Most routes never wait, and other requests share this thread.
         tokio::task::yield_now().await;
-        let internal = || convert(HttpError::unexpected_reply());
+        let internal = || convert(HttpError::internal());
         let request = Request::builder()
             .method(method)
             .uri(format!("{ROOT}/{path}"))
@@ -213,12 +213,12 @@ impl Backend for Caller {
     fn connect<'a>(
         &'a self,
         vhost: &'a str,
-    ) -> BoxFuture<'a, Result<Box<dyn BrokerClient>, ApiError>> {
+    ) -> BoxFuture<'a, Result<Box<dyn RequestExecutor>, ApiError>> {
         Box::pin(async move {
             let cx = ApiContext::connect(&self.status, self.peer, self.identity.clone());
             let mut cx = cx.map_err(convert)?;
             cx.select_tenant(vhost).await.map_err(convert)?;
-            Ok(Box::new(SessionClient::new(Arc::new(cx))) as Box<dyn BrokerClient>)
+            Ok(Box::new(Executor::new(cx)) as Box<dyn RequestExecutor>)
         })
     }
 

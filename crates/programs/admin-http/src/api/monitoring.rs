@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 pub use self::system::system_service;
 use super::extract::PlainQuery;
 use super::routes::{ConnectionScan, client_infos};
-use super::{ApiContext, ApiResult, HttpError, authorize_metrics};
+use super::{AnsweredBy, ApiContext, ApiResult, HttpError, RouteGroup, authorize_metrics};
 use crate::erased_handler::erased;
 use crate::metrics::totals;
 use crate::{ServerStatus, Services};
@@ -39,17 +39,16 @@ const LISTED_MAX: usize = 10_000;
 /// The shortest time over which the CPU use is averaged.
 const CPU_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn router() -> Router<Arc<ServerStatus>> {
-    let router = Router::new();
-    let router = router.route("/leafz", get(erased!(leafz::show)));
-    router
-        .route(
-            "/varz",
-            get(erased!(varz)).layer(Extension(Arc::new(Mutex::new(CpuUse::default())))),
-        )
-        .route("/connz", get(erased!(connz)))
-        .route("/jsz", get(erased!(jsz::show)))
-        .route("/healthz", get(erased!(healthz)))
+pub(super) fn routes() -> [RouteGroup; 5] {
+    let cpu_use = Extension(Arc::new(Mutex::new(CpuUse::default())));
+    let route = |path, methods| Router::new().route(path, methods);
+    [
+        (AnsweredBy::DefaultHome, route("/leafz", get(erased!(leafz::show)))),
+        (AnsweredBy::Meta, route("/varz", get(erased!(varz)).layer(cpu_use))),
+        (AnsweredBy::HomeForSubscriptions, route("/connz", get(erased!(connz)))),
+        (AnsweredBy::Home, route("/jsz", get(erased!(jsz::show)))),
+        (AnsweredBy::Meta, route("/healthz", get(erased!(healthz)))),
+    ]
 }
 
 /// Returns the registry index of the monitored protocol.

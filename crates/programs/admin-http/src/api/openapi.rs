@@ -10,41 +10,48 @@ use axum::routing::get;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, Content, OpenApi, Ref, RefOr, ResponseBuilder};
 use utoipa::{PartialSchema, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 pub(super) use utoipa_axum::routes as path_routes;
 
-use super::{OPENAPI_PATH, ROOT, ServerStatus, resources};
+use super::{AnsweredBy, OPENAPI_PATH, ROOT, RouteGroup, ServerStatus, resources};
 
-/// Routes and their part of the document.
-pub(super) type Routes = OpenApiRouter<Arc<ServerStatus>>;
+/// A handler with its part of the document.
+pub(super) type Operation = UtoipaMethodRouter<Arc<ServerStatus>>;
 
-/// Gives `tag` to the operations that have no tag of their own.
-pub(super) fn tagged(mut routes: Routes, tag: &str) -> Routes {
-    for item in routes.get_openapi_mut().paths.paths.values_mut() {
+/// Gives `tag` to an operation that has no tag of its own.
+pub(super) fn tagged((schemas, mut paths, methods): Operation, tag: &str) -> Operation {
+    for item in paths.paths.values_mut() {
         let operations =
             [&mut item.get, &mut item.put, &mut item.post, &mut item.delete, &mut item.patch];
         for operation in operations.into_iter().flatten() {
             operation.tags.get_or_insert_with(|| vec![tag.to_owned()]);
         }
     }
-    routes
+    (schemas, paths, methods)
 }
 
-fn parts(resources: Routes) -> (Router<Arc<ServerStatus>>, OpenApi) {
-    let (router, mut document) = Routes::new().nest(ROOT, resources).split_for_parts();
-    describe(&mut document);
-    (router, document)
+fn parts(operations: Vec<Operation>) -> (Router<Arc<ServerStatus>>, OpenApi) {
+    let resources = operations.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes);
+    OpenApiRouter::new().nest(ROOT, resources).split_for_parts()
 }
 
-/// Returns a router for the resources and for the document.
-pub(super) fn serve(resources: Routes) -> Router<Arc<ServerStatus>> {
-    parts(resources).0.route(OPENAPI_PATH, get(document))
+/// Returns a router for the operations.
+pub(super) fn serve(operations: Vec<Operation>) -> Router<Arc<ServerStatus>> {
+    parts(operations).0
+}
+
+/// Returns the route of the document.
+pub(super) fn routes() -> RouteGroup {
+    (AnsweredBy::Meta, Router::new().route(OPENAPI_PATH, get(document)))
 }
 
 /// Returns the OpenAPI document, which is also stored in `docs/reference/openapi.json`.
 pub fn openapi() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
-        let text = parts(resources()).1.to_pretty_json();
+        let (_, mut document) =
+            parts(resources().into_iter().map(|route| route.operation).collect());
+        describe(&mut document);
+        let text = document.to_pretty_json();
         text.expect("an OpenAPI document can be serialized as JSON") + "\n"
     });
     &TEXT

@@ -7,49 +7,34 @@ use axum::routing::MethodRouter;
 
 use super::{ROOT, ServerStatus};
 
-/// A set of routes.
-#[derive(Debug)]
-pub(super) struct Routes(Router<Arc<ServerStatus>>);
+/// A path with its handler.
+pub(super) type Operation = (String, MethodRouter<Arc<ServerStatus>>);
 
-impl Routes {
-    pub(super) fn new() -> Self {
-        Self(Router::new())
-    }
-
-    /// Adds the routes that the `routes!` macro returns.
-    pub(super) fn routes(self, (path, methods): (String, MethodRouter<Arc<ServerStatus>>)) -> Self {
-        Self(self.0.route(&path, methods))
-    }
-
-    pub(super) fn merge(self, other: Self) -> Self {
-        Self(self.0.merge(other.0))
-    }
+/// Returns the operation unchanged, because only the document has tags.
+pub(super) fn tagged(operation: Operation, _tag: &str) -> Operation {
+    operation
 }
 
-/// Returns the routes unchanged, because only the document has tags.
-pub(super) fn tagged(routes: Routes, _tag: &str) -> Routes {
-    routes
+/// Returns a router for the operations.
+pub(super) fn serve(operations: Vec<Operation>) -> Router<Arc<ServerStatus>> {
+    let mut resources = Router::new();
+    for (path, methods) in operations {
+        resources = resources.route(&path, methods);
+    }
+    Router::new().nest(ROOT, resources)
 }
 
-/// Returns a router for the resources.
-pub(super) fn serve(resources: Routes) -> Router<Arc<ServerStatus>> {
-    Router::new().nest(ROOT, resources.0)
-}
-
-/// Returns the path from the handlers' attributes and a method router for them.
+/// Returns the [`Operation`] that the attribute of a handler describes.
 macro_rules! path_routes {
-    ($first:ident $(, $more:ident)*) => {
+    ($handler:ident) => {
         utoipa_axum::paste! {{
             use utoipa::Path as _;
             use utoipa_axum::PathItemExt as _;
             let mut methods = axum::routing::MethodRouter::new();
-            for method in [<__path_ $first>]::methods() {
-                methods = methods.on(method.to_method_filter(), $first);
+            for method in [<__path_ $handler>]::methods() {
+                methods = methods.on(method.to_method_filter(), $handler);
             }
-            $(for method in [<__path_ $more>]::methods() {
-                methods = methods.on(method.to_method_filter(), $more);
-            })*
-            ([<__path_ $first>]::path(), methods)
+            ([<__path_ $handler>]::path(), methods)
         }}
     };
 }

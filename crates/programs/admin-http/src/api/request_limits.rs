@@ -193,7 +193,7 @@ impl RequestLimits {
     /// Charges memory that an admitted request is about to use, until its end.
     pub(super) fn reserve(&self, bytes: usize) -> ApiResult<()> {
         let (pool, mut progress) = (&self.0.pool, self.lock());
-        let charge = progress.charge.as_mut().ok_or_else(HttpError::unexpected_reply)?;
+        let charge = progress.charge.as_mut().ok_or_else(HttpError::internal)?;
         if charge.bytes().saturating_add(bytes) > pool.largest_share() {
             let text = "the request needs more memory than one user's share of memory.budget";
             pool.report(charge.user(), text);

@@ -106,7 +106,7 @@ pub(crate) async fn charge_response(
             } else if !memory.unsent.has_room(&user, length) {
                 limits.overdraw(length);
             }
-            let bytes = to_bytes(body, length).await.map_err(|_| HttpError::unexpected_reply())?;
+            let bytes = to_bytes(body, length).await.map_err(|_| HttpError::internal())?;
             head.headers.insert(header::CONTENT_LENGTH, length.into());
             Body::from_stream(charged_parts(bytes, Some(memory.unsent.charge(&user, length))))
         }
@@ -141,10 +141,10 @@ impl PagePermit {
     /// the buffer is allocated once.
     pub(super) fn respond(self, page: &impl Serialize) -> ApiResult<Response> {
         let mut length = LengthCounter(0);
-        serde_json::to_writer(&mut length, page).map_err(|_| HttpError::unexpected_reply())?;
+        serde_json::to_writer(&mut length, page).map_err(|_| HttpError::internal())?;
         self.memory.admit(&self.user, length.0)?;
         let mut json = Vec::with_capacity(length.0);
-        serde_json::to_writer(&mut json, page).map_err(|_| HttpError::unexpected_reply())?;
+        serde_json::to_writer(&mut json, page).map_err(|_| HttpError::internal())?;
         Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
     }
 }

@@ -85,39 +85,48 @@ pub(super) use buckets::nested_names;
 #[cfg(feature = "standard")]
 pub(super) use connections::{ConnectionScan, client_infos};
 
+use super::AnsweredBy;
 use super::context::ApiContext;
 use super::error::{ApiResult, HttpError};
 #[cfg(feature = "standard")]
-use super::openapi::{Routes, path_routes, tagged};
+use super::openapi::{Operation, path_routes, tagged};
 #[cfg(not(feature = "standard"))]
-use super::openapi_disabled::{Routes, path_routes, tagged};
+use super::openapi_disabled::{Operation, path_routes, tagged};
 
-/// Returns the routes of the handlers of one path.
-macro_rules! routes {
-    ($($handler:ident),+) => {{
-        $(let $handler = $crate::erased_handler::erased!($handler);)+
-        $crate::api::routes::path_routes!($($handler),+)
-    }};
+/// A handler of the admin API with its declaration.
+pub(super) struct Route {
+    pub(super) answered_by: AnsweredBy,
+    pub(super) operation: Operation,
 }
-use routes;
 
 /// Defines the function `routes` of a module from its handlers, with an optional layer around them.
 macro_rules! define_routes {
     ($($(#[$condition:meta])? $handler:ident),+ $(,)? $(; $layer:expr)?) => {
-        pub(super) fn routes() -> $crate::api::routes::Routes {
-            let all = $crate::api::routes::Routes::new();
-            $(
+        pub(super) fn routes() -> Vec<$crate::api::routes::Route> {
+            use $crate::api::routes::{Route, path_routes};
+
+            let all = [$(
                 $(#[$condition])?
-                let all = all.routes($crate::api::routes::routes!($handler));
-            )+
-            all$(.layer($layer))?
+                Route {
+                    answered_by: utoipa_axum::paste!([<ANSWERED_BY_ $handler:upper>]),
+                    operation: {
+                        let $handler = $crate::erased_handler::erased!($handler);
+                        path_routes!($handler)
+                    },
+                },
+            )+];
+            $(let all = all.map(|route| Route {
+                operation: utoipa_axum::router::UtoipaMethodRouterExt::layer(route.operation, $layer),
+                ..route
+            });)?
+            all.into()
         }
     };
 }
 use define_routes;
 
 /// The OpenAPI tag of a module's operations, and the function that returns its routes.
-type Resource = (&'static str, fn() -> Routes);
+type Resource = (&'static str, fn() -> Vec<Route>);
 
 const RESOURCES: &[Resource] = &[
     #[cfg(feature = "standard")]
@@ -200,6 +209,12 @@ const RESOURCES: &[Resource] = &[
 ];
 
 /// Returns the routes of all resources.
-pub(super) fn resources() -> Routes {
-    RESOURCES.iter().fold(Routes::new(), |all, (tag, routes)| all.merge(tagged(routes(), tag)))
+pub(super) fn resources() -> Vec<Route> {
+    let mut all = Vec::new();
+    for (tag, routes) in RESOURCES {
+        for Route { answered_by, operation } in routes() {
+            all.push(Route { answered_by, operation: tagged(operation, tag) });
+        }
+    }
+    all
 }

@@ -17,8 +17,7 @@ use schema_registry::{Analysis, AnalysisJob, ApiError, ApiRequest, Registry, Wri
 use security::{Action, Permissions};
 use tokio::sync::Semaphore;
 
-use super::{ApiContext, ApiResult, HttpError, sandbox};
-use crate::ServerStatus;
+use super::{AnsweredBy, ApiContext, ApiResult, HttpError, RouteGroup, sandbox};
 use crate::erased_handler::erased;
 
 const PREFIX: &str = "/schema-registry";
@@ -30,12 +29,13 @@ const DECODE_WAIT: Duration = Duration::from_secs(1);
 /// Limits the threads for requests without a schema. The sandbox limits the others.
 static WORKERS: Semaphore = Semaphore::const_new(2);
 
-pub(super) fn router() -> Router<Arc<ServerStatus>> {
-    Router::new()
+pub(super) fn routes() -> RouteGroup {
+    let router = Router::new()
         .route(PREFIX, any(erased!(handle)))
         .route(&format!("{PREFIX}/"), any(erased!(handle)))
         .route(&format!("{PREFIX}/{{*path}}"), any(erased!(handle)))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
+    (AnsweredBy::Home, router)
 }
 
 /// Returns the registry of the caller's tenant, and the caller's permissions.
@@ -114,7 +114,7 @@ impl SandboxAnalyzer {
 async fn handle(cx: ApiResult<ApiContext>, request: Request) -> Response {
     let (status, body) = match execute(cx, request).await {
         Ok(body) => (StatusCode::OK, body),
-        Err(ApiError { code, message }) => {
+        Err(ApiError { code, message, .. }) => {
             let status = status_of(code);
             let body = serde_json::json!({ "error_code": code, "message": message });
             (
@@ -138,16 +138,15 @@ pub(super) fn status_of(code: u32) -> u16 {
 }
 
 fn convert(error: HttpError) -> ApiError {
-    ApiError { code: u32::from(error.status()) * 100 + 1, message: error.into_message() }
+    ApiError::new(u32::from(error.status()) * 100 + 1, error.into_message())
 }
 
 async fn execute(cx: ApiResult<ApiContext>, request: Request) -> Result<String, ApiError> {
     let cx = cx.map_err(convert)?;
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let body = Bytes::from_request(request, &()).await;
-    let body = body.map_err(|rejection| ApiError {
-        code: rejection.status().as_u16().into(),
-        message: rejection.body_text(),
+    let body = body.map_err(|rejection| {
+        ApiError::new(rejection.status().as_u16().into(), rejection.body_text())
     })?;
     let path = uri.path().strip_prefix(PREFIX).unwrap_or_default().to_owned();
     let query = uri.query().unwrap_or_default().to_owned();
@@ -165,7 +164,7 @@ pub(super) struct RegistryCall {
 
 /// Executes a request on a thread that can block, stores its change, and returns the response body.
 pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, ApiError> {
-    let internal = || convert(HttpError::unexpected_reply());
+    let internal = || convert(HttpError::internal());
     let slot = if call.method == Method::POST { Some(sandbox::slot(cx).await) } else { None };
     let analyzer = slot
         .as_ref()
@@ -192,7 +191,7 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
         let outcome = outcome.await.map_err(|_| internal())?;
         let outcome = outcome.inspect_err(|error| audit_denial(cx, error))?;
         let Some(write) = outcome.write else { return Ok(outcome.body) };
-        let stored = cx.request_with(write, |reply| match WriteResult::of(&reply) {
+        let stored = cx.call_coordinator(write, |response| match WriteResult::of(&response) {
             Some(WriteResult::Stored) => Ok(()),
             Some(WriteResult::Conflict) => Err(broker_api::RequestError::InUse),
             Some(WriteResult::Full) | None => Err(broker_api::RequestError::ResourceExhausted),
@@ -205,14 +204,12 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
             Err(error) => return Err(convert(error)),
         }
     }
-    Err(ApiError { code: 50002, message: "too many concurrent changes; retry later".to_owned() })
+    Err(ApiError::new(50002, "too many concurrent changes; retry later"))
 }
 
 fn audit_denial(cx: &ApiContext, error: &ApiError) {
-    if let Some(action) =
-        error.message.strip_prefix("permission denied: cannot ").filter(|_| error.code == 40301)
-    {
+    if let Some(action) = &error.denied_action {
         let caller = cx.with_handle(|handle, conn| handle.caller(conn));
-        cx.broker().audit_denial(&caller, action.to_owned(), driver::read_clocks().unix_ms);
+        cx.broker().audit_denial(&caller, action.clone(), driver::read_clocks().unix_ms);
     }
 }

@@ -21,8 +21,8 @@ fn labels(import: &TenantImport) -> [(&str, &str); 2] {
     [("tenant", &import.tenant), ("name", &import.name)]
 }
 
-pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
-    let all = imports::describe_imports();
+pub(super) fn encode(out: &mut MetricsEncoder<'_>, registry: &imports::Registry) -> fmt::Result {
+    let all = registry.describe_imports();
     let mut family = out.gauges("import_active", "1 if an import forwards messages.")?;
     for import in &all {
         family.sample(&labels(import), import.state == ImportState::Active)?;

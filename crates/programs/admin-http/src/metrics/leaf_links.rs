@@ -4,16 +4,17 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 
 use super::encoder::MetricsEncoder;
-use node::registry::leaf_links::links;
+use leafnode::LeafLinks;
 
-pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
-    let (all, totals) = (links().all(), &links().totals);
+pub(super) fn encode(out: &mut MetricsEncoder<'_>, links: &LeafLinks) -> fmt::Result {
+    let all = links.all();
+    let totals = &links.totals;
     let up = || all.iter().filter(|link| link.is_up());
     let leaves = up().filter(|link| link.remote.is_none()).count() as u64;
     out.gauge("link_leaf_nodes", "Leaf nodes that are connected to this server.", leaves)?;
     let help = "1 if the link to the hub of a configuration section is up.";
     let mut family = out.gauges("link_hub_up", help)?;
-    for label in links().remotes().into_keys() {
+    for label in links.remotes().into_keys() {
         family.sample(&[("name", label)], up().any(|link| link.remote == Some(label)))?;
     }
     let queued = all.iter().map(|link| link.counters.queued_bytes.load(Ordering::Relaxed));

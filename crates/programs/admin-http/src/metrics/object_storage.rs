@@ -3,12 +3,11 @@
 use std::fmt;
 
 use super::encoder::MetricsEncoder;
-use node::registry::object_storage;
+use node::registry::object_storage::ObjectStorage;
 
-pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
-    let storage = object_storage::configured();
-    let tier = storage.and_then(|storage| storage.tier.as_ref());
-    let backups = storage.and_then(|storage| storage.backups.as_ref());
+pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> fmt::Result {
+    let tier = storage.tier.as_ref();
+    let backups = storage.backups.as_ref();
     let stores = [
         tier.map(|(_, store)| ("tier", store.counters())),
         backups.map(|backups| ("backup", backups.repository().store().counters())),

@@ -400,12 +400,15 @@ fn error_from_response(status: u16, text: &str) -> CliError {
         .unwrap_or_else(|| format!("the server returned HTTP {status}"));
     let mut failure = CliError::new(kind, message);
     failure.is_pending = field_text("/error/code").is_some_and(|code| code == "pending");
-    let is_about_first_user = |hint: &str| hint.contains("robust-ctl setup");
-    match field_text("/error/hint").filter(|hint| status != 401 || is_about_first_user(hint)) {
-        Some(hint) => failure.hint(hint),
-        None if status == 401 => failure.hint(
+
+    // The server's advice on credentials is for HTTP clients.
+    if status == 401 && response["error"]["setup_required"] != true {
+        return failure.hint(
             "log in with `robust-ctl login`, or remove an outdated login with `robust-ctl logout`",
-        ),
+        );
+    }
+    match field_text("/error/hint") {
+        Some(hint) => failure.hint(hint),
         None => failure,
     }
 }

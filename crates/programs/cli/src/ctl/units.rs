@@ -63,6 +63,11 @@ pub(crate) fn count_limit(text: &str) -> Result<Value, String> {
     limit(text, |text| text.parse::<u64>().map_err(|_| "expected a number or none".to_owned()))
 }
 
+/// Parses a text or `none`.
+pub(crate) fn text_or_none(text: &str) -> Result<Value, String> {
+    limit(text, |text| Ok(text.to_owned()))
+}
+
 /// Parses `NAME=VALUE`. A value that is not JSON, such as a bare word, is a string.
 pub(crate) fn json_field(text: &str) -> Result<(String, Value), String> {
     let (name, value) = text.split_once('=').ok_or("expected the form NAME=VALUE")?;

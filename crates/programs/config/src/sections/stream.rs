@@ -1,11 +1,16 @@
 //! `[default_stream]` and `[[stream]]`: the streams that the configuration declares.
 
-use broker_api::Durability;
+use std::any::Any;
+use std::collections::BTreeMap;
 
-use crate::schema::section;
-use crate::{
-    ByteSize, Config, ConfigDuration, Discard, Key, OptionalLimit, RetentionPolicy, TableKeys,
-};
+use admin_api::{STREAM_SETTINGS, SettingKind, StreamSetting, StreamSettings};
+use broker_api::Durability;
+use serde_json::Value;
+use toml::de::DeValue;
+
+use crate::schema::{Field, section};
+use crate::value::integer;
+use crate::{ByteSize, Config, ConfigDuration, ConfigValue, Key, OptionalLimit, TableKeys};
 
 section! {
     /// `[default_stream]`.
@@ -38,61 +43,139 @@ section! {
         pub filters: Vec<String> = Vec::new(),
         /// Number of partitions. 0 selects `kafka.default_partitions`.
         pub partitions: u32 = 0,
-        /// Maximum age of records.
-        pub max_age: OptionalLimit<ConfigDuration> = OptionalLimit(None),
-        /// Maximum size of each partition.
-        pub max_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Maximum number of records in each partition.
-        pub max_records: OptionalLimit<u32> = OptionalLimit(None),
-        /// Maximum number of records per subject, up to 1,000,000. The oldest are deleted first.
-        pub max_per_subject: OptionalLimit<u32> = OptionalLimit(None),
-        /// Behavior at `max_bytes` or `max_records`: `old` deletes the oldest records, and `new`
-        /// rejects new messages.
-        pub discard: Discard = Discard::Old,
-        /// With `limits`, only the limits delete records. With `interest`, a record is also deleted
-        /// once every durable session that reads the stream has acknowledged it; without such
-        /// sessions, records are kept.
-        pub retention_policy: RetentionPolicy = RetentionPolicy::Limits,
-        /// Whether only the newest record of each key is kept. A message without a key uses its
-        /// subject as the key. `max_age`, `max_bytes` and `max_records` still apply.
-        pub compact: bool = false,
-        /// How long compaction keeps a tombstone (a record without a value) after removing the
-        /// older records of its key, so that consumers see the deletion.
-        pub delete_retention: OptionalLimit<ConfigDuration> =
-            OptionalLimit(Some(ConfigDuration(broker_api::DELETE_RETENTION_MS))),
-        /// Maximum size of a message in this stream. `none` selects `limits.max_message_bytes`.
-        pub max_message_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Maximum number of expired bytes that one durable session or queue can pin because it has
-        /// not consumed them. Older records are dropped for that consumer and counted. For a queue,
-        /// the size is estimated from the average size of unexpired messages, so a few large
-        /// messages can exceed it. With `none`, no record is dropped.
-        pub max_pinned_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Maximum time for which a session or queue can pin an expired record. With `none`, no
-        /// record is dropped.
-        pub max_pinned_age: OptionalLimit<ConfigDuration> = OptionalLimit(None),
-        /// Age from which records that are in the object tier leave the local disk. `none` selects
-        /// `tier.local_max_age`.
-        pub local_max_age: OptionalLimit<ConfigDuration> = OptionalLimit(None),
-        /// Size of each partition that stays on the local disk once it is in the object tier.
-        /// `none` selects `tier.local_max_bytes`.
-        pub local_max_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// When a write is acknowledged. `durable` waits for fsync. `async` waits for the write,
         /// which survives a crash of the process but not a power failure. `memory` does not wait,
         /// and a restart empties the stream. Messages for durable queues are also synced with
         /// `async`. The value cannot be changed once the stream exists.
         pub durability: Durability = Durability::Durable,
     }
+    other_fields {
+        /// The values of the keys that [`STREAM_SETTINGS`] defines.
+        pub settings: SettingValues,
+    }
 }
 
 impl TableKeys for StreamConfig {
     const NAME: &'static str = "stream";
     const ABOUT: &'static str = "Each `[[stream]]` table declares one stream, which is created at \
-        startup if it does not exist.";
+        startup if it does not exist. An existing stream gets the configured settings at each start.";
     const HAS_PLAIN_NAME: bool = false;
-    const ROWS: &'static [Key<Self>] = Self::KEYS;
+    const ROWS: &'static [Key<Self>] = &all_keys();
 
     fn name(&self) -> &str {
         &self.name
+    }
+}
+
+const KEY_COUNT: usize = StreamConfig::KEYS.len() + STREAM_SETTINGS.len();
+
+/// Returns the keys of [`StreamConfig`], followed by one for each stream setting.
+const fn all_keys() -> [Key<StreamConfig>; KEY_COUNT] {
+    let mut keys = [const { setting_key(&STREAM_SETTINGS[0]) }; KEY_COUNT];
+    let mut index = 0;
+    while index < KEY_COUNT {
+        keys[index] = match index.checked_sub(StreamConfig::KEYS.len()) {
+            None => Key { ..StreamConfig::KEYS[index] },
+            Some(setting) => setting_key(&STREAM_SETTINGS[setting]),
+        };
+        index += 1;
+    }
+    keys
+}
+
+const fn setting_key(setting: &StreamSetting) -> Key<StreamConfig> {
+    Key {
+        section: StreamConfig::NAME,
+        name: setting.key(),
+        description: setting.description,
+        expected: match setting.kind {
+            SettingKind::Duration => OptionalLimit::<ConfigDuration>::EXPECTED,
+            SettingKind::Size => OptionalLimit::<ByteSize>::EXPECTED,
+            SettingKind::Count => OptionalLimit::<u32>::EXPECTED,
+            SettingKind::Text => "text, or \"none\"",
+            SettingKind::Flag => bool::EXPECTED,
+            SettingKind::Choice { expected, .. } => expected,
+        },
+        field: |stream, key| &stream.settings.0[key],
+        field_mut: |stream, key| stream.settings.0.get_mut(key).expect("every key has a value"),
+    }
+}
+
+/// The value of every stream setting, by its key.
+#[derive(Clone, Debug)]
+pub struct SettingValues(BTreeMap<&'static str, SettingValue>);
+
+impl Default for SettingValues {
+    fn default() -> Self {
+        let defaults = serde_json::json!(StreamSettings::default());
+        let entry = |setting: &'static StreamSetting| {
+            (setting.key(), SettingValue { setting, value: defaults[setting.field].clone() })
+        };
+        Self(STREAM_SETTINGS.iter().map(entry).collect())
+    }
+}
+
+impl SettingValues {
+    pub(crate) fn to_settings(&self) -> StreamSettings {
+        let fields = self.0.values().map(|own| (own.setting.field, own.value.clone()));
+        serde_json::from_value(fields.collect()).expect("each value has the kind of its setting")
+    }
+}
+
+/// A setting with its value, in the form of the admin API.
+#[derive(Clone, Debug)]
+struct SettingValue {
+    setting: &'static StreamSetting,
+    value: Value,
+}
+
+impl Field for SettingValue {
+    fn read(&mut self, value: &DeValue<'_>) -> bool {
+        let unquoted = match self.setting.kind {
+            SettingKind::Size | SettingKind::Count => integer(value).map(Value::from),
+            SettingKind::Flag => value.as_bool().map(Value::from),
+            SettingKind::Duration | SettingKind::Text | SettingKind::Choice { .. } => None,
+        };
+        let Some(unquoted) = unquoted else {
+            return value.as_str().is_some_and(|text| self.parse(text));
+        };
+        self.value = unquoted;
+        true
+    }
+
+    fn parse(&mut self, text: &str) -> bool {
+        let text = text.trim();
+        let parsed = match self.setting.kind {
+            SettingKind::Flag => bool::from_text(text).map(Value::from),
+            SettingKind::Choice { words, .. } => words.contains(&text).then(|| text.into()),
+            // The remaining kinds are optional.
+            _ if text == "none" => Some(Value::Null),
+            SettingKind::Duration => ConfigDuration::from_text(text).map(|time| time.0.into()),
+            SettingKind::Size => ByteSize::from_text(text).map(|size| size.0.into()),
+            SettingKind::Count => str::parse::<u64>(&text.replace('_', "")).ok().map(Value::from),
+            SettingKind::Text => Some(text.into()),
+        };
+        let Some(parsed) = parsed else { return false };
+        self.value = parsed;
+        true
+    }
+
+    fn show(&self) -> String {
+        let number = self.value.as_u64();
+        match self.setting.kind {
+            SettingKind::Duration => OptionalLimit(number.map(ConfigDuration)).to_toml(),
+            SettingKind::Size => OptionalLimit(number.map(ByteSize)).to_toml(),
+            _ if self.value.is_null() => "\"none\"".to_owned(),
+            // JSON and TOML write these values alike.
+            SettingKind::Count
+            | SettingKind::Text
+            | SettingKind::Flag
+            | SettingKind::Choice { .. } => self.value.to_string(),
+        }
+    }
+
+    fn is_same(&self, other: &dyn Any) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| other.value == self.value)
     }
 }
 

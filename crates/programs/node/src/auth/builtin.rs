@@ -18,7 +18,7 @@ use super::cache::CredentialCache;
 use super::rehash::{Rehasher, random_salt, scram_keys};
 use super::throttle::LoginThrottle;
 use super::{AuthAttempt, Stage, unix_ms};
-use crate::registry::secrets::is_signature;
+use crate::registry::secrets::{SecretKeys, is_signature};
 
 /// Maximum number of SCRAM exchanges that wait for the client's final message.
 const EXCHANGES: usize = 16_384;
@@ -31,6 +31,8 @@ pub(super) struct BuiltinAuthenticator {
     secret: Bytes,
     cache: CredentialCache,
     throttle: Arc<LoginThrottle>,
+    /// Decrypts the secrets of access keys.
+    keys: Arc<SecretKeys>,
     exchanges: Mutex<HashMap<ConnId, (ScramServer, Instant)>>,
     dummy_credentials: OnceLock<[Credential; 2]>,
     /// It is set in the kernel that stores the users.
@@ -38,11 +40,16 @@ pub(super) struct BuiltinAuthenticator {
 }
 
 impl BuiltinAuthenticator {
-    pub(super) fn new(secret: Bytes, throttle: Arc<LoginThrottle>) -> io::Result<Self> {
+    pub(super) fn new(
+        secret: Bytes,
+        throttle: Arc<LoginThrottle>,
+        keys: Arc<SecretKeys>,
+    ) -> io::Result<Self> {
         Ok(Self {
             secret,
             cache: CredentialCache::new()?,
             throttle,
+            keys,
             exchanges: Mutex::default(),
             dummy_credentials: OnceLock::new(),
             rehasher: OnceLock::new(),
@@ -63,7 +70,10 @@ impl BuiltinAuthenticator {
                 },
             )),
             Credentials::Nkey { key, nonce, signature } => Some(Ok(
-                match attempt.policy.user_with(key, |it| is_signature(it, nonce, signature)) {
+                match attempt
+                    .policy
+                    .user_with(key, |it| is_signature(&self.keys, it, nonce, signature))
+                {
                     Some((user, known)) => accept(user, known),
                     None => AuthResult::Failure(None),
                 },
@@ -332,7 +342,8 @@ mod tests {
     }
 
     fn builtin() -> BuiltinAuthenticator {
-        BuiltinAuthenticator::new(Bytes::from_static(b"server"), Arc::default()).unwrap()
+        BuiltinAuthenticator::new(Bytes::from_static(b"server"), Arc::default(), Arc::default())
+            .unwrap()
     }
 
     #[track_caller]

@@ -10,7 +10,7 @@
 //! sharing      converts the exports and imports of the accounts
 //! ```
 //!
-//! One instance serves all kernels of the process, and a reload replaces its accounts as a whole.
+//! One instance serves all kernels of a server, and a reload replaces its accounts as a whole.
 
 mod account;
 mod claims;
@@ -46,6 +46,8 @@ pub struct TrustedAccounts {
     /// The kernels whose clients are checked again after a reload.
     kernels: Mutex<Vec<Weak<Tenants>>>,
     runtime: Option<Handle>,
+    /// Receives the exports and imports of the accounts.
+    imports: Arc<imports::Registry>,
     /// The task that updates the imports when a JWT starts or ends.
     expiry_task: Mutex<Option<AbortHandle>>,
 }
@@ -62,8 +64,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl TrustedAccounts {
     /// Creates an instance without accounts. `runtime` runs its timer.
-    pub fn new(runtime: Handle) -> Arc<Self> {
-        Arc::new(Self { runtime: Some(runtime), ..Self::default() })
+    pub fn new(runtime: Handle, imports: Arc<imports::Registry>) -> Arc<Self> {
+        Arc::new(Self { runtime: Some(runtime), imports, ..Self::default() })
     }
 
     fn trust(&self) -> Arc<Trust> {
@@ -91,7 +93,8 @@ impl TrustedAccounts {
         if let Some(earlier) = task.take() {
             earlier.abort();
         }
-        if let Some((due, runtime)) = sharing::declare(&trust, unix_ms()).zip(self.runtime.as_ref())
+        if let Some((due, runtime)) =
+            sharing::declare(&self.imports, &trust, unix_ms()).zip(self.runtime.as_ref())
         {
             *task = Some(runtime.spawn(self.clone().follow_expiries(due)).abort_handle());
         }
@@ -105,7 +108,9 @@ impl TrustedAccounts {
             }
             // With the lock, the rules of a simultaneous reload cannot be replaced by older ones.
             let _task = lock(&self.expiry_task);
-            let Some(next) = sharing::declare(&self.trust(), unix_ms()) else { return };
+            let Some(next) = sharing::declare(&self.imports, &self.trust(), unix_ms()) else {
+                return;
+            };
             due_ms = next;
         }
     }
@@ -146,7 +151,7 @@ impl TrustedAccounts {
             match tenants.create(&account.tenant) {
                 Ok(()) => {
                     tracing::info!("created the tenant {} for {account}", account.tenant);
-                    imports::on_tenant_created();
+                    self.imports.on_tenant_created();
                 }
                 Err(TenantError::Open(broker::OpenError::Closed)) => return,
                 Err(error) => tracing::error!("failed to create the tenant of {account}: {error}"),

@@ -6,8 +6,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use broker_api::Credentials;
@@ -40,13 +39,6 @@ const SAME_SECRET: Rate = Rate { burst: 10, overshoot: 20, interval: Duration::f
 const USER_AT_ADDRESS: Rate = Rate { burst: 10, overshoot: 20, interval: Duration::from_secs(2) };
 const USER: Rate = Rate { burst: 30, overshoot: 20, interval: Duration::from_secs(1) };
 const ADDRESS: Rate = Rate { burst: 100, overshoot: 256, interval: Duration::from_millis(100) };
-
-static REFUSED: AtomicU64 = AtomicU64::new(0);
-
-/// Returns the number of attempts that this process has refused because of earlier failures.
-pub fn throttled_logins() -> u64 {
-    REFUSED.load(Ordering::Relaxed)
-}
 
 /// The name under which a client tries to log in.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -193,6 +185,7 @@ pub struct LoginThrottle {
     hasher: RandomState,
     state: Mutex<ThrottleState>,
     guess_ended: Condvar,
+    refused: Arc<model::counter::Counter>,
 }
 
 /// One of the [`PARALLEL_GUESSES`] of a user.
@@ -212,6 +205,11 @@ impl Drop for GuessPermit<'_> {
 }
 
 impl LoginThrottle {
+    /// Creates a throttle that adds its refusals to a counter.
+    pub(super) fn new(refused: Arc<model::counter::Counter>) -> Self {
+        Self { refused, ..Self::default() }
+    }
+
     /// Returns the keys of an attempt, or `None` if it has nothing to guess or is a step of SASL.
     pub fn keys(
         &self,
@@ -315,7 +313,7 @@ impl LoginThrottle {
             }
         }
         drop(state);
-        REFUSED.fetch_add(1, Ordering::Relaxed);
+        self.refused.add(1);
         if let Some(suppressed) = LOG.admit(driver::read_clocks().unix_ms) {
             tracing::warn!(
                 peer = keys.network.map(tracing::field::display),
@@ -410,6 +408,8 @@ fn network(address: IpAddr) -> IpAddr {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use broker_api::Secret;
 
     use super::ThrottleDecision::{Pace, Refuse, Verify};

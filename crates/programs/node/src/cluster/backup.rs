@@ -34,7 +34,7 @@ pub use self::coordinator::ClusterSource;
 pub use self::schedule::start_schedule;
 use super::messages::{AdminStream, receive_up_to, send};
 use super::shards::Shards;
-use crate::registry::object_storage;
+use crate::registry::object_storage::{self, ObjectStorage};
 
 /// The longest time for which a backup holds back the writes of a shard.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -82,12 +82,13 @@ fn new_runtime() -> io::Result<Runtime> {
 pub fn source(
     cluster: Option<ClusterSource>,
     engine: &Arc<dyn Engine>,
+    stores: &ObjectStorage,
 ) -> Option<Arc<dyn BackupSource>> {
     if let Some(cluster) = cluster {
         return Some(Arc::new(cluster));
     }
     let journal = object_storage::journal(engine)?;
-    Some(Arc::new(SingleShard { journal, tier: object_storage::tier() }))
+    Some(Arc::new(SingleShard { journal, tier: stores.tier() }))
 }
 
 /// Makes this node take part in the backups that other nodes coordinate.

@@ -10,13 +10,13 @@ use driver::ShardConnections;
 use storage::Engine;
 
 use crate::monitor::{AlarmKind, AlarmSample};
-use crate::registry::object_storage;
+use crate::registry::object_storage::{self, ObjectStorage};
 
 /// The lag of a standby site that raises its alarm.
 const STANDBY_LAG_MAX: Duration = Duration::from_secs(30);
 
 /// The shard connections and the kernels of this node, by shard. Both include shard 0.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Shards {
     shard_conns: RwLock<BTreeMap<u16, ShardConnections>>,
     /// The engines of the shards that this node leads.
@@ -24,6 +24,8 @@ pub struct Shards {
     kernels: RwLock<BTreeMap<u16, Arc<Tenants>>>,
     /// Set if the cluster has a standby site.
     pub primary: OnceLock<Arc<standby::Primary>>,
+    /// The object tiers of the shards, and the store of their backups.
+    pub(super) stores: Arc<ObjectStorage>,
 }
 
 fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
@@ -44,6 +46,17 @@ fn replace<T>(lock: &RwLock<BTreeMap<u16, T>>, shard: u16, value: Option<T>) {
 }
 
 impl Shards {
+    /// Creates the empty lists of a node.
+    pub fn new(stores: Arc<ObjectStorage>) -> Self {
+        Self {
+            shard_conns: RwLock::default(),
+            engines: RwLock::default(),
+            kernels: RwLock::default(),
+            primary: OnceLock::new(),
+            stores,
+        }
+    }
+
     /// Returns the shard connections of a shard, if the workers know it.
     pub fn shard_conns(&self, shard: u16) -> Option<ShardConnections> {
         read(&self.shard_conns).get(&shard).cloned()

@@ -10,7 +10,7 @@ use cluster::{ClusterState, ClusterView, NodeView, ReplicaRole, ShardMember, Sha
 
 use super::messages::Announcement;
 use crate::monitor::{AlarmKind, AlarmSample};
-use crate::registry::object_storage;
+use crate::registry::object_storage::ObjectStorage;
 
 /// The suffix of the name of an endpoint that uses TLS.
 pub const TLS_SUFFIX: &str = "+tls";
@@ -83,6 +83,7 @@ pub fn topology(
     view: &ClusterView,
     announcement: &Announcement,
     before: Option<&Topology>,
+    stores: &ObjectStorage,
 ) -> Topology {
     // Every new leader of a data shard has a higher term, so the sum grows without shard 0 too.
     let terms = i32::try_from(sum_of_terms(view)).unwrap_or(i32::MAX);
@@ -113,19 +114,21 @@ pub fn topology(
         shards: shard_nodes(view, before),
         nodes: view.nodes.iter().map(node).collect(),
         retiring: view.retiring.map(ShardId),
-        room_bytes: view.shards.iter().filter_map(|shard| room_of(view, shard)).collect(),
+        room_bytes: view.shards.iter().filter_map(|shard| room_of(view, shard, stores)).collect(),
         balances_partitions: view.is_steady(),
     }
 }
 
 /// Returns the bytes that all nodes of a shard have room for.
-fn room_of(view: &ClusterView, shard: &ShardView) -> Option<(ShardId, u64)> {
+fn room_of(
+    view: &ClusterView,
+    shard: &ShardView,
+    stores: &ObjectStorage,
+) -> Option<(ShardId, u64)> {
     let rooms = shard.planned.iter().map(|name| Some(view.node(name)?.serving.disk?.room_bytes()));
     let room = rooms.min()??;
     // The size of a partition includes its evicted records, and the others can be evicted too.
-    let can_evict =
-        object_storage::tier().is_some() && object_storage::with_shard_faults(None).is_none();
-    Some((ShardId(shard.id), if room > 0 && can_evict { u64::MAX } else { room }))
+    Some((ShardId(shard.id), if room > 0 && stores.can_evict() { u64::MAX } else { room }))
 }
 
 fn endpoint((name, address): &(String, String)) -> Option<NodeEndpoint> {

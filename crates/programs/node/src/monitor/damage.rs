@@ -7,6 +7,8 @@ use broker::{Broker, LogOwner, Tenants};
 use storage::{Damage, LogId};
 
 use super::{AlarmKind, AlarmSample};
+#[cfg(feature = "standard")]
+use crate::registry::object_storage::ObjectStorage;
 
 /// The number of entries that the message of the alarm names.
 const NAMED_MAX: usize = 5;
@@ -55,8 +57,8 @@ fn describe_lost(records: &[LostRange], tenants: &Tenants, remedy: &str) -> Stri
 
 /// Describes the fault of the object tier of a data shard that this node leads. Blocks.
 #[cfg(feature = "standard")]
-pub fn shard_tier_fault(tenants: &Tenants) -> Option<String> {
-    let tier = crate::registry::object_storage::opened_shard_tier(tenants.shard().0)?;
+pub fn shard_tier_fault(stores: &ObjectStorage, tenants: &Tenants) -> Option<String> {
+    let tier = stores.opened_shard_tier(tenants.shard().0)?;
     DamageSampler::default().tier_fault(tier, Some(tenants))
 }
 

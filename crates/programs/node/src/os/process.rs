@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
@@ -75,6 +75,20 @@ pub fn cpu_seconds() -> f64 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let ticks = after_name.split_whitespace().skip(11).take(2);
     ticks.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS
+}
+
+/// Reads the system clock, in milliseconds since the Unix epoch.
+pub(crate) fn wall_ms() -> i64 {
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(unix.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Returns the wall time of the first call plus the monotonic time since then, in milliseconds.
+pub(crate) fn steady_ms() -> i64 {
+    static START: LazyLock<(i64, Instant)> = LazyLock::new(|| (wall_ms(), Instant::now()));
+    let (start_ms, since) = *START;
+    let passed_ms = i64::try_from(since.elapsed().as_millis()).unwrap_or(i64::MAX);
+    start_ms.saturating_add(passed_ms)
 }
 
 /// Returns the start time of the process in seconds since the Unix epoch, or 0 if it cannot be

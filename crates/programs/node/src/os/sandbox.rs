@@ -39,18 +39,17 @@ const BUDGET_PERCENT: u64 = 5;
 /// The time within which a job ends after its request was dropped.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Limits the child processes of all kernels of the node.
+/// Limits the child processes of this process.
 static PROCESSES: Semaphore = Semaphore::const_new(2);
 /// Limits the slots of each user.
 static USERS: UserSemaphore = UserSemaphore::new(1);
-static COMPLETED: AtomicU64 = AtomicU64::new(0);
-static CANCELED: AtomicU64 = AtomicU64::new(0);
-static FAILED: AtomicU64 = AtomicU64::new(0);
 
-/// Returns the number of jobs for each result.
-pub fn job_counts() -> [(&'static str, u64); 3] {
-    [("completed", &COMPLETED), ("canceled", &CANCELED), ("failed", &FAILED)]
-        .map(|(result, count)| (result, count.load(Ordering::Relaxed)))
+/// The number of jobs for each result.
+#[derive(Debug, Default)]
+struct JobCounts {
+    completed: AtomicU64,
+    canceled: AtomicU64,
+    failed: AtomicU64,
 }
 
 /// The reason why a job has no result.
@@ -78,13 +77,25 @@ pub enum SandboxError {
 pub struct Sandbox {
     memory: Arc<MemoryPool>,
     job_bytes: usize,
+    counts: Arc<JobCounts>,
 }
 
 impl Sandbox {
     /// Creates a sandbox, which has no process until a job runs.
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         let job_bytes = budget.share(BUDGET_PERCENT, MEMORY_BYTES_MAX);
-        Self { memory: MemoryPool::new(budget, 2 * BUDGET_PERCENT), job_bytes }
+        Self {
+            memory: MemoryPool::new(budget, 2 * BUDGET_PERCENT),
+            job_bytes,
+            counts: Arc::default(),
+        }
+    }
+
+    /// Returns the number of jobs for each result.
+    pub fn job_counts(&self) -> [(&'static str, u64); 3] {
+        let JobCounts { completed, canceled, failed } = &*self.counts;
+        [("completed", completed), ("canceled", canceled), ("failed", failed)]
+            .map(|(result, count)| (result, count.load(Ordering::Relaxed)))
     }
 
     /// Waits for a slot. A user has one at most, so one user cannot delay the others.
@@ -97,6 +108,7 @@ impl Sandbox {
             user,
             memory: self.memory.clone(),
             job_bytes: self.job_bytes,
+            counts: self.counts.clone(),
         });
         SandboxSlot { runner, _request: request }
     }
@@ -125,6 +137,7 @@ pub struct JobRunner {
     user: String,
     memory: Arc<MemoryPool>,
     job_bytes: usize,
+    counts: Arc<JobCounts>,
 }
 
 impl JobRunner {
@@ -142,8 +155,8 @@ impl JobRunner {
         let _charge = self.memory.charge(self.job_bytes);
         let result = self.run_process(kind, job);
         let counter = match &result {
-            Ok(_) => &COMPLETED,
-            Err(SandboxError::Canceled) => &CANCELED,
+            Ok(_) => &self.counts.completed,
+            Err(SandboxError::Canceled) => &self.counts.canceled,
             Err(error) => {
                 if let Some(suppressed) = THROTTLE.admit(service::now_ms()) {
                     tracing::warn!(
@@ -153,7 +166,7 @@ impl JobRunner {
                         "a sandbox job failed: {error}"
                     );
                 }
-                &FAILED
+                &self.counts.failed
             }
         };
         counter.fetch_add(1, Ordering::Relaxed);

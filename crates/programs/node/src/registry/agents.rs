@@ -9,10 +9,11 @@ use client_tls::CaCertificates;
 use mq9::agents::{AgentOptions, Notifier};
 use ureq::tls::TlsConfig;
 
+use super::secrets::SecretKeys;
 use config::Config;
 
 /// Returns the options of a validated configuration. Fails if a file or a secret is unreadable.
-pub(super) fn options(config: &Config) -> Result<AgentOptions, String> {
+pub(super) fn options(config: &Config, cipher: Arc<SecretKeys>) -> Result<AgentOptions, String> {
     let agents = &config.agents;
     Ok(AgentOptions {
         heartbeat_timeout: Duration::from_millis(agents.heartbeat_timeout.0),
@@ -26,7 +27,7 @@ pub(super) fn options(config: &Config) -> Result<AgentOptions, String> {
         result_retention: Duration::from_millis(agents.result_retention.0),
         embedder: embedder(config)?,
         notifier: notifier(config)?,
-        cipher: super::secrets::keys(),
+        cipher,
         metrics: Arc::default(),
     })
 }

@@ -103,7 +103,7 @@ pub(crate) fn move_journal(from: &Path, to: &Path) -> io::Result<()> {
 fn open(config: &Config, directory: &Path) -> Result<JournalEngine, OpenError> {
     let options = journal_options(&config.storage).map_err(io::Error::other);
     let options = options.map_err(OpenError::NotWritable)?;
-    let options = Options { tier: None, on_damage: OnDamage::Fail, ..options };
+    let options = Options { on_damage: OnDamage::Fail, ..options };
     let files = RealFs::open(directory).map_err(OpenError::NotWritable)?;
     JournalEngine::open_inline(Arc::new(files), options)
 }

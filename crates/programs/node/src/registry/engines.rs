@@ -1,18 +1,17 @@
 //! The registry of storage engines.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use storage::memory::MemoryEngine;
 use storage::{Op, WriteBatch, WriteMode};
+use storage_journal::tier::ObjectTier;
 use storage_journal::vfs::RealFs;
 use storage_journal::{JournalEngine, OnDamage, Options};
 
+use crate::os::process::{steady_ms, wall_ms};
 use config::{Config, ConfigDuration, EngineKind, StorageConfig};
-
-/// The time of this start, if a power loss before it can have lost records.
-pub(crate) static POWER_LOSS: OnceLock<Instant> = OnceLock::new();
 
 /// The storage engine could not be opened. The one-line message names the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -27,36 +26,39 @@ pub struct EngineOpenError {
 /// The subdirectory of the data directory that RocksDB uses.
 const ROCKSDB_DIR: &str = "rocksdb";
 
-/// Opens the configured storage engine.
+/// Opens the configured storage engine. Only the journal uses `tier`.
 ///
 /// # Errors
 ///
 /// Returns [`EngineOpenError`] if the data directory cannot be created, locked or recovered.
-pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
+pub fn open(
+    config: &Config,
+    tier: Option<&'static ObjectTier>,
+) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
     let open_error = |reason| open_error(&config.data_dir, reason);
     #[cfg(feature = "standard")]
     super::conversion::check_complete(config).map_err(open_error)?;
     check_same_engine(&config.data_dir, config.storage.engine).map_err(open_error)?;
     match config.storage.engine {
         EngineKind::RocksDb => rocksdb(&config.data_dir, &config.storage).map_err(open_error),
-        EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage)?)),
+        EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage, tier)?)),
         EngineKind::Memory => {
             // The other half stays available for connections, so that clients can free memory.
             let limit = config.memory.budget.0.map(|size| size.0);
             let limit = limit.or_else(|| Some(crate::os::process::memory_bytes()? / 2));
-            let engine = MemoryEngine::with_clock(clock_ms);
+            let engine = MemoryEngine::with_clock(steady_ms);
             Ok(Arc::new(engine.with_limit(limit.map_or(u64::MAX, |budget| budget / 2))))
         }
     }
 }
 
 /// Logs and stores that `async` streams can have lost records, if the machine has stopped without a clean
-/// shutdown of the server. Call it before the first write. Blocks.
-pub fn note_power_loss(engine: &dyn storage::Engine) {
+/// shutdown of the server. Returns the current time in that case. Call it before the first write. Blocks.
+pub fn note_power_loss(engine: &dyn storage::Engine) -> Option<Instant> {
     let (mut ops, partitions) =
         engine.power_loss_ops(crate::os::process::boot_id().map(Into::into));
-    if partitions > 0 {
-        POWER_LOSS.get_or_init(Instant::now);
+    let detected_at = (partitions > 0).then(Instant::now);
+    if detected_at.is_some() {
         tracing::warn!(
             "{partitions} partitions with the durability async have a gap of unknown size, because \
              the machine can have stopped before their last records were synced; use the durability \
@@ -64,8 +66,9 @@ pub fn note_power_loss(engine: &dyn storage::Engine) {
         );
     }
     if ops.is_empty() {
-        return;
+        return detected_at;
     }
+
     ops.insert(0, Op::UseReserve);
     let (sender, receiver) = std::sync::mpsc::channel();
     let write = WriteBatch { ops, mode: WriteMode::Durable };
@@ -77,6 +80,7 @@ pub fn note_power_loss(engine: &dyn storage::Engine) {
              can be wrong"
         );
     }
+    detected_at
 }
 
 /// Rejects a directory of another engine, whose data would otherwise seem to be lost.
@@ -134,22 +138,13 @@ fn rocksdb(_: &Path, _: &StorageConfig) -> Result<Arc<dyn storage::Engine>, Stri
         .to_owned())
 }
 
-/// Returns the wall time of the first call plus the monotonic time since then, in milliseconds.
-fn clock_ms() -> i64 {
-    static START: OnceLock<(i64, Instant)> = OnceLock::new();
-    let (wall_ms, since) = START.get_or_init(|| (wall_ms(), Instant::now()));
-    let passed = i64::try_from(since.elapsed().as_millis()).unwrap_or(i64::MAX);
-    wall_ms.saturating_add(passed)
-}
-
-fn wall_ms() -> i64 {
-    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(unix.as_millis()).unwrap_or(i64::MAX)
-}
-
-fn journal(data_dir: &Path, config: &StorageConfig) -> Result<JournalEngine, EngineOpenError> {
+fn journal(
+    data_dir: &Path,
+    config: &StorageConfig,
+    tier: Option<&'static ObjectTier>,
+) -> Result<JournalEngine, EngineOpenError> {
     let (files, options) = journal_parts(data_dir, config)?;
-    JournalEngine::open(files, options).map_err(|error| {
+    JournalEngine::open(files, Options { tier, ..options }).map_err(|error| {
         let remedy = "restore a backup, or run `robust-server storage repair` to continue without \
                       the damaged data";
         open_error(
@@ -167,15 +162,13 @@ fn journal(data_dir: &Path, config: &StorageConfig) -> Result<JournalEngine, Eng
 #[cfg(feature = "standard")]
 pub fn open_replica(
     config: &Config,
+    state: &super::ServerState,
     shard: u16,
     directory: &Path,
 ) -> Result<Arc<storage_journal::JournalReplica>, EngineOpenError> {
     let (files, mut options) = journal_parts(directory, &config.storage)?;
-    #[cfg(feature = "standard")]
-    if shard > 0 {
-        let tier = super::object_storage::shard_tier(shard, &config.tier);
-        options.tier = tier.map_err(|error| open_error(directory, error.to_string()))?;
-    }
+    let tier = state.object_storage.open_shard_tier(shard, &config.tier);
+    options.tier = tier.map_err(|error| open_error(directory, error.to_string()))?;
     // Up to twelve data shards share the disk, but a small cluster has only the first.
     let divisor = if shard == 1 { 10 } else { 50 };
     let of_disk = || crate::os::process::disk(directory).map(|(_, size)| size / divisor);
@@ -192,9 +185,8 @@ pub fn open_replica(
         );
         EngineOpenError { is_damaged_replica: true, ..open_error(directory, reason) }
     })?;
-    #[cfg(feature = "standard")]
     if shard == 0
-        && let Err(error) = super::secrets::check_replica(&*replica.reader())
+        && let Err(error) = state.secrets.check_replica(&*replica.reader())
     {
         storage::replica::Replica::close(&replica);
         return Err(open_error(directory, error.to_string()));
@@ -232,7 +224,7 @@ fn journal_parts(
     Ok((Arc::new(files), options))
 }
 
-/// Returns the options of the journal engine, with a new seed and the system clock.
+/// Returns the options of the journal engine, with a new seed, the system clock and no object tier.
 ///
 /// # Errors
 ///
@@ -244,8 +236,6 @@ pub fn journal_options(config: &StorageConfig) -> Result<Options, String> {
         seed: u128::from_be_bytes(seed),
         epoch_seed: seed.first_chunk().copied().map(u64::from_be_bytes),
         wall_clock: wall_ms,
-        #[cfg(feature = "standard")]
-        tier: super::object_storage::tier(),
         ..options(config)
     })
 }

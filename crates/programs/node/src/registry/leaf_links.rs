@@ -1,22 +1,25 @@
-//! The links of this process to other servers (ADR 57).
+//! The links of a server to other servers (ADR 57).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use leafnode::LeafLinks;
+use config::Config;
+use leafnode::{LeafLinks, Settings};
 
-static LINKS: LazyLock<Arc<LeafLinks>> = LazyLock::new(Arc::default);
-
-/// Returns the links, which the protocol's sessions register and the admin API lists.
-pub fn links() -> &'static Arc<LeafLinks> {
-    &LINKS
+/// Creates the empty list of a server's links, with their settings.
+pub(super) fn configured(config: &Config) -> Arc<LeafLinks> {
+    let links = Arc::<LeafLinks>::default();
+    let ping_interval = Duration::from_millis(config.leafnode.ping_interval.0);
+    links.configure(Settings { isolate: config.leafnode.isolate, ping_interval });
+    links
 }
 
 /// Describes the open links of all tenants, and the configured hubs that have none.
-pub fn describe() -> Vec<admin_api::Link> {
-    let mut remotes = links().remotes();
+pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
+    let mut remotes = links.remotes();
     let mut all = Vec::new();
-    for link in links().all() {
+    for link in links.all() {
         let remote = link.remote.and_then(|label| remotes.remove(label));
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (conn, counters) = (link.conn, &link.counters);

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::{ManagedSettings, SyncConfig};
+use leafnode::LeafLinks;
 use mirror::{HubSettings, Site};
 use service::{ServiceContext, privileged_identity};
 
-use super::leaf_links::links;
 use super::rules::{RuleKey, RuleKind, Rules};
 
 /// The interval at which the site examines the pipelines of the hub.
@@ -22,6 +22,7 @@ pub(super) struct ManagedSite {
     pub(super) context: ServiceContext,
     pub(super) site: Arc<Site>,
     pub(super) rules: Arc<Rules>,
+    pub(super) links: Arc<LeafLinks>,
     pub(super) file: SyncConfig,
 }
 
@@ -122,7 +123,7 @@ impl ManagedSite {
                 changes.push((key, (text, compiled), old.is_none()));
             }
         }
-        links().set_uplink_rate(settings.bandwidth);
+        self.links.set_uplink_rate(settings.bandwidth);
         // No upload ends before the pipelines run, so that rejected settings lose no message.
         let interim = self.site.with_running_uploads(settings.clone());
         if let Err(error) = self.site.reconfigure(interim).await {

@@ -1,9 +1,9 @@
-//! The object tier and the backups of this process (ADR 69, 70). Without their URLs, nothing is
+//! The object tier and the backups of a server (ADR 69, 70). Without their URLs, nothing is
 //! opened.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,121 +21,126 @@ use config::{Config, ObjectStoreConfig, Secret, TierConfig};
 
 use super::protocols::PUBLIC_COORDINATORS;
 
-static CONFIGURED: OnceLock<ObjectStorage> = OnceLock::new();
-/// The tiers of the data shards that have had a replica in this process.
-static SHARD_TIERS: Mutex<BTreeMap<u16, &'static ObjectTier>> = Mutex::new(BTreeMap::new());
-/// The faults that the leaders of the data shards have reported, while this node leads shard 0.
-static REPORTED_FAULTS: Mutex<BTreeMap<u16, String>> = Mutex::new(BTreeMap::new());
-
 /// An object store cannot be used. Contains a message for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ObjectStorageError(pub String);
 
-/// The configured stores.
+/// The configured stores of a server.
 #[derive(Debug)]
 pub struct ObjectStorage {
     /// The object tier and its store.
     pub tier: Option<(&'static ObjectTier, Arc<RemoteStore>)>,
     /// The backups.
     pub backups: Option<Arc<Backups>>,
+    /// The tiers of the data shards that have had a replica on this node.
+    shard_tiers: Mutex<BTreeMap<u16, &'static ObjectTier>>,
+    /// The faults that the leaders of the data shards have reported, while this node leads shard 0.
+    reported_faults: Mutex<BTreeMap<u16, String>>,
 }
 
-/// Returns the stores, once they have been opened.
-pub fn configured() -> Option<&'static ObjectStorage> {
-    CONFIGURED.get()
-}
-
-/// Returns the object tier, if one has been opened.
-pub fn tier() -> Option<&'static ObjectTier> {
-    configured()?.tier.as_ref().map(|(tier, _)| *tier)
-}
-
-/// Returns the object tier of a data shard, if a store is configured. It has its own cache, and its
-/// own random directory in that store.
-#[cfg(feature = "standard")]
-pub(crate) fn shard_tier(
-    shard: u16,
-    config: &TierConfig,
-) -> Result<Option<&'static ObjectTier>, ObjectStorageError> {
-    let Some(meta) = tier() else { return Ok(None) };
-    let options = tier_options(config, random_id()?);
-    let create = || &*Box::leak(Box::new(ObjectTier::new(meta.store().clone(), options)));
-    let mut tiers = SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner);
-    Ok(Some(*tiers.entry(shard).or_insert_with(create)))
-}
-
-/// Returns the tier of a data shard, if this process has opened it.
-pub(crate) fn opened_shard_tier(shard: u16) -> Option<&'static ObjectTier> {
-    SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied()
-}
-
-/// Returns the tiers of all shards that this process has opened.
-pub fn all_tiers() -> Vec<&'static ObjectTier> {
-    let of_shards = SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner);
-    of_shards.values().copied().chain(tier()).collect()
-}
-
-/// Replaces the faults that the leaders of the data shards have reported.
-pub fn set_reported_faults(faults: BTreeMap<u16, String>) {
-    *REPORTED_FAULTS.lock().unwrap_or_else(PoisonError::into_inner) = faults;
-}
-
-/// Appends the faults of the data shards to that of shard 0. The report of a leader replaces the
-/// fault of the local replica, because it names the records.
-pub fn with_shard_faults(fault: Option<String>) -> Option<String> {
-    let tiers = SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut faults: BTreeMap<_, _> =
-        tiers.iter().filter_map(|(shard, tier)| Some((*shard, tier.fault()?))).collect();
-    faults.extend(REPORTED_FAULTS.lock().unwrap_or_else(PoisonError::into_inner).clone());
-    let named = faults.iter().map(|(shard, fault)| format!("shard {shard}: {fault}"));
-    fault.into_iter().chain(named).reduce(|all, next| all + "; " + &next)
-}
-
-/// Opens and tests the configured stores, before the storage engine is opened. A store that does
-/// not answer causes only a warning.
-///
-/// # Errors
-///
-/// Returns [`ObjectStorageError`] if a setting is invalid, a store denies access, or the restore of
-/// the data directory is incomplete.
-pub fn open(config: &Config) -> Result<(), ObjectStorageError> {
-    if config.data_dir.join(RESTORE_MARKER).exists() {
-        return Err(ObjectStorageError(format!(
-            "data directory {}: its restore is incomplete; run `robust-server restore` again",
-            config.data_dir.display()
-        )));
-    }
-    let tier_store = open_store("tier.url", &config.tier.url, &config.object_store)?;
-    let backup_store = open_store("backup.url", &config.backup.url, &config.object_store)?;
-    let mut is_available = true;
-    for store in tier_store.iter().chain(&backup_store) {
-        let url = store.url();
-        match store.probe(random_id()?) {
-            Ok(()) => tracing::info!("using the object store {url}"),
-            Err(error @ ObjectError::Unavailable(_)) => {
-                tracing::warn!("failed to test {url}: {error}; starting nevertheless");
-                is_available = false;
-            }
-            Err(error) => {
-                return Err(ObjectStorageError(format!(
-                    "failed to use {url}: {error}; check the URL, the credentials in \
+impl ObjectStorage {
+    /// Opens and tests the configured stores, before the storage engine is opened. A store that does
+    /// not answer causes only a warning.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ObjectStorageError`] if a setting is invalid, a store denies access, or the restore of
+    /// the data directory is incomplete.
+    pub(super) fn open(config: &Config) -> Result<Self, ObjectStorageError> {
+        if config.data_dir.join(RESTORE_MARKER).exists() {
+            return Err(ObjectStorageError(format!(
+                "data directory {}: its restore is incomplete; run `robust-server restore` again",
+                config.data_dir.display()
+            )));
+        }
+        let tier_store = open_store("tier.url", &config.tier.url, &config.object_store)?;
+        let backup_store = open_store("backup.url", &config.backup.url, &config.object_store)?;
+        let mut is_available = true;
+        for store in tier_store.iter().chain(&backup_store) {
+            let url = store.url();
+            match store.probe(random_id()?) {
+                Ok(()) => tracing::info!("using the object store {url}"),
+                Err(error @ ObjectError::Unavailable(_)) => {
+                    tracing::warn!("failed to test {url}: {error}; starting nevertheless");
+                    is_available = false;
+                }
+                Err(error) => {
+                    return Err(ObjectStorageError(format!(
+                        "failed to use {url}: {error}; check the URL, the credentials in \
                      [object_store] and their permissions to put, get, list and delete objects"
-                )));
+                    )));
+                }
             }
         }
+        let options = tier_options(&config.tier, random_id()?);
+        let tier = tier_store.map(|store| {
+            let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
+            (tier, store)
+        });
+        let backups = backup_store.map(|store| Arc::new(Backups::new(Repository::new(store))));
+        if let Some(backups) = backups.as_ref().filter(|_| is_available) {
+            backups.load_last_success();
+        }
+        Ok(Self { tier, backups, shard_tiers: Mutex::default(), reported_faults: Mutex::default() })
     }
-    let options = tier_options(&config.tier, random_id()?);
-    let tier = tier_store.map(|store| {
-        let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
-        (tier, store)
-    });
-    let backups = backup_store.map(|store| Arc::new(Backups::new(Repository::new(store))));
-    if let Some(backups) = backups.as_ref().filter(|_| is_available) {
-        backups.load_last_success();
+
+    fn shard_tiers(&self) -> MutexGuard<'_, BTreeMap<u16, &'static ObjectTier>> {
+        self.shard_tiers.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    CONFIGURED.get_or_init(|| ObjectStorage { tier, backups });
-    Ok(())
+
+    /// Returns the object tier of a single node or of shard 0, if one is configured.
+    pub fn tier(&self) -> Option<&'static ObjectTier> {
+        self.tier.as_ref().map(|(tier, _)| *tier)
+    }
+
+    /// Returns the object tier of a shard, if a store is configured. Each shard has its own cache, and its
+    /// own random directory in that store.
+    pub(super) fn open_shard_tier(
+        &self,
+        shard: u16,
+        config: &TierConfig,
+    ) -> Result<Option<&'static ObjectTier>, ObjectStorageError> {
+        let Some(meta) = self.tier() else { return Ok(None) };
+        if shard == 0 {
+            return Ok(Some(meta));
+        }
+
+        let options = tier_options(config, random_id()?);
+        let create = || &*Box::leak(Box::new(ObjectTier::new(meta.store().clone(), options)));
+        Ok(Some(*self.shard_tiers().entry(shard).or_insert_with(create)))
+    }
+
+    /// Returns the tier of a data shard, if this node has opened it.
+    pub(crate) fn opened_shard_tier(&self, shard: u16) -> Option<&'static ObjectTier> {
+        self.shard_tiers().get(&shard).copied()
+    }
+
+    /// Returns the tiers of all shards that this node has opened.
+    pub fn all_tiers(&self) -> Vec<&'static ObjectTier> {
+        self.shard_tiers().values().copied().chain(self.tier()).collect()
+    }
+
+    /// Returns `true` if there is an object tier, and no data shard has a fault in it.
+    pub(crate) fn can_evict(&self) -> bool {
+        self.tier.is_some() && self.with_shard_faults(None).is_none()
+    }
+
+    /// Replaces the faults that the leaders of the data shards have reported.
+    pub fn set_reported_faults(&self, faults: BTreeMap<u16, String>) {
+        *self.reported_faults.lock().unwrap_or_else(PoisonError::into_inner) = faults;
+    }
+
+    /// Appends the faults of the data shards to that of shard 0. The report of a leader replaces the
+    /// fault of the local replica, because it names the records.
+    pub fn with_shard_faults(&self, fault: Option<String>) -> Option<String> {
+        let tiers = self.shard_tiers();
+        let mut faults: BTreeMap<_, _> =
+            tiers.iter().filter_map(|(shard, tier)| Some((*shard, tier.fault()?))).collect();
+        faults.extend(self.reported_faults.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let named = faults.iter().map(|(shard, fault)| format!("shard {shard}: {fault}"));
+        fault.into_iter().chain(named).reduce(|all, next| all + "; " + &next)
+    }
 }
 
 /// Opens the store at `url`, which is the value of `key`. Returns `None` if the URL is empty.
@@ -201,6 +206,7 @@ pub fn journal(engine: &Arc<dyn Engine>) -> Option<Arc<JournalEngine>> {
 /// Returns [`ObjectStorageError`] if records are in an object tier that is not configured, or if
 /// the thread cannot be started.
 pub fn start_uploader(
+    stores: &ObjectStorage,
     engine: &Arc<dyn Engine>,
     shard: u16,
     cluster_id: Option<u128>,
@@ -211,7 +217,7 @@ pub fn start_uploader(
     else {
         return check_no_objects(&**engine);
     };
-    if let Some((_, store)) = configured().and_then(|stores| stores.tier.as_ref()) {
+    if let Some((_, store)) = &stores.tier {
         let writer = CatalogWriter::new(store.clone(), shard, cluster_id, redact_row);
         let interval = Duration::from_millis(config.tier.catalog_interval.0);
         uploader.upload_catalog(Box::new(writer), interval);

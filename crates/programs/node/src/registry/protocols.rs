@@ -1,11 +1,12 @@
 //! The registry of protocols: one line for each, plus the few functions that are specific to one.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use broker_api::{Protocol, QueueOptions};
 use bytes::Bytes;
 use driver::websocket::HandshakeConfig;
+use leafnode::LeafLinks;
 use model::fields::{Carrier, Row};
 use model::filter::Filter;
 use model::render;
@@ -16,7 +17,7 @@ pub use nats::key_value;
 pub use nats::monitoring;
 #[cfg(feature = "standard")]
 pub use nats::objects;
-pub use nats::{LocalCall, StreamName, is_client_consumer};
+pub use nats::{StreamName, admin as jetstream_admin, is_client_consumer};
 #[cfg(feature = "standard")]
 pub use nats::{account_name, system};
 
@@ -31,11 +32,45 @@ pub(crate) const JWT_CLAIMS_FIELD: &str = "nats";
 pub(super) const PUBLIC_COORDINATORS: [&str; 4] =
     ["kafka-groups", "kafka-settings", "rocketmq", "schemas"];
 
-/// The protocols, for the questions that need no listener.
-static PROTOCOLS: LazyLock<Vec<Box<dyn Protocol>>> = LazyLock::new(all);
+/// The state that the protocols of one server share.
+#[derive(Default)]
+struct Shared {
+    leaf_links: Arc<LeafLinks>,
+    #[cfg(feature = "standard")]
+    rocketmq: Arc<rocketmq::Shared>,
+}
 
-/// Returns the protocols of this build, in the order of the configuration and the metrics.
+/// Returns the protocols of this build, for the questions that concern no particular server.
 pub fn all() -> Vec<Box<dyn Protocol>> {
+    create(&Shared::default())
+}
+
+/// Returns the protocols of a server, with the settings that they do not find in [`broker_api::Node`].
+pub(super) fn configured(config: &Config, leaf_links: Arc<LeafLinks>) -> Vec<Box<dyn Protocol>> {
+    let shared = Shared {
+        leaf_links,
+        #[cfg(feature = "standard")]
+        rocketmq: Arc::default(),
+    };
+    #[cfg(feature = "standard")]
+    shared.rocketmq.configure(rocketmq::Settings {
+        advertised_address: config.remoting.advertised_address.clone(),
+        vip_ports: companion_addresses(config)
+            .iter()
+            .map(|(main, vip)| (vip.port(), main.port()))
+            .collect(),
+        max_body_bytes: usize::try_from(config.rocketmq.max_body_bytes.0).unwrap_or(usize::MAX),
+        max_grpc_delay_ms: config.rocketmq.max_delay.0,
+        max_remoting_delay_ms: config.remoting.max_delay.0,
+    });
+    #[cfg(not(feature = "standard"))]
+    let _ = config;
+
+    create(&shared)
+}
+
+/// Creates the protocols, in the order of the configuration and the metrics.
+fn create(shared: &Shared) -> Vec<Box<dyn Protocol>> {
     vec![
         Box::new(mqtt::Mqtt::default()),
         #[cfg(feature = "standard")]
@@ -43,11 +78,11 @@ pub fn all() -> Vec<Box<dyn Protocol>> {
         Box::new(nats::Nats::default()),
         #[cfg(feature = "standard")]
         Box::new(super::shared_listener::SharedListener(amqp::Amqp, amqp10::Amqp10)),
-        Box::new(leafnode::Leafnode(super::leaf_links::links().clone())),
+        Box::new(leafnode::Leafnode(shared.leaf_links.clone())),
         #[cfg(feature = "standard")]
-        Box::new(rocketmq::Grpc(rocketmq_shared().clone())),
+        Box::new(rocketmq::Grpc(shared.rocketmq.clone())),
         #[cfg(feature = "standard")]
-        Box::new(rocketmq::Remoting(rocketmq_shared().clone())),
+        Box::new(rocketmq::Remoting(shared.rocketmq.clone())),
     ]
 }
 
@@ -104,30 +139,6 @@ pub fn fence_in_copy(
         None => {}
     }
     broker::put_server_value(engine, KEY, id)
-}
-
-/// Returns the settings and counters that all RocketMQ sessions of the process share.
-#[cfg(feature = "standard")]
-fn rocketmq_shared() -> &'static Arc<rocketmq::Shared> {
-    static SHARED: LazyLock<Arc<rocketmq::Shared>> = LazyLock::new(Arc::default);
-    &SHARED
-}
-
-/// Passes the settings to the protocols that do not find them in [`broker_api::Node`].
-pub fn configure(config: &Config) {
-    #[cfg(feature = "standard")]
-    rocketmq_shared().configure(rocketmq::Settings {
-        advertised_address: config.remoting.advertised_address.clone(),
-        vip_ports: companion_addresses(config)
-            .iter()
-            .map(|(main, vip)| (vip.port(), main.port()))
-            .collect(),
-        max_body_bytes: usize::try_from(config.rocketmq.max_body_bytes.0).unwrap_or(usize::MAX),
-        max_grpc_delay_ms: config.rocketmq.max_delay.0,
-        max_remoting_delay_ms: config.remoting.max_delay.0,
-    });
-    #[cfg(not(feature = "standard"))]
-    let _ = config;
 }
 
 /// Returns the addresses of the listeners that also accept clients at a second address, each with
@@ -193,7 +204,8 @@ impl Spelling {
 
     /// Returns the spelling of the protocol that has configured a stream.
     pub fn of_stream(stream: &broker::StreamSummary) -> Self {
-        let protocol = stream.private_exchange.as_ref().and_then(|exchange| exchange.name());
+        let protocol =
+            stream.options.private_exchange.as_ref().and_then(|exchange| exchange.name());
         protocol.map_or(Self::Slashed, Self::of_protocol)
     }
 
@@ -383,7 +395,7 @@ pub fn set_queue_type(
 
 #[cfg(feature = "standard")]
 pub use amqp::{
-    TOTALS as AMQP_TOTALS, check_policy, check_policy_effect,
+    admin as queue_admin, check_policy, check_policy_effect,
     json::{arguments as arguments_json, binding as binding_json},
 };
 
@@ -426,15 +438,13 @@ pub fn publisher_of(record: &model::record::Record) -> &'static str {
 }
 
 /// Returns the names and values of the properties that only the protocol of a record's publisher has.
-pub fn message_fields(record: &model::record::Record) -> Vec<(&'static str, String)> {
+pub fn message_fields(
+    protocols: &[Box<dyn Protocol>],
+    record: &model::record::Record,
+) -> Vec<(&'static str, String)> {
     let is_text = record.properties.as_ref().is_some_and(|properties| properties.text);
     let fields = is_text.then(|| ("payload_format", "UTF-8".to_owned())).into_iter();
-    fields.chain(PROTOCOLS.iter().flat_map(|protocol| protocol.message_fields(record))).collect()
-}
-
-/// Returns the name, the help text and the value of each metric that only one protocol counts.
-pub fn counters() -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-    PROTOCOLS.iter().flat_map(|protocol| protocol.counters())
+    fields.chain(protocols.iter().flat_map(|protocol| protocol.message_fields(record))).collect()
 }
 
 /// The dead letters of consumer groups, and the topic names that differ from those of their streams.

@@ -1,43 +1,13 @@
 //! Starts mirrors, sources and edge synchronization (ADR 56).
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use leafnode::LeafLinkEvent;
-use mirror::{Hub, HubSettings, Site, SiteSettings, SourceService, SyncAlarms};
+use leafnode::{LeafLinkEvent, LeafLinks};
+use mirror::{Hub, HubSettings, Site, SiteSettings, SourceService};
 use service::ServiceContext;
-use service::task::GapAlarm;
 
-use super::leaf_links::links;
 use config::{Config, ManagedSettings};
-
-/// The hub and the site of each kernel. A node that leads several shards has several kernels.
-static RUNNING: Mutex<Vec<(Weak<Hub>, Weak<Site>)>> = Mutex::new(Vec::new());
-
-/// The alarm of each kernel for the gaps of its other copiers.
-static GAP_ALARMS: Mutex<Vec<Weak<GapAlarm>>> = Mutex::new(Vec::new());
-
-/// Returns the mirrors, sources, pipelines and connectors of this node that have a recent gap of unknown
-/// size.
-pub(crate) fn copiers_with_gaps() -> Vec<String> {
-    let mut alarms = GAP_ALARMS.lock().unwrap_or_else(PoisonError::into_inner);
-    alarms.retain(|alarm| alarm.strong_count() > 0);
-    alarms.iter().filter_map(Weak::upgrade).flat_map(|alarm| alarm.copiers()).collect()
-}
-
-/// Returns the alarms of the hubs and the site that run on this node.
-pub(crate) fn sync_alarms() -> SyncAlarms {
-    let mut all = SyncAlarms::default();
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner).retain(|(hub, site)| {
-        let Some(alarms) = hub.upgrade().map(|hub| hub.alarms()) else { return false };
-        all.dropping.extend(site.upgrade().and_then(|site| site.dropping()));
-        all.dropping.extend(alarms.dropping);
-        all.silent.extend(alarms.silent);
-        all.duplicated.extend(alarms.duplicated);
-        true
-    });
-    all
-}
 
 /// Returns the last settings from the hub, so that their filters apply before clients can connect.
 fn managed_settings(context: &ServiceContext, config: &Config) -> Option<SiteSettings> {
@@ -57,6 +27,7 @@ pub struct Replication {
     pub hub: Arc<Hub>,
     /// The synchronization with a hub, if this server is a site.
     pub site: Option<Arc<Site>>,
+    links: Arc<LeafLinks>,
 }
 
 impl Replication {
@@ -65,7 +36,11 @@ impl Replication {
     /// # Errors
     ///
     /// Returns a message if the streams of a site cannot be set up.
-    pub fn start(context: &ServiceContext, config: &Config) -> Result<Self, String> {
+    pub fn start(
+        context: &ServiceContext,
+        config: &Config,
+        links: Arc<LeafLinks>,
+    ) -> Result<Self, String> {
         let message_bytes =
             usize::try_from(config.limits.max_message_bytes.0).unwrap_or(usize::MAX);
         let settings = config.site_settings().map_err(|(key, text)| format!("{key}: {text}"))?;
@@ -79,7 +54,7 @@ impl Replication {
         });
         let site = site.transpose().map_err(|error| format!("failed to start sync: {error}"))?;
         if let Some(site) = site.clone() {
-            links().watch(Box::new(move |event| {
+            links.watch(Box::new(move |event| {
                 let (LeafLinkEvent::Up(link) | LeafLinkEvent::Down(link)) = event;
                 if link.remote == Some(broker_api::SYNC_SERVICE) {
                     site.on_link(matches!(event, LeafLinkEvent::Up(_)));
@@ -92,11 +67,7 @@ impl Replication {
         if config.listeners().any(|(own, _, at)| Some(own) == protocol && !at.0.is_empty()) {
             context.spawn(hub.clone().load_all());
         }
-        let running = (Arc::downgrade(&hub), site.as_ref().map(Arc::downgrade).unwrap_or_default());
-        RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(running);
-        let gap_alarm = Arc::downgrade(context.gap_alarm());
-        GAP_ALARMS.lock().unwrap_or_else(PoisonError::into_inner).push(gap_alarm);
-        Ok(Self { sources: SourceService::start(context.clone()), hub, site })
+        Ok(Self { sources: SourceService::start(context.clone()), hub, site, links })
     }
 
     /// Returns the state of this server if it is a site. While it is offline, its error can be the
@@ -104,7 +75,7 @@ impl Replication {
     pub fn own_site(&self) -> Option<admin_api::Site> {
         let mut site = self.site.as_ref()?.status();
         if site.state == admin_api::SiteState::Offline && site.error.is_none() {
-            let remote = links().remotes().remove(broker_api::SYNC_SERVICE);
+            let remote = self.links.remotes().remove(broker_api::SYNC_SERVICE);
             site.error = remote
                 .and_then(|remote| remote.error)
                 .map(|error| format!("not connected: {error}"));

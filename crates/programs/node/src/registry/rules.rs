@@ -18,7 +18,7 @@ use service::task::{
 };
 use tokio::sync::watch;
 
-use super::secrets::{decrypt, encrypt};
+use super::secrets::SecretKeys;
 
 /// Maximum number of pipelines and connectors of a tenant that are created at run time.
 const RULES_MAX: usize = 128;
@@ -30,24 +30,6 @@ const CLEANUP_ATTEMPTS: u32 = 30;
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a data shard looks for the rules of deleted tenants.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The rules of each kernel. A node that leads several shards has several kernels.
-static RUNNING: Mutex<Vec<Weak<Rules>>> = Mutex::new(Vec::new());
-
-/// Returns the alarms of the rules that run on this node, each with the name of its rule.
-pub(crate) fn alarms() -> Vec<(TaskAlarm, String)> {
-    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-    running.retain(|rules| rules.strong_count() > 0);
-    let mut raised = Vec::new();
-    for rules in running.iter().filter_map(Weak::upgrade) {
-        for (key, rule) in rules.lock().iter() {
-            let separator = if key.tenant.is_empty() { "" } else { " of tenant " };
-            let named = |alarm| (alarm, format!("{key}{separator}{}", key.tenant));
-            raised.extend(rule.monitor.alarms().into_iter().map(named));
-        }
-    }
-    raised
-}
 
 /// The kind of a rule. Each kind has its own names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -296,6 +278,7 @@ impl Rule {
 #[derive(Debug)]
 pub struct Rules {
     context: ServiceContext,
+    keys: Arc<SecretKeys>,
     /// The configuration at the start, which has the allowed hosts.
     #[cfg(feature = "standard")]
     config: Arc<Config>,
@@ -315,16 +298,17 @@ impl Rules {
     pub fn start(
         context: &ServiceContext,
         config: &Config,
+        keys: Arc<SecretKeys>,
     ) -> Result<Arc<Self>, config::ConfigError> {
         let rules = Arc::new(Self {
             context: context.clone(),
+            keys,
             #[cfg(feature = "standard")]
             config: Arc::new(config.clone()),
             rules: Mutex::default(),
             is_loaded: watch::Sender::new(false),
             changes: tokio::sync::Mutex::new(()),
         });
-        RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&rules));
         let start = |kind, name: String, tenant: String, compiled| {
             if context.is_home(&tenant) {
                 rules.insert(Rule::start(context, RuleKey { kind, name, tenant }, compiled, None));
@@ -379,8 +363,9 @@ impl Rules {
                 );
                 continue;
             }
-            let secrets =
-                secrets.and_then(|stored| decrypt(&key.to_string(), str::from_utf8(&stored).ok()?));
+            let secrets = secrets.and_then(|stored| {
+                self.keys.decrypt(&key.to_string(), str::from_utf8(&stored).ok()?)
+            });
             let secrets = secrets.and_then(|secrets| serde_json::from_str(&secrets).ok());
             let text =
                 RuleText { public: row.definition.clone(), secrets: secrets.unwrap_or_default() };
@@ -457,6 +442,17 @@ impl Rules {
         self.lock().values().map(|rule| rule.monitor.clone()).collect()
     }
 
+    /// Returns the raised alarms, each with the name of its rule.
+    pub(crate) fn alarms(&self) -> Vec<(TaskAlarm, String)> {
+        let mut raised = Vec::new();
+        for (key, rule) in self.lock().iter() {
+            let separator = if key.tenant.is_empty() { "" } else { " of tenant " };
+            let named = |alarm| (alarm, format!("{key}{separator}{}", key.tenant));
+            raised.extend(rule.monitor.alarms().into_iter().map(named));
+        }
+        raised
+    }
+
     /// Returns the rules of all tenants, ordered by kind and name.
     pub async fn all(&self) -> Vec<Arc<Rule>> {
         // The sender is a field, so the wait cannot fail.
@@ -523,7 +519,8 @@ impl Rules {
             creator: creator.encode_with_scope().into(),
         };
         let secrets = serde_json::to_string(&text.secrets).map_err(unavailable)?;
-        let secrets = (!text.secrets.is_empty()).then(|| encrypt(&key.to_string(), secrets));
+        let secrets =
+            (!text.secrets.is_empty()).then(|| self.keys.encrypt(&key.to_string(), secrets));
         let stored = StoredRule {
             definition: serde_json::to_vec(&row).map_err(unavailable)?.into(),
             secrets: secrets.transpose().map_err(unavailable)?.map(Into::into),

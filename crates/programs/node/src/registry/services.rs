@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use service::{Service, ServiceContext};
 
+use super::ServerState;
 use super::managed_site::ManagedSite;
+use super::replication::Replication;
 use super::rules::Rules;
 use config::Config;
 
@@ -13,12 +15,17 @@ use config::Config;
 #[error("{0}")]
 pub struct ServiceStartError(pub String);
 
-fn start_rules(context: &ServiceContext, config: &Config) -> Result<Arc<Rules>, ServiceStartError> {
+fn start_rules(
+    context: &ServiceContext,
+    config: &Config,
+    state: &ServerState,
+) -> Result<Arc<Rules>, ServiceStartError> {
     // If a library adds a second provider to rustls, the LDAP client needs an explicit default. An error
     // means that there already is one.
     #[cfg(feature = "standard")]
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    Rules::start(context, config).map_err(|error| ServiceStartError(error.to_string()))
+    Rules::start(context, config, state.secrets.clone())
+        .map_err(|error| ServiceStartError(error.to_string()))
 }
 
 /// Returns `true` if a pipeline or a connector of the configuration works for a tenant.
@@ -46,7 +53,7 @@ pub struct RunningServices {
     /// The pipelines and connectors.
     pub rules: Arc<Rules>,
     /// Mirrors, sources and edge synchronization.
-    pub replication: super::replication::Replication,
+    pub replication: Replication,
     /// The mailboxes, registry and tasks of agents.
     #[cfg(feature = "standard")]
     pub mq9: Arc<mq9::Mq9>,
@@ -58,14 +65,24 @@ impl RunningServices {
     /// # Errors
     ///
     /// Returns [`ServiceStartError`] if the configuration of a service cannot be applied.
-    pub fn start(context: ServiceContext, config: &Config) -> Result<Self, ServiceStartError> {
+    pub fn start(
+        context: ServiceContext,
+        config: &Config,
+        state: &ServerState,
+    ) -> Result<Self, ServiceStartError> {
         // Pipelines can read from and write to the buffer of a site, so that is created first.
-        let replication =
-            super::replication::Replication::start(&context, config).map_err(ServiceStartError)?;
-        let rules = start_rules(&context, config)?;
+        let replication = Replication::start(&context, config, state.leaf_links.clone())
+            .map_err(ServiceStartError)?;
+        let rules = start_rules(&context, config, state)?;
         if let Some(site) = replication.site.clone() {
-            let (rules, file) = (rules.clone(), config.sync.clone());
-            context.spawn(ManagedSite { context: context.clone(), site, rules, file }.run());
+            let managed = ManagedSite {
+                context: context.clone(),
+                site,
+                rules: rules.clone(),
+                links: state.leaf_links.clone(),
+                file: config.sync.clone(),
+            };
+            context.spawn(managed.run());
         }
         Ok(Self {
             replication,
@@ -74,7 +91,7 @@ impl RunningServices {
             mq9: mq9::Mq9::start(
                 context.clone(),
                 config.mq9.limits(),
-                super::agents::options(config).map_err(ServiceStartError)?,
+                super::agents::options(config, state.secrets.clone()).map_err(ServiceStartError)?,
             ),
             context,
         })

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage::replica::Replica;
 
-use super::{checksum, engines};
+use super::{ServerState, checksum, engines};
 use config::Config;
 
 const DIRECTORY: &str = "shards";
@@ -108,11 +108,13 @@ impl ShardDirectories {
         fs::rename(temporary, path)?;
         File::open(&self.root)?.sync_all()
     }
-}
 
-impl cluster::ShardStorage for ShardDirectories {
-    /// Also completes the deletions that a crash has interrupted.
-    fn list(&self) -> io::Result<Vec<u16>> {
+    /// Lists the shards that have a directory, and completes the deletions that a crash has interrupted.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the file system.
+    pub fn list(&self) -> io::Result<Vec<u16>> {
         let entries = match fs::read_dir(&self.root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
@@ -132,9 +134,32 @@ impl cluster::ShardStorage for ShardDirectories {
         Ok(ids)
     }
 
+    /// Deletes the directory of a shard.
+    pub(crate) fn remove(&self, shard: u16) -> io::Result<()> {
+        let removed = self.path(shard).with_extension(REMOVED);
+        fs::rename(self.path(shard), &removed)?;
+        File::open(&self.root)?.sync_all()?;
+        fs::remove_dir_all(removed)
+    }
+}
+
+/// Opens the replicas of the data shards for a running node.
+#[derive(Debug)]
+pub struct ShardReplicas {
+    /// The directories of the replicas.
+    pub directories: Arc<ShardDirectories>,
+    /// The state of the node, which has their object tiers.
+    pub state: Arc<ServerState>,
+}
+
+impl cluster::ShardStorage for ShardReplicas {
+    fn list(&self) -> io::Result<Vec<u16>> {
+        self.directories.list()
+    }
+
     fn open(&self, shard: u16) -> io::Result<Arc<dyn Replica>> {
-        let path = self.create_shard(shard)?;
-        let opened = engines::open_replica(&self.config, shard, &path);
+        let path = self.directories.create_shard(shard)?;
+        let opened = engines::open_replica(&self.directories.config, &self.state, shard, &path);
         opened.map(|replica| replica as Arc<dyn Replica>).map_err(|error| {
             match error.is_damaged_replica {
                 true => io::Error::new(io::ErrorKind::InvalidData, error),
@@ -144,21 +169,19 @@ impl cluster::ShardStorage for ShardDirectories {
     }
 
     fn set_aside(&self, shard: u16) -> io::Result<()> {
-        engines::set_replica_aside(&self.config, &self.path(shard)).map_err(io::Error::other)
+        let path = self.directories.path(shard);
+        engines::set_replica_aside(&self.directories.config, &path).map_err(io::Error::other)
     }
 
     fn remove(&self, shard: u16) -> io::Result<()> {
-        let removed = self.path(shard).with_extension(REMOVED);
-        fs::rename(self.path(shard), &removed)?;
-        File::open(&self.root)?.sync_all()?;
-        fs::remove_dir_all(removed)
+        self.directories.remove(shard)
     }
 
     fn load_table(&self) -> Option<Bytes> {
-        self.read(TABLE_FILE)
+        self.directories.read(TABLE_FILE)
     }
 
     fn save_table(&self, table: &[u8]) -> io::Result<()> {
-        self.write(TABLE_FILE, table)
+        self.directories.write(TABLE_FILE, table)
     }
 }

@@ -48,8 +48,8 @@ impl<A: Protocol, B: Protocol> Protocol for SharedListener<A, B> {
         [self.0.message_fields(record), self.1.message_fields(record)].concat()
     }
 
-    fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
-        [self.0.counters(), self.1.counters()].concat()
+    fn counters(&self, node: &Node) -> Vec<(&'static str, &'static str, u64)> {
+        [self.0.counters(node), self.1.counters(node)].concat()
     }
 
     from_first! {

@@ -75,7 +75,7 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };
     let data_dir = config.data_dir.display();
     become_owner(&config.data_dir)?;
-    let engine = engines::open(config).map_err(one_line)?;
+    let engine = engines::open(config, None).map_err(one_line)?;
     let first = put_first_user(&*engine, &user).map_err(one_line);
     engine.close();
     if !first? {

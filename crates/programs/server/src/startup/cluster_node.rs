@@ -17,14 +17,14 @@ use bytes::Bytes;
 use cluster::{ClusterView, NodeOptions, Roles, ServingState};
 use driver::{DataShard, Driver, LocalClients, read_clocks};
 use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::iterator::Signals;
 use storage::replica::Replica;
 use tokio::sync::watch;
 
 use super::leader::LeaderParts;
 use super::shard_leaders::ShardLeaders;
+use super::signals::Signals;
 use super::{
-    BoundSockets, Process, StartError, check_authentication, listen, sites, system,
+    BoundSockets, Server, StartError, check_authentication, listen, sites, system,
     wait_for_shutdown,
 };
 use crate::lame_duck::{self, Schedule};
@@ -39,7 +39,9 @@ use node::cluster::view::{self, AlarmSampler, TLS_SUFFIX, WEBSOCKET_SUFFIX};
 use node::monitor::LocalStorage;
 use node::net::bind;
 use node::os::{VERSION, systemd};
-use node::registry::shard_directories::{INIT_FILE, SETTINGS_FILE, ShardDirectories};
+use node::registry::shard_directories::{
+    INIT_FILE, SETTINGS_FILE, ShardDirectories, ShardReplicas,
+};
 use node::registry::{conversion, engines, protocols};
 use node::reload;
 
@@ -51,20 +53,20 @@ const DAMAGED_REPLICA_WAIT: Duration = Duration::from_secs(60);
 
 /// Runs the node until a signal ends it.
 pub(super) fn run(
-    process: &Process<'_>,
+    server: &Server<'_>,
     bound: BoundSockets,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let (config, validated) = (&process.loaded.config, &process.validated);
+    let (config, validated) = (&server.loaded.config, &server.validated);
     let secrets = config.cluster.secrets();
     let secrets =
         secrets.map_err(|(key, reason)| StartError::Cluster(format!("{key}: {reason}")))?;
     // The users are in the kernel. Until one exists, a listener that needs a login admits nobody.
     check_authentication(&config.security, &validated.remote, true)?;
     if is_standby(config) {
-        return sites::run_standby(config, &start_node(process, &bound, secrets, None)?, signals);
+        return sites::run_standby(server, &start_node(server, &bound, secrets, None)?, signals);
     }
-    let open_replica = || open_or_replace_replica(config, &secrets, signals);
+    let open_replica = || open_or_replace_replica(server, &secrets, signals);
     let replica = config.cluster.has_storage().then(open_replica).transpose()?;
     let directories = replica.is_some().then(|| Arc::new(ShardDirectories::new(config)));
     if replica.is_some() {
@@ -74,23 +76,24 @@ pub(super) fn run(
             Bytes::new(),
             &config.security,
             &config.auth,
-            process.trusted_accounts.clone(),
+            server.trusted_accounts.clone(),
+            &server.state,
         )?;
     }
     let node =
-        start_node(process, &bound, secrets.clone(), replica.clone().zip(directories.clone()))?;
-    let site = sites::start_primary(config, &node)?;
+        start_node(server, &bound, secrets.clone(), replica.clone().zip(directories.clone()))?;
+    let site = sites::start_primary(config, &node, signals)?;
     let serves_clients = !site.as_ref().is_some_and(PrimarySite::has_started_stopped);
     if serves_clients {
         let parts =
             NodeParts { node, secrets, replica: replica.clone(), directories, site: site.as_ref() };
-        serve(process, parts, bound, signals)?;
+        serve(server, parts, bound, signals)?;
     } else {
         sites::run_stopped(&node, signals)?;
     }
     replica.iter().for_each(|replica| replica.close());
     if serves_clients && site.is_some_and(|site| site.is_stopped()) {
-        return Err(sites::restart());
+        return Err(sites::restart(server));
     }
     tracing::info!("shutdown complete");
     Ok(())
@@ -108,18 +111,18 @@ struct NodeParts<'a> {
 
 /// Serves clients until a signal, and shuts the node down.
 fn serve(
-    process: &Process<'_>,
+    server: &Server<'_>,
     parts: NodeParts<'_>,
     bound: BoundSockets,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let (config, validated) = (&process.loaded.config, &process.validated);
+    let (config, validated) = (&server.loaded.config, &server.validated);
     let NodeParts { node, secrets, replica, directories, site } = parts;
     let (polls, worker_queues) = driver::worker_queues(validated.workers)
         .map_err(system("failed to create the event loops"))?;
     let topology = CurrentTopology::pending();
     let own = Node { topology, ..reload::node(config, validated, String::new()) };
-    let settings = process.settings(own, node.name())?;
+    let settings = server.settings(own, node.name())?;
     let host = BrokerHost::new(worker_queues.clone(), validated.workers, broker_api::ShardId::META);
     let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
     let (listeners, datagrams) = listen(bound)?;
@@ -140,12 +143,12 @@ fn serve(
         local_clients: local_clients.clone(),
         shard_conns: meta_shard_conns.clone(),
     };
-    let services = process.node_services(&settings, driver.counters(), local_clients, storage);
-    process.start_monitor(&services)?;
+    let services = server.node_services(&settings, driver.counters(), local_clients, storage);
+    server.start_monitor(&services, None)?;
     let is_broker = config.cluster.has_role("broker");
-    process.runtime.spawn(shard_connections::dial(node.clone(), 0, meta_shard_conns.clone()));
+    server.runtime.spawn(shard_connections::dial(node.clone(), 0, meta_shard_conns.clone()));
     if is_broker && config.cluster.direct_routes {
-        process
+        server
             .runtime
             .spawn(shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone()));
     }
@@ -156,15 +159,15 @@ fn serve(
         front.shards.primary.get_or_init(|| site.primary.clone());
     }
     if let Some(directories) = &directories {
-        found_restored_cluster(process, &node, directories)?;
+        found_restored_cluster(server, &node, directories)?;
     }
-    process.runtime.spawn(front.clone().watch_leader());
-    process.runtime.spawn(front.clone().share_rates());
-    process.status.set_cluster(front.clone());
-    admin_http::serve_node_metrics(&process.status, process.runtime.clone());
+    server.runtime.spawn(front.clone().watch_leader());
+    server.runtime.spawn(front.clone().share_rates());
+    server.status.set_cluster(front.clone());
+    admin_http::serve_node_metrics(&server.status, server.runtime.clone());
     let workers = driver.injector();
-    let leaders = ShardLeaders::new(LeaderParts { process, front: &front, settings, workers });
-    process.announce_started()?;
+    let leaders = ShardLeaders::new(LeaderParts { server, front: &front, settings, workers });
+    server.announce_started()?;
     tracing::info!(
         "started cluster node {} with roles {}",
         node.name(),
@@ -176,12 +179,12 @@ fn serve(
         let no_thread = || system("failed to start a thread of the cluster node");
         leaders.start(scope, &stop, 0, meta).map_err(no_thread())?;
         let (follower, leaders) =
-            (Follower::new(process, &front, &driver, datagrams, directories), &leaders);
+            (Follower::new(server, &front, &driver, datagrams, directories), &leaders);
         let follow = move || follower.run(stop.clone(), |view| leaders.follow(scope, &stop, view));
         let thread = std::thread::Builder::new().name("topology".to_owned());
         thread.spawn_scoped(scope, follow).map_err(no_thread())?;
-        let (manager, status) = (&front.services.config, &process.status);
-        let audit = || drop(process.runtime.spawn(Arc::clone(&front).audit_reload()));
+        let (manager, status) = (&front.services.config, &server.status);
+        let audit = || drop(server.runtime.spawn(Arc::clone(&front).audit_reload()));
         wait_for_shutdown(signals, manager, status, &config.node, &driver, &audit);
         // When the other site takes over, all nodes stop together and their processes continue.
         if !site.is_some_and(PrimarySite::is_stopped) {
@@ -204,18 +207,21 @@ fn timing(config: &Config) -> cluster::Timing {
 
 /// Opens the replica of shard 0. One that is too damaged is replaced once the others have a leader.
 fn open_or_replace_replica(
-    config: &Config,
+    server: &Server<'_>,
     secrets: &[String],
     signals: &mut Signals,
 ) -> Result<Arc<dyn Replica>, StartError> {
+    let config = &server.loaded.config;
     conversion::convert_single_node(config).map_err(|error| {
         let name = config.data_dir.display();
         StartError::Cluster(format!(
             "failed to prepare data directory {name} for a cluster: {error}"
         ))
     })?;
-    let open =
-        || engines::open_replica(config, 0, &config.data_dir).map(|it| it as Arc<dyn Replica>);
+    let open = || {
+        engines::open_replica(config, &server.state, 0, &config.data_dir)
+            .map(|it| it as Arc<dyn Replica>)
+    };
     let damage = match open() {
         Err(error) if error.is_damaged_replica => error,
         opened => return Ok(opened?),
@@ -239,13 +245,13 @@ fn open_or_replace_replica(
 /// Founds a cluster if `restore --init` has asked for it. The request is removed first, so that it
 /// cannot found a second cluster later.
 fn found_restored_cluster(
-    process: &Process<'_>,
+    server: &Server<'_>,
     node: &cluster::Node,
     directories: &ShardDirectories,
 ) -> Result<(), StartError> {
     if directories.take(INIT_FILE).map_err(system("failed to remove the file shards/init"))? {
         let node = node.clone();
-        process.runtime.spawn(async move {
+        server.runtime.spawn(async move {
             if let Err(error) = node.execute(cluster::Operation::Initialize).await {
                 tracing::error!(
                     "failed to found a cluster with the restored data: {error}; if \
@@ -259,12 +265,12 @@ fn found_restored_cluster(
 
 /// Opens the cluster port and starts to look for the leader.
 fn start_node(
-    process: &Process<'_>,
+    server: &Server<'_>,
     bound: &BoundSockets,
     secrets: Vec<String>,
     storage: Option<(Arc<dyn Replica>, Arc<ShardDirectories>)>,
 ) -> Result<cluster::Node, StartError> {
-    let config = &process.loaded.config;
+    let config = &server.loaded.config;
     let keys = &config.cluster;
     let invalid = |error| StartError::Cluster(format!("cluster.listen: {error}"));
     let address: SocketAddr = keys.listen.parse().map_err(invalid)?;
@@ -274,10 +280,13 @@ fn start_node(
         given => given.to_owned(),
     };
     let (replica, directories) = storage.unzip();
+    let state = server.state.clone();
+    let shard_storage =
+        directories.map(|directories| Arc::new(ShardReplicas { directories, state }));
     let options = NodeOptions {
         name: config.node.name.clone(),
         listener: socket.listen()?.into(),
-        endpoints: endpoints(process, bound, &advertise),
+        endpoints: endpoints(server, bound, &advertise),
         advertise,
         // A standby node must not join a cluster.
         peers: if is_standby(config) { Vec::new() } else { keys.peers.clone() },
@@ -291,9 +300,9 @@ fn start_node(
         replace_after: keys.replace_after.0.map(|delay| Duration::from_millis(delay.0)),
         version: VERSION.to_owned(),
         timing: timing(config),
-        raft_threads: process.pool_threads(),
+        raft_threads: server.pool_threads(),
         replica,
-        shard_storage: directories.map(|directories| directories as _),
+        shard_storage: shard_storage.map(|storage| storage as _),
         data_shards: u16::try_from(keys.data_shards).unwrap_or(cluster::DATA_SHARDS_MAX),
         replication_factor: keys.replication_factor as usize,
     };
@@ -301,12 +310,8 @@ fn start_node(
 }
 
 /// Returns the address of one TCP listener for each protocol and transport.
-fn endpoints(
-    process: &Process<'_>,
-    bound: &BoundSockets,
-    advertise: &str,
-) -> Vec<(String, String)> {
-    let (client_host, validated) = (&process.loaded.config.cluster.client_host, &process.validated);
+fn endpoints(server: &Server<'_>, bound: &BoundSockets, advertise: &str) -> Vec<(String, String)> {
+    let (client_host, validated) = (&server.loaded.config.cluster.client_host, &server.validated);
     let own_host = advertise.rsplit_once(':').map_or(advertise, |(host, _)| host);
     let transports = [
         (Transport::Plain, ["", ""], &validated.advertised_address),
@@ -315,7 +320,7 @@ fn endpoints(
         (Transport::WebSocketTls, [WEBSOCKET_SUFFIX, TLS_SUFFIX], &None),
     ];
     let mut all = Vec::new();
-    for (index, protocol) in process.protocols.iter().enumerate() {
+    for (index, protocol) in server.protocols.iter().enumerate() {
         for (transport, suffixes, advertised) in transports {
             let own = bound
                 .iter()
@@ -338,7 +343,7 @@ fn endpoints(
 
 /// Applies the state of the cluster to this node: its settings, topology, alarms and draining.
 struct Follower<'a, C: Send + 'static> {
-    process: &'a Process<'a>,
+    server: &'a Server<'a>,
     front: &'a ClusterFront,
     driver: &'a Driver<C>,
     /// The sockets for QUIC, until the node accepts clients.
@@ -361,7 +366,7 @@ struct Follower<'a, C: Send + 'static> {
 
 impl<'a, C: Send + 'static> Follower<'a, C> {
     fn new(
-        process: &'a Process<'a>,
+        server: &'a Server<'a>,
         front: &'a ClusterFront,
         driver: &'a Driver<C>,
         datagrams: BoundSockets,
@@ -370,7 +375,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         let alarms = AlarmSampler::default();
         let saved = directories.as_ref().and_then(|directories| directories.read(SETTINGS_FILE));
         Self {
-            process,
+            server,
             front,
             driver,
             datagrams: Some(datagrams),
@@ -413,7 +418,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             self.report_health(&current);
             let tick =
                 if is_draining || !self.has_been_ready { lame_duck::TICK } else { IDLE_TICK };
-            let is_stopped = self.process.runtime.block_on(async {
+            let is_stopped = self.server.runtime.block_on(async {
                 tokio::select! {
                     _ = stop.changed() => true,
                     Ok(()) = view.changed() => false,
@@ -430,15 +435,15 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
     /// Starts to accept clients when the definitions are imported. Before that, a message could be
     /// confirmed although its binding is still missing (ADR 128).
     fn accept_after_definitions(&mut self, has_leader: bool) {
-        let (process, last) = (self.process, self.announcement.as_ref());
+        let (server, last) = (self.server, self.announcement.as_ref());
         // The file can have changed since the announcement of an earlier leader was saved.
         let is_current = |last: &Announcement| {
             has_leader
-                || process.definitions.as_ref().is_none_or(|own| own.digest() == last.definitions)
+                || server.definitions.as_ref().is_none_or(|own| own.digest() == last.definitions)
         };
         let is_due = |_: &mut _| last.is_some_and(|last| !last.is_importing && is_current(last));
         let Some(datagrams) = self.datagrams.take_if(is_due) else { return };
-        if let Err(error) = process.serve_quic(datagrams, &self.driver.injector()) {
+        if let Err(error) = server.serve_quic(datagrams, &self.driver.injector()) {
             tracing::error!("{error}; continuing without QUIC");
         }
         self.driver.start_accepting();
@@ -448,14 +453,14 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
     /// Keeps the availability of this node current, and tells the others if they cannot rely on it.
     fn report_health(&mut self, view: &ClusterView) {
         if self.front.availability().is_ok() && !std::mem::replace(&mut self.has_been_ready, true) {
-            self.process.log_ready();
+            self.server.log_ready();
         }
         let unreached = self.front.shards.unreached(view);
         self.unreached_since = unreached.map(|_| self.unreached_since.unwrap_or_else(Instant::now));
         let grace = self.front.failover_grace();
         self.front.node.set_serving(ServingState {
             is_cut_off: self.unreached_since.is_some_and(|since| since.elapsed() >= grace),
-            is_stopping: !self.process.status.is_serving(),
+            is_stopping: !self.server.status.is_serving(),
             disk: cluster::DiskSpace::new(self.front.services.monitor.disk()),
         });
     }
@@ -498,7 +503,9 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         if view.is_forming && node.topology.is_pending() {
             return;
         }
-        let mut topology = view::topology(view, announcement, node.topology.get().as_deref());
+        let stores = &self.server.state.object_storage;
+        let mut topology =
+            view::topology(view, announcement, node.topology.get().as_deref(), stores);
         topology.balances_partitions &=
             self.front.services.config.current().config.cluster.balance_partitions;
         let endpoints = topology.brokers().flat_map(|broker| &broker.endpoints);
@@ -513,7 +520,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
     /// Disconnects the clients that are due while the node is drained. Returns `true` until all are.
     fn continue_drain(&mut self) -> bool {
         // Lame duck mode has its own schedule.
-        if !self.process.status.is_serving() {
+        if !self.server.status.is_serving() {
             return false;
         }
         if !*self.front.node.draining().borrow() {
@@ -527,7 +534,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             tracing::info!("this node is drained; disconnecting its clients gradually");
             (
                 Instant::now(),
-                Schedule::of(&self.process.loaded.config.node, &self.front.services.counters),
+                Schedule::of(&self.server.loaded.config.node, &self.front.services.counters),
             )
         });
         let fraction = schedule.fraction(began.elapsed());

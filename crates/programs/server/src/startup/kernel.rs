@@ -14,10 +14,10 @@ use service::{ServiceContext, ServiceRegistry};
 use storage::Engine;
 use tokio::runtime::Handle;
 
-use super::{Process, StartError, random_bytes};
+use super::{Server, StartError, random_bytes};
 use crate::sys_topics;
 use admin_http::{NodeServices, ServerStatus, Services};
-use config::{Config, LoadedConfig};
+use config::LoadedConfig;
 use node::auth::AuthService;
 use node::monitor::KernelSources;
 use node::os::process;
@@ -36,19 +36,26 @@ pub(super) struct Kernel {
 impl Kernel {
     /// Recovers the tenants from an engine and passes them to the workers. Blocks.
     pub(super) fn recover(
-        process: &Process<'_>,
+        server: &Server<'_>,
         host: &BrokerHost,
         shard: ShardId,
         settings: &Settings,
         engine: Arc<dyn Engine>,
     ) -> Result<Self, StartError> {
-        let config = &process.loaded.config;
+        let config = &server.loaded.config;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         #[cfg(feature = "standard")]
-        node::registry::secrets::prepare(&*engine, shard)?;
+        server.state.secrets.prepare(&*engine, shard)?;
         let secret = broker::node_secret(&*engine, random_bytes()?)?;
-        let accounts = process.trusted_accounts.clone();
-        let auth = AuthService::start(cores, secret, &config.security, &config.auth, accounts)?;
+        let accounts = server.trusted_accounts.clone();
+        let auth = AuthService::start(
+            cores,
+            secret,
+            &config.security,
+            &config.auth,
+            accounts,
+            &server.state,
+        )?;
         let registry = Arc::<ServiceRegistry>::default();
         let seed = Seed(random_bytes()?);
         let factory = options(
@@ -56,11 +63,11 @@ impl Kernel {
             auth.clone(),
             registry.clone(),
             settings.clone(),
-            process.loaded,
-            process.validated.streams.clone(),
+            server.loaded,
+            server.validated.streams.clone(),
         );
         let tenants = host.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
-        process.trusted_accounts.add_kernel(&tenants);
+        server.trusted_accounts.add_kernel(&tenants);
         if shard == ShardId::META {
             auth.store_hashes_in(tenants.first());
         }
@@ -70,13 +77,14 @@ impl Kernel {
     /// Starts the services on a runtime. The local clients must have their dispatcher.
     pub(super) fn start_services(
         &self,
-        config: &Config,
+        server: &Server<'_>,
         local_clients: &Arc<LocalClients>,
         runtime: &Handle,
     ) -> Result<RunningServices, StartError> {
         let context =
             ServiceContext::new(local_clients.clone(), self.tenants.clone(), runtime.clone());
-        let running = RunningServices::start(context.clone(), config)?;
+        let running =
+            RunningServices::start(context.clone(), &server.loaded.config, &server.state)?;
         self.registry.start(context, running.callable());
         Ok(running)
     }
@@ -85,22 +93,23 @@ impl Kernel {
     #[cfg(feature = "standard")]
     fn start_object_storage(
         &self,
-        process: &Process<'_>,
+        server: &Server<'_>,
         services: &NodeServices,
         context: &ServiceContext,
     ) -> Result<(), StartError> {
         use node::cluster::backup;
         use node::registry::object_storage::start_uploader;
 
-        let (current, cluster) = (services.config.current(), process.status.cluster_source());
+        let (current, cluster) = (services.config.current(), server.status.cluster_source());
         let raft_id = cluster.as_ref().and_then(|cluster| cluster.node.raft_cluster_id());
-        start_uploader(&self.engine, self.shard.0, raft_id, &current.config, context)?;
+        let stores = &server.state.object_storage;
+        start_uploader(stores, &self.engine, self.shard.0, raft_id, &current.config, context)?;
         if self.shard == ShardId::META
-            && let Some(source) = backup::source(cluster, &self.engine)
+            && let Some(source) = backup::source(cluster, &self.engine, stores)
         {
             let cluster_id = services.config.node().cluster_id.clone();
             let monitor = services.monitor.clone();
-            backup::start_schedule(&current.config, source, cluster_id, monitor, context);
+            backup::start_schedule(&current.config, stores, source, cluster_id, monitor, context);
         }
         Ok(())
     }
@@ -108,28 +117,33 @@ impl Kernel {
     /// Connects the kernel to the running node, and makes it available to the HTTP handlers.
     pub(super) fn serve(
         &self,
-        process: &Process<'_>,
+        server: &Server<'_>,
         node: &Arc<NodeServices>,
         status: &Arc<ServerStatus>,
         local_clients: Arc<LocalClients>,
         running: RunningServices,
         workers: &Arc<dyn InjectConnection>,
     ) -> Result<(), StartError> {
-        let (config, context) = (&process.loaded.config, running.context.clone());
+        let (config, context) = (&server.loaded.config, running.context.clone());
         #[cfg(feature = "standard")]
-        self.start_object_storage(process, node, &context)?;
-        let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
+        self.start_object_storage(server, node, &context)?;
+        let tenants = self.tenants.clone();
         running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
         #[cfg(feature = "standard")]
         running.context.spawn(super::tenant_monitor::record_usage(tenants.clone()));
-        node.monitor.watch_tenants(&tenants);
+        node.monitor.watch_kernel(&tenants, &running);
         status.set_services(Services {
             node: node.clone(),
             broker: tenants.first().clone(),
             tenants,
             local_clients,
             auth: self.auth.clone(),
-            engine,
+            #[cfg(feature = "standard")]
+            backup_source: node::cluster::backup::source(
+                status.cluster_source(),
+                &self.engine,
+                &server.state.object_storage,
+            ),
             running,
             cluster_id: node.config.node().cluster_id.clone(),
         });
@@ -138,14 +152,14 @@ impl Kernel {
         self.registry.add(admin_http::system_service(status));
         self.tenants.first().set_quota(node.config.current().config.quota.quota());
         if self.shard == ShardId::META {
-            imports::start(&context, node.config.node());
-            process.trusted_accounts.create_tenants(&self.tenants);
+            server.state.imports.start(&context, node.config.node());
+            server.trusted_accounts.create_tenants(&self.tenants);
             context.spawn(self.auth.clone().follow_password_file(self.tenants.clone()));
             let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
             node.config.set_kernel(Some(KernelTargets { engine, tenants }));
         }
         if self.tenants.first().is_home() {
-            node::leaf_links::connect(config, &context, &process.protocols, workers)?;
+            node::leaf_links::connect(config, &context, &server.state, workers)?;
             let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
             node.monitor.set_kernel(Some(KernelSources { engine, tenants }));
             if let Some(interval) = config.clients.sys_interval() {

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::kernel::Kernel;
-use super::{Process, StartError, random_bytes, system};
+use super::{Server, StartError, random_bytes, system};
 use admin_http::{ClusterFront, Definitions, KernelRuntime, ServerStatus};
 use node::cluster::messages::Announcement;
 use node::cluster::shards;
@@ -48,7 +48,7 @@ struct OpenKernel {
 /// What the leaders of all shards share.
 #[derive(Clone)]
 pub(super) struct LeaderParts<'a> {
-    pub(super) process: &'a Process<'a>,
+    pub(super) server: &'a Server<'a>,
     pub(super) front: &'a Arc<ClusterFront>,
     pub(super) settings: Settings,
     pub(super) workers: Arc<dyn InjectConnection>,
@@ -64,7 +64,7 @@ enum Event {
 
 /// The owner of this node's kernel of one shard.
 pub(super) struct Leader<'a> {
-    process: &'a Process<'a>,
+    server: &'a Server<'a>,
     front: &'a Arc<ClusterFront>,
     settings: Settings,
     workers: Arc<dyn InjectConnection>,
@@ -76,8 +76,8 @@ pub(super) struct Leader<'a> {
 
 impl<'a> Leader<'a> {
     pub(super) fn new(parts: LeaderParts<'a>, shard: u16, place: DataShard) -> Self {
-        let LeaderParts { process, front, settings, workers } = parts;
-        Self { process, front, settings, workers, shard, place, open: Mutex::default() }
+        let LeaderParts { server, front, settings, workers } = parts;
+        Self { server, front, settings, workers, shard, place, open: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<OpenKernel>> {
@@ -87,7 +87,7 @@ impl<'a> Leader<'a> {
     /// Follows the leadership until the sender of `stop` is dropped. A kernel that is open then stays
     /// open, so that its clients can be disconnected in order.
     pub(super) fn run(&self, mut stop: watch::Receiver<()>) {
-        let (shard, runtime) = (self.shard, &self.process.runtime);
+        let (shard, runtime) = (self.shard, &self.server.runtime);
         let mut leadership = self.front.node.shard_leadership(shard);
         while stop.has_changed().is_ok() {
             let current = leadership.borrow_and_update().clone();
@@ -159,7 +159,7 @@ impl<'a> Leader<'a> {
     /// Waits until this node's clients have reached the next leader, so that their last requests do.
     pub(super) fn await_resumed(&self) {
         let shard_conns = &self.place.shard_conns;
-        let serves_clients = self.process.loaded.config.cluster.has_role("broker");
+        let serves_clients = self.server.loaded.config.cluster.has_role("broker");
         wait_until(RESUME_TIMEOUT, || {
             (!serves_clients || shard_conns.is_available())
                 && shard_conns.stats().failover.interrupted == 0
@@ -188,7 +188,7 @@ impl<'a> Leader<'a> {
     fn recover(&self, leadership: &Leadership) -> Result<Kernel, StartError> {
         let shard = ShardId(self.shard);
         let kernel = Kernel::recover(
-            self.process,
+            self.server,
             &self.place.host,
             shard,
             &self.settings,
@@ -209,13 +209,13 @@ impl<'a> Leader<'a> {
         let is_leading =
             || current.borrow().as_ref().map(Leadership::epoch) == Some(leadership.epoch());
         wait_until(FORMING_TIMEOUT, || {
-            is_met() || !is_leading() || !self.process.status.is_serving()
+            is_met() || !is_leading() || !self.server.status.is_serving()
         });
         is_met()
     }
 
     fn open_services(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
-        let (process, node, engine) = (self.process, &self.front.services, leadership.engine());
+        let (server, node, engine) = (self.server, &self.front.services, leadership.engine());
         if self.shard == 0 {
             let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
             node.config
@@ -238,9 +238,9 @@ impl<'a> Leader<'a> {
             return Err(StartError::Cluster("the kernel admits no local client".to_owned()));
         }
         let runtime = KernelRuntime::start().map_err(system("failed to start the services"))?;
-        let running = kernel.start_services(&process.loaded.config, clients, runtime.handle())?;
-        let status = process.status.for_kernel(&process.budget);
-        kernel.serve(process, node, &status, clients.clone(), running, &self.workers)?;
+        let running = kernel.start_services(server, clients, runtime.handle())?;
+        let status = server.status.for_kernel(&server.budget);
+        kernel.serve(server, node, &status, clients.clone(), running, &self.workers)?;
         let (sender, announcements) = watch::channel(None);
         let streams = runtime.serve(status.clone(), announcements);
         self.front.set_kernel(self.shard, Some((status.clone(), streams)));
@@ -267,12 +267,12 @@ impl<'a> Leader<'a> {
         status: Arc<ServerStatus>,
         sender: watch::Sender<Option<Announcement>>,
     ) {
-        let (process, front) = (self.process, self.front.clone());
+        let (server, front) = (self.server, self.front.clone());
         let broker = kernel.tenants.first().clone();
-        let definitions = process.definitions.clone().filter(|it| !it.is_imported(&*engine));
+        let definitions = server.definitions.clone().filter(|it| !it.is_imported(&kernel.tenants));
         let is_new = front.node.view().borrow().is_forming;
         let is_importing = Arc::new(AtomicBool::new(is_new || definitions.is_some()));
-        let digest = process.definitions.as_ref().map(Definitions::digest).unwrap_or_default();
+        let digest = server.definitions.as_ref().map(Definitions::digest).unwrap_or_default();
         let import = ImportState { digest, is_importing: is_importing.clone() };
         runtime.handle().spawn(announce(self.front.clone(), broker, engine, import, sender));
         runtime.handle().spawn(self.front.clone().collect_tier_faults());
@@ -315,12 +315,12 @@ impl<'a> Leader<'a> {
             ShardId::META => {
                 node.config.set_kernel(None);
                 drop(open);
-                node::registry::object_storage::set_reported_faults([].into());
+                node.state.object_storage.set_reported_faults([].into());
             }
             ShardId::DEFAULT_HOME => {
                 node.monitor.set_kernel(None);
                 drop(open);
-                node::registry::leaf_links::links().reset();
+                node.state.leaf_links.reset();
             }
             _ => drop(open),
         }
@@ -468,7 +468,7 @@ async fn announce(
 ) {
     let cluster_id = front.services.config.node().cluster_id.clone();
     let mut next = Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
-    next.key_check = node::registry::secrets::key_check();
+    next.key_check = front.services.state.secrets.key_check();
     let (mut brokers, mut views) = (None, front.node.view());
     loop {
         let serving = Some(view::serving(&views.borrow_and_update()));

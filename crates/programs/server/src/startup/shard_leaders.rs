@@ -20,11 +20,13 @@ pub(super) struct ShardLeaders<'a> {
 
 impl<'a> ShardLeaders<'a> {
     pub(super) fn new(parts: LeaderParts<'a>) -> Self {
-        let shards = parts.front.shards.clone();
-        let clocks = parts.front.node.clocks();
-        let margin = clocks.clone();
-        driver::set_expiry_margin(move || margin.expiry_margin_ms());
-        driver::set_wall_clock(move || Some(clocks.unix_ms(shards.wall_ms())));
+        if parts.server.owns_process() {
+            let shards = parts.front.shards.clone();
+            let clocks = parts.front.node.clocks();
+            let margin = clocks.clone();
+            driver::set_expiry_margin(move || margin.expiry_margin_ms());
+            driver::set_wall_clock(move || Some(clocks.unix_ms(shards.wall_ms())));
+        }
         Self { parts, leaders: Mutex::default() }
     }
 
@@ -60,13 +62,13 @@ impl<'a> ShardLeaders<'a> {
     ) where
         'a: 'scope,
     {
-        let LeaderParts { process, front, .. } = &self.parts;
+        let LeaderParts { server, front, .. } = &self.parts;
         let local = front.node.data_replicas();
         for id in view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id) {
             if front.shards.shard_conns(id).is_none() {
                 let shard_conns = front.shard_conns.add_shard(ShardId(id)).shard_conns;
                 front.shards.add_shard_conns(id, shard_conns.clone());
-                process.runtime.spawn(shard_connections::dial(front.node.clone(), id, shard_conns));
+                server.runtime.spawn(shard_connections::dial(front.node.clone(), id, shard_conns));
             }
             let is_missing =
                 local.iter().any(|(own, _)| *own == id) && !self.lock().contains_key(&id);
@@ -87,7 +89,7 @@ impl<'a> ShardLeaders<'a> {
     pub(super) fn hand_over(&self) {
         let leaders = self.all();
         let transfers = leaders.iter().map(|leader| leader.transfer_leadership());
-        let done = self.parts.process.runtime.block_on(futures_util::future::join_all(transfers));
+        let done = self.parts.server.runtime.block_on(futures_util::future::join_all(transfers));
         let former = leaders.iter().zip(done).filter(|(_, is_done)| *is_done);
         former.for_each(|(leader, _)| leader.await_resumed());
     }

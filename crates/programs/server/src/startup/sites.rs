@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use node::cluster::sites::{PrimarySite, StandbySite};
 use node::os::systemd;
-use signal_hook::consts::{SIGHUP, SIGINT};
-use signal_hook::iterator::Signals;
+use signal_hook::consts::SIGHUP;
 
-use super::{StartError, system};
+use super::signals::Signals;
+use super::{Server, StartError, system};
 use config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,16 +21,17 @@ pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 /// Follows the primary site until a signal or a promotion.
 pub(super) fn run_standby(
-    config: &Config,
+    server: &Server<'_>,
     node: &cluster::Node,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let site = StandbySite::start(config, node).map_err(system("failed to start the standby"))?;
+    let site = StandbySite::start(&server.loaded.config, server.state.clone(), node)
+        .map_err(system("failed to start the standby"))?;
     tracing::info!("started standby node {}; it serves no clients", node.name());
     if wait(signals, || site.is_promoted())? {
         tracing::info!("this site has been promoted");
         std::thread::sleep(LINGER);
-        return Err(restart());
+        return Err(restart(server));
     }
     site.close();
     Ok(())
@@ -40,10 +41,11 @@ pub(super) fn run_standby(
 pub(super) fn start_primary(
     config: &Config,
     node: &cluster::Node,
+    signals: &Signals,
 ) -> Result<Option<PrimarySite>, StartError> {
     let is_needed = !config.cluster.other_site.is_empty() && config.cluster.has_storage();
     // SIGTERM can start the lame duck mode, in which the node would acknowledge further writes.
-    let shut_down = || drop(signal_hook::low_level::raise(SIGINT));
+    let shut_down = signals.interrupter();
     let site = is_needed.then(|| PrimarySite::start(config, node, shut_down));
     site.transpose().map_err(system("failed to serve the standby site"))
 }
@@ -72,8 +74,13 @@ fn wait(signals: &mut Signals, is_met: impl Fn() -> bool) -> Result<bool, StartE
     Ok(true)
 }
 
-/// Replaces the process with a new start of the server. Returns only if that fails.
-pub(super) fn restart() -> StartError {
+/// Replaces the process with a new start of the server. Returns only if that is not possible.
+pub(super) fn restart(server: &Server<'_>) -> StartError {
+    if !server.owns_process() {
+        let text = "the role of this site has changed; start the server again";
+        return StartError::Cluster(text.to_owned());
+    }
+
     let start = |path| std::process::Command::new(path).args(std::env::args_os().skip(1)).exec();
     let error: io::Error = std::env::current_exe().map_or_else(|error| error, start);
     system("failed to restart the server, so start it again")(error)

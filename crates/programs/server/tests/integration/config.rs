@@ -158,7 +158,7 @@ fn stream_discard_and_retention_policy_are_applied() {
     );
     let loaded = load(&format!("{text}max_records = 5\n")).unwrap();
     let streams = loaded.check(&sections(), 2).unwrap().streams;
-    assert!(streams[0].retention.discard_new && streams[0].retention.interest_based);
+    assert!(streams[0].retention.discard_new && streams[0].retention.keep_unread);
 }
 
 #[test]

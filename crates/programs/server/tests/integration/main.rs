@@ -6,6 +6,8 @@ mod binary;
 mod certificates;
 mod config;
 mod driver;
+#[cfg(feature = "standard")]
+mod embedded;
 mod fake_protocol;
 #[cfg(feature = "standard")]
 mod fuzz_seeds;

@@ -7,7 +7,7 @@ use amqp_codec::{
     transaction,
 };
 use broker_api::{
-    BindTarget, Binding, Declare, Declared, Delete, HeaderMatchMode, Notice, Protocol,
+    BindTarget, Binding, Declare, Declared, Delete, HeaderMatchMode, Limit, Notice, Protocol,
     QueueDeclaration, QueueRequest, QueueStatus, Reply, Request, RequestError,
 };
 use bytes::Bytes;
@@ -244,7 +244,7 @@ fn broker_errors_map_to_rabbitmq_errors() {
         ),
         (
             declare("q").into(),
-            RequestError::Limit("queues per user"),
+            RequestError::Limit(Limit::QueuesPerUser),
             406,
             "PRECONDITION_FAILED - queue 'q' in vhost '/': limit of queues per user \
              reached; use fewer or raise quota.queues",

@@ -20,6 +20,7 @@ use super::sources::{Origins, SourceConfig, derived_configs};
 use crate::cluster::Placement;
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{compact, duration_text, is_default, nanos_to_ms};
+use crate::key_value::{Bucket, BucketSettings};
 use crate::name::StreamName;
 
 const MS: i64 = 1_000_000;
@@ -187,6 +188,29 @@ fn from_ms(ms: Option<u64>, stored: i64) -> i64 {
 }
 
 impl StreamConfig {
+    /// Returns the configuration with which a NATS client would create the stream of a bucket.
+    pub(crate) fn of_bucket(bucket: &Bucket, settings: &BucketSettings) -> Result<Self, ApiError> {
+        let too_large = |field: &str| invalid(format_args!("{field} is too large"));
+        let max_age = settings.max_age_ms.unwrap_or(0).saturating_mul(MS.unsigned_abs());
+        let max_bytes = settings.max_bytes.unwrap_or(0);
+        let max_value_bytes = settings.max_value_bytes.unwrap_or(0);
+
+        Ok(Self {
+            name: bucket.stream(),
+            subjects: vec![bucket.subject_name(">")],
+            max_msgs_per_subject: settings.history.into(),
+            max_age: max_age.try_into().map_err(|_| too_large("max_age_ms"))?,
+            max_bytes: max_bytes.try_into().map_err(|_| too_large("max_bytes"))?,
+            max_msg_size: max_value_bytes.try_into().map_err(|_| too_large("max_value_bytes"))?,
+            storage: if settings.is_in_memory { Storage::Memory } else { Storage::File },
+            discard: Discard::New,
+            deny_delete: true,
+            allow_rollup_hdrs: true,
+            allow_direct: true,
+            ..Self::default()
+        })
+    }
+
     /// Validates a client's configuration and fills in the defaults.
     pub(crate) fn normalized(mut self) -> Result<Self, ApiError> {
         self.check_supported()?;
@@ -484,10 +508,13 @@ impl StreamConfig {
         {
             stored.sources = derived_configs(sources);
         }
-        // The broker removes a rule whose creator is denied.
-        stored.republish.take_if(|_| options.republish.is_none());
-        if options.transform.is_none() {
-            stored.subject_transform.take_if(|rule| matches!(rule.to_broker(), Ok(Some(_))));
+        // A transform without a destination exists only in the metadata.
+        stored.subject_transform.take_if(|rule| matches!(rule.to_broker(), Ok(Some(_))));
+        if let Some(rule) = &options.transform {
+            stored.subject_transform = Some(TransformConfig::of(rule));
+        }
+        if options.metadata.is_empty() && options.first_offset > 0 {
+            stored.first_seq = options.first_offset + 1;
         }
         // The limits of a stream that is only compacted have no effect.
         let active = |limit: Option<u64>| limit.filter(|_| retention.cleanup.expires());
@@ -509,6 +536,7 @@ impl StreamConfig {
             max_msgs_per_subject: from_limit(retention.max_per_subject),
             max_msg_size: from_limit(retention.max_message_bytes).try_into().unwrap_or(i32::MAX),
             discard: match (is_bounded, retention.discard_new) {
+                (false, _) if options.discard_new_per_subject => Discard::New,
                 (false, _) => stored.discard,
                 (true, true) => Discard::New,
                 (true, false) => Discard::Old,
@@ -523,6 +551,18 @@ impl StreamConfig {
                 Durability::Memory | Durability::Durable => PersistMode::Default,
             },
             num_replicas: 1,
+            discard_new_per_subject: options.discard_new_per_subject,
+            allow_rollup_hdrs: options.allow_rollup,
+            allow_msg_schedules: options.allow_schedules,
+            allow_msg_counter: options.counter,
+            allow_msg_ttl: options.message_ttl == MessageTtl::Remove,
+            allow_direct: options.allow_direct,
+            republish: options.republish.as_deref().map(RepublishConfig::of),
+            compression: if options.compress { Compression::S2 } else { Compression::None },
+            sealed: options.sealed,
+            deny_delete: options.deny_delete,
+            deny_purge: options.deny_purge,
+            no_ack: options.no_ack,
             ..stored
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! As in nats-server, a consumer without a limit of its own does not prevent the change.
 
-use broker_api::{ConsumerName, ConsumerOperation, ConsumerRequest, ConsumerStatus, Request};
+use broker_api::{Call, ConsumerName, ConsumerPage, ConsumerStatus};
 use bytes::Bytes;
 
 use super::config::ConsumerLimits;
@@ -14,14 +14,13 @@ use crate::name::StreamName;
 const PAGE: usize = 256;
 
 /// Returns the request for the consumers after the first `skip`.
-pub(super) fn list(name: &StreamName, skip: usize) -> Request {
+pub(super) fn list(name: &StreamName, skip: usize) -> Call<ConsumerPage> {
     let consumer = ConsumerName {
         stream: name.stream.clone(),
         partition: name.partition(),
         name: Bytes::new(),
     };
-    let operation = ConsumerOperation::List { skip, limit: PAGE, exact: false };
-    Request::Consumer(Box::new(ConsumerRequest { consumer, operation }))
+    Call::list_consumers(consumer, skip, PAGE, false)
 }
 
 /// Returns an error that names the consumers which exceed the limits, if there are any.

@@ -40,6 +40,10 @@ pub(super) struct RepublishConfig {
 }
 
 impl TransformConfig {
+    pub(super) fn of(rule: &SubjectTransform) -> Self {
+        Self { src: rule.source_text().to_owned(), dest: rule.destination_text().to_owned() }
+    }
+
     /// Returns the transform. An empty destination changes no subject.
     pub(super) fn to_broker(&self) -> Result<Option<SubjectTransform>, ApiError> {
         let parsed =
@@ -52,6 +56,11 @@ impl TransformConfig {
 }
 
 impl RepublishConfig {
+    pub(super) fn of(rule: &Republish) -> Self {
+        let TransformConfig { src, dest } = TransformConfig::of(&rule.transform);
+        Self { src, dest, headers_only: rule.headers_only }
+    }
+
     /// Fills in the default source, and checks the rule against the stream's subjects.
     pub(super) fn normalize(
         &mut self,

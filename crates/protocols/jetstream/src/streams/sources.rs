@@ -1,8 +1,8 @@
 //! The `mirror` and the `sources` of a stream: their configuration and their progress.
 
 use broker_api::{
-    CONSUMER_FILTERS_MAX, ConsumerStart, FIND_MIRROR, REFRESH_SOURCES, Reply, Request, SOURCES_MAX,
-    SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDetails, StreamSource, StreamSources,
+    CONSUMER_FILTERS_MAX, Call, ConsumerStart, FIND_MIRROR, REFRESH_SOURCES, RequestError,
+    SOURCES_MAX, SOURCES_SERVICE, ServiceCall, StreamDetails, StreamSource, StreamSources,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -283,26 +283,26 @@ pub(super) fn has_origins(details: &StreamDetails) -> bool {
     details.declaration.options.sources.as_ref().is_some_and(|sources| !sources.sources.is_empty())
 }
 
-fn call(operation: &'static str, value: Bytes) -> Request {
+fn call(operation: &'static str, value: Bytes) -> Call<Record> {
     let (service, operation) = (SOURCES_SERVICE.into(), operation.into());
     let record = Record { value: Some(value), ..Record::default() };
-    Request::Service(ServiceRequest::Call(Box::new(ServiceCall { service, operation, record })))
+    Call::service(ServiceCall { service, operation, record })
 }
 
 /// Returns the request that applies the definitions of streams and reports their progress.
-pub(crate) fn refresh<'a>(streams: impl IntoIterator<Item = &'a Bytes>) -> Request {
+pub(crate) fn refresh<'a>(streams: impl IntoIterator<Item = &'a Bytes>) -> Call<Record> {
     let names: Value = streams.into_iter().map(|name| String::from_utf8_lossy(name)).collect();
     call(REFRESH_SOURCES, names.to_string().into())
 }
 
 /// Returns the request for the name of a mirror that answers direct gets for a stream.
-pub(crate) fn find_mirror(origin: &StreamName) -> Request {
+pub(crate) fn find_mirror(origin: &StreamName) -> Call<Record> {
     call(FIND_MIRROR, origin.stream.clone())
 }
 
 /// Adds `mirror` or `sources` to a stream info or to a page of them, from the reply to [`refresh`]
 /// for the streams that have origins.
-pub(super) fn with_progress(mut body: Value, reply: &Reply) -> Value {
+pub(super) fn with_progress(mut body: Value, reply: &Result<Record, RequestError>) -> Value {
     match body.get_mut("streams").and_then(Value::as_array_mut) {
         Some(page) => add_progress(page, reply),
         None => add_progress(std::slice::from_mut(&mut body), reply),
@@ -310,8 +310,8 @@ pub(super) fn with_progress(mut body: Value, reply: &Reply) -> Value {
     body
 }
 
-fn add_progress(infos: &mut [Value], reply: &Reply) {
-    let streams: Value = if let Reply::Service(record) = reply {
+fn add_progress(infos: &mut [Value], reply: &Result<Record, RequestError>) {
+    let streams: Value = if let Ok(record) = reply {
         serde_json::from_slice(&record.payload()).unwrap_or_default()
     } else {
         Value::Null
@@ -321,7 +321,7 @@ fn add_progress(infos: &mut [Value], reply: &Reply) {
     };
     for (index, info) in infos.iter_mut().filter(has_origins).enumerate() {
         let entry = |(number, config): (usize, &Value), errors: &Errors| {
-            let failure = if let Reply::Error(error) = reply {
+            let failure = if let Err(error) = reply {
                 let text = format_args!("the service that copies the messages failed: {error}");
                 Some(errors.failed.with(text))
             } else {

@@ -239,11 +239,14 @@ impl Restore {
                     let start = streams::sources::refresh([&self.stream.stream]);
                     cx.connection.out.send_oneway(start);
                 }
-                self.request(streams::inspect(&self.stream, streams::CONTENTS), Stage::Describe)
+                self.request(
+                    streams::inspect(&self.stream, streams::CONTENTS).into(),
+                    Stage::Describe,
+                )
             }
             (Stage::Describe, reply) => {
                 let unix_ms = cx.connection.now.unix_ms;
-                let described = streams::described(&self.stream, reply);
+                let described = streams::described_in(&self.stream, reply);
                 (
                     described
                         .map(|(_, details)| Next::Json(streams::stream_info(&details, unix_ms))),
@@ -251,7 +254,7 @@ impl Restore {
                 )
             }
             (Stage::Abort(error), _) => (Err(error), false),
-            (_, reply) => self.abort(streams::failure(&self.stream, &reply, FAILED)),
+            (_, reply) => self.abort(streams::failure(&self.stream, reply.error(), FAILED)),
         }
     }
 

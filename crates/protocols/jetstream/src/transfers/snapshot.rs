@@ -159,15 +159,15 @@ impl Snapshot {
             (Stage::Authorize, Reply::Records(_)) => {
                 self.stage = Stage::Describe;
                 return (
-                    Ok(Next::Request(streams::inspect(&self.stream, streams::CONTENTS), ())),
+                    Ok(Next::Request(streams::inspect(&self.stream, streams::CONTENTS).into(), ())),
                     true,
                 );
             }
             (Stage::Authorize, reply) => {
-                return (Err(streams::failure(&self.stream, &reply, FAILED)), false);
+                return (Err(streams::failure(&self.stream, reply.error(), FAILED)), false);
             }
             (Stage::Describe, reply) => {
-                let response = streams::described(&self.stream, reply).map(|(_, details)| {
+                let response = streams::described_in(&self.stream, reply).map(|(_, details)| {
                     (self.stage, self.end) = (Stage::Unsubscribed, details.contents.end);
                     let info = streams::stream_info(&details, cx.connection.now.unix_ms);
                     Next::Json(json!({ "config": info["config"], "state": info["state"] }))
@@ -201,7 +201,7 @@ impl Snapshot {
                 Vec::new()
             }
             (_, reply) => {
-                let error = streams::failure(&self.stream, &reply, FAILED);
+                let error = streams::failure(&self.stream, reply.error(), FAILED);
                 return self.finish(cx, 500, &error.description);
             }
         };

@@ -5,9 +5,7 @@
 //! reply    [DescribeConfigs response, version 4]
 //! ```
 
-use broker_api::{
-    CoordinatorCommand, Node, Operation, Reply, Request, RequestError, ServiceRequest,
-};
+use broker_api::{Call, CoordinatorCommand, Node, Operation, RequestError};
 use bytes::Bytes;
 use kafka_codec::messages::describe_configs_response::DescribeConfigsResult;
 use kafka_codec::messages::incremental_alter_configs_request::{
@@ -65,7 +63,7 @@ impl Command {
     }
 
     /// Converts the command to a broker request that needs the permission for `operation`.
-    pub(crate) fn into_request(self, operation: Operation) -> Request {
+    pub(crate) fn into_request(self, operation: Operation) -> Call<Bytes> {
         let key = self.name.bytes().clone();
         let resource = AlterConfigsResource {
             resource_type: self.kind,
@@ -78,12 +76,7 @@ impl Command {
         };
         let command = [&[self.verb as u8][..], &request.encode(COMMAND_VERSION)].concat().into();
         let coordinator = SETTINGS_MODULE.into();
-        Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
-            coordinator,
-            key,
-            operation,
-            command,
-        }))
+        Call::coordinator(CoordinatorCommand { coordinator, key, operation, command })
     }
 
     pub(crate) fn parse(command: &Bytes) -> Option<Self> {
@@ -109,26 +102,31 @@ pub(crate) fn encode_reply(result: Result<Vec<DescribeConfigsResult>, ConfigErro
     DescribeConfigsResponse { results, ..Default::default() }.encode(REPLY_VERSION)
 }
 
+fn unavailable() -> ConfigError {
+    (ErrorCode::KafkaStorageError, "the settings are unavailable; retry later".to_owned())
+}
+
+/// Converts an error of the broker. `denied` is the code for a missing permission.
+pub(crate) fn config_error(error: &RequestError, denied: ErrorCode) -> ConfigError {
+    if *error == RequestError::PermissionDenied {
+        (denied, error.to_string())
+    } else if *error == RequestError::UnknownOutcome {
+        (ErrorCode::RequestTimedOut, error.to_string())
+    } else {
+        unavailable()
+    }
+}
+
 /// Decodes the reply to a command.
 ///
 /// # Errors
 ///
 /// Returns the error of the command, or `denied` if the client lacks the permission.
 pub(crate) fn decode_reply(
-    reply: Reply,
+    reply: Result<Bytes, RequestError>,
     denied: ErrorCode,
 ) -> Result<Vec<DescribeConfigsResult>, ConfigError> {
-    let unavailable =
-        || (ErrorCode::KafkaStorageError, "the settings are unavailable; retry later".to_owned());
-    let Reply::Coordinator(body) = reply else {
-        return Err(match crate::error::from_reply(reply) {
-            error if error == RequestError::PermissionDenied => (denied, error.to_string()),
-            error if error == RequestError::UnknownOutcome => {
-                (ErrorCode::RequestTimedOut, error.to_string())
-            }
-            _ => unavailable(),
-        });
-    };
+    let body = reply.map_err(|error| config_error(&error, denied))?;
     let response = DescribeConfigsResponse::decode(body, REPLY_VERSION, &Limits::default());
     let results = response.map_err(|_| unavailable())?.results;
     let Some(failed) = results.first().filter(|result| result.error_code != 0) else {

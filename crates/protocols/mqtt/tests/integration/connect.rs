@@ -2,7 +2,7 @@
 
 use std::num::{NonZeroU16, NonZeroU32};
 
-use broker_api::{Node, Notice, Reply, RequestError, SessionAttached};
+use broker_api::{Limit, Node, Notice, Reply, RequestError, SessionAttached};
 use bytes::BytesMut;
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, MqttString, Packet, Properties, Qos, ReasonCode, Version};
@@ -204,7 +204,7 @@ fn reason_strings_respect_problem_information_and_packet_size() {
     let refused = |own: Properties, qos| {
         let mut script = Script::with(V5, own);
         script.send_packet(publish("a", qos, 1));
-        script.reply(Reply::Error(RequestError::Limit("bytes")));
+        script.reply(Reply::Error(RequestError::Limit(Limit::BytesPerWrite)));
         let published = std::mem::take(&mut script.reasons);
         script.send_packet(subscribe(1, "a", options(qos)));
         script.reply(Reply::Error(RequestError::PermissionDenied));
@@ -256,7 +256,7 @@ fn every_broker_error_maps_to_a_valid_reason_code() {
     for error in [
         RequestError::PermissionDenied,
         RequestError::TooLarge(1),
-        RequestError::Limit("x"),
+        RequestError::Limit(Limit::SessionsPerUser),
         RequestError::ResourceExhausted,
         RequestError::StorageUnavailable,
         RequestError::InvalidName,
@@ -285,11 +285,17 @@ fn failed_attach_is_reported_in_connack() {
         script.send_packet(connect(version));
         script.reply(Reply::Error(error))
     };
-    assert_eq!(refused(V5, RequestError::Limit("sessions")), "CONNACK 97; close rejected");
+    assert_eq!(
+        refused(V5, RequestError::Limit(Limit::SessionsPerUser)),
+        "CONNACK 97; close rejected"
+    );
     assert_eq!(refused(V5, RequestError::StorageUnavailable), "CONNACK 88; close rejected");
     assert_eq!(refused(V5, RequestError::InvalidName), "CONNACK 85; close rejected");
     assert_eq!(refused(V311, RequestError::PermissionDenied), "CONNACK 87; close rejected");
-    assert_eq!(refused(V311, RequestError::Limit("sessions")), "CONNACK 88; close rejected");
+    assert_eq!(
+        refused(V311, RequestError::Limit(Limit::SessionsPerUser)),
+        "CONNACK 88; close rejected"
+    );
 }
 
 // covers: [MQTT31-3.1-2]

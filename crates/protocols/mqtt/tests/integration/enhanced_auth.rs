@@ -1,6 +1,6 @@
 //! Enhanced authentication and re-authentication.
 
-use broker_api::{Authenticated, Reply, RequestError};
+use broker_api::{Authenticated, Limit, Reply, RequestError};
 use bytes::Bytes;
 use mqtt_codec::{
     Auth, Binary, Disconnect, MqttString, Packet, Properties, Qos, ReasonCode, Version,
@@ -73,7 +73,7 @@ fn enhanced_auth_failure_rejects_the_connection() {
     assert_eq!(connect("SCRAM-SHA-1", Some("x")).1, "CONNACK 8c; close rejected");
     for (error, code) in [
         (RequestError::PermissionDenied, "87"),
-        (RequestError::Limit("connections per user"), "97"),
+        (RequestError::Limit(Limit::ConnectionsPerUser), "97"),
         (RequestError::StorageUnavailable, "89"),
     ] {
         let mut script = connect(METHOD, Some("first")).0;

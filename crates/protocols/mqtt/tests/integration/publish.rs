@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use broker_api::{Reply, RequestError};
+use broker_api::{Limit, Reply, RequestError};
 use mqtt_codec::{MessageProperties, Packet, Qos, SubscriptionId, Version};
 
 use crate::script::{Script, ack, plain_publish, present, publish, published, text};
@@ -95,7 +95,7 @@ fn rejected_publish_is_reported_per_version() {
         for (error, code) in [
             (RequestError::PermissionDenied, "87"),
             (RequestError::StorageUnavailable, "80"),
-            (RequestError::Limit("bytes"), "97"),
+            (RequestError::Limit(Limit::BytesPerWrite), "97"),
             (RequestError::OverQuota, "97"),
             (RequestError::InvalidName, "90"),
         ] {

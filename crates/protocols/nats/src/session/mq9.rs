@@ -219,10 +219,8 @@ impl NatsSession {
         };
         let result = if let Reply::Service(record) = reply {
             Ok(record)
-        } else if let Reply::Error(error) = reply {
-            Err(error)
         } else {
-            Err(RequestError::UnknownOutcome)
+            Err(reply.error().clone())
         };
         match (call, result) {
             (Call::Poll(number), result) => self.on_polled(number, result, out),

@@ -1,7 +1,7 @@
 //! The core client protocol: the responses to each operation and their order.
 
 use crate::harness::{TestBroker, check};
-use broker_api::{Close, Notice, RequestError};
+use broker_api::{Close, Limit, Notice, RequestError};
 use model::limits::Limits;
 
 #[test]
@@ -510,7 +510,7 @@ fn broker_errors_use_nats_server_texts() {
         a< PONG
         "#,
     );
-    broker.reject_with = Some(RequestError::Limit("subscriptions"));
+    broker.reject_with = Some(RequestError::Limit(Limit::SubscriptionsPerConnection));
     broker.run("a> SUB a 1\na> PING\na< -ERR 'maximum subscriptions exceeded'\na< PONG");
 }
 

@@ -1,8 +1,8 @@
 //! The functions through which the admin API reaches groups and dead letters.
 
 use broker_api::{
-    GetRecords, GroupPosition, Protocol, ReadRequest, RecordSelector, Reply, Request, RequestError,
-    StreamRef,
+    Call, GetRecords, GroupPosition, Protocol, ReadRequest, RecordSelector, Reply, Request,
+    RequestError, StreamRef,
 };
 use model::record::Record;
 use model::subject::Subject;
@@ -16,8 +16,8 @@ use crate::server::{purge_below, start};
 struct Admin(LocalClient);
 
 impl Broker for Admin {
-    async fn call(&self, request: Request) -> Result<Reply, RequestError> {
-        self.0.request(request).await.map_err(|error| match error {
+    async fn call<T>(&self, call: impl Into<Call<T>> + Send) -> Result<T, RequestError> {
+        self.0.request(call).await.map_err(|error| match error {
             CallError::Rejected(error) => error,
             CallError::Timeout => RequestError::UnknownOutcome,
         })

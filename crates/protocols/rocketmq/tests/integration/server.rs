@@ -93,6 +93,6 @@ pub fn purge_below(server: &TestServer, offset: u64) {
 }
 
 pub fn counter(server: &TestServer, name: &str) -> u64 {
-    let all = server.options.protocols[0].counters();
+    let all = server.options.protocols[0].counters(&broker_api::Node::default());
     all.iter().find(|(own, ..)| *own == format!("rocketmq_{name}_total")).unwrap().2
 }

@@ -39,7 +39,7 @@ impl LocalRegistry for LocalClient {
         Box::pin(async move {
             let outcome = execute(&registry(self), method.as_str(), &target, &body)?;
             if let Some(write) = outcome.write {
-                self.send(write).await.unwrap();
+                self.send(broker_api::ServiceRequest::Coordinator(write)).await.unwrap();
             }
             Ok(outcome.body)
         })

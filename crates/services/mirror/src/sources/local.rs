@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use broker_api::{
-    AckOutcome, AckPolicy, Acknowledgement, ConsumerConfig, ConsumerName, ConsumerOperation,
-    ConsumerOutput, ConsumerRequest, Consumption, Durability, Inbox, Message, PullEnd, PullRequest,
-    PutMode, Reply, Request, StreamRef,
+    AckOutcome, AckPolicy, Acknowledgement, Call, ConsumerConfig, ConsumerName, ConsumerOperation,
+    ConsumerOutput, ConsumerRequest, ConsumerStatus, Consumption, Durability, Inbox, Message,
+    PullEnd, PullRequest, PutMode, Request, StreamRef,
 };
 use bytes::Bytes;
 use model::record::Record;
@@ -34,25 +34,23 @@ pub(super) enum Receipt {
 }
 
 impl LocalReader<'_> {
-    fn send(&self, name: &str, operation: ConsumerOperation) -> PendingReply {
+    fn consumer(&self, name: &str) -> ConsumerName {
         let source = self.0.source;
-        let consumer = ConsumerName {
+        ConsumerName {
             stream: source.stream.clone(),
             partition: source.partition.unwrap_or(0),
             name: Bytes::copy_from_slice(name.as_bytes()),
-        };
+        }
+    }
+
+    fn send(&self, name: &str, operation: ConsumerOperation) -> PendingReply {
+        let consumer = self.consumer(name);
         self.0.client.send(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })))
     }
 
-    /// Runs an operation whose reply describes the consumer.
-    async fn state(
-        &self,
-        name: &str,
-        operation: ConsumerOperation,
-    ) -> Result<ConsumerState, CopyError> {
-        let reply = self.send(name, operation).await.map_err(CopyError::of("open the consumer"))?;
-        let Reply::Consumers(page) = reply else { return Err(CopyError::unexpected_reply()) };
-        let status = page.consumers.first().ok_or(CopyError::Interrupted)?;
+    /// Executes a call that describes the consumer.
+    async fn state(&self, call: Call<ConsumerStatus>) -> Result<ConsumerState, CopyError> {
+        let status = self.0.client.send(call).await.map_err(CopyError::of("open the consumer"))?;
         Ok(ConsumerState {
             sequence: status.delivered.sequence,
             backlog: status.backlog,
@@ -111,13 +109,13 @@ impl Reader for LocalReader<'_> {
             metadata: consumer.to_json(self.0.source).to_string().into(),
             ..ConsumerConfig::default()
         };
-        self.state(name, ConsumerOperation::Put(Box::new(config), PutMode::CreateOrUpdate)).await
+        self.state(Call::put_consumer(self.consumer(name), config, PutMode::CreateOrUpdate)).await
     }
 
     async fn reset(&self, name: &str, to: Option<u64>) -> Result<ConsumerState, CopyError> {
         let reply = self.send(name, ConsumerOperation::Reset(to)).await;
         reply.map_err(CopyError::of("reset the consumer"))?;
-        self.state(name, ConsumerOperation::Describe).await
+        self.state(Call::describe_consumer(self.consumer(name))).await
     }
 
     async fn pull(&self, name: &str, to: &Subject, records: u64) -> Result<(), CopyError> {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use broker_api::{Message, Publish, Reply, Request, Retention};
+use broker_api::{Call, Message, Publish, Published, Retention};
 use bytes::Bytes;
 use jetstream::{EPOCHS_HEADER, StreamName, offset};
 use model::fields::SourceProtocol;
@@ -47,9 +47,9 @@ pub(super) struct Receipt {
 }
 
 impl RemoteReader<'_> {
-    fn publish(&self, to: Subject, record: Record) -> PendingReply {
+    fn publish(&self, to: Subject, record: Record) -> PendingReply<Published> {
         let to = Address::Subject(self.0.exchange_of(&to), to);
-        self.0.client.send(Request::Publish(Publish::new(to, record)))
+        self.0.client.send(Call::publish(Publish::new(to, record)))
     }
 
     /// Publishes a request to `<prefix>.<operation>.<stream>[.<consumer>]`.
@@ -59,7 +59,7 @@ impl RemoteReader<'_> {
         consumer: Option<&str>,
         body: &Value,
         reply: &Subject,
-    ) -> Result<PendingReply, CopyError> {
+    ) -> Result<PendingReply<Published>, CopyError> {
         let source = self.0.source;
         let prefix = source.api_prefix.as_ref().map(render::nats::to_bytes).unwrap_or_default();
         let stream = StreamName { stream: source.stream.clone(), suffix: source.partition };
@@ -110,10 +110,10 @@ impl RemoteReader<'_> {
 }
 
 /// Waits until a request has been routed, and fails if nothing has received it.
-async fn delivered(publish: PendingReply) -> Result<(), CopyError> {
-    let reply = publish.await.map_err(CopyError::of("publish a request for the other server"))?;
-    let is_unmatched = matches!(reply, Reply::Published(published) if published.matched == 0);
-    if is_unmatched { Err(CopyError::Unreachable) } else { Ok(()) }
+async fn delivered(publish: PendingReply<Published>) -> Result<(), CopyError> {
+    let published =
+        publish.await.map_err(CopyError::of("publish a request for the other server"))?;
+    if published.matched == 0 { Err(CopyError::Unreachable) } else { Ok(()) }
 }
 
 /// Returns the status line of a message after the protocol version, such as `408 Request Timeout`.

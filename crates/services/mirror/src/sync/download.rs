@@ -172,7 +172,7 @@ impl CopyTask for DownloadTask<'_> {
             .request(uplink.encode(Operation::Download(request), []), 2 * DOWNLOAD_WAIT)
             .await?;
         let (ResponseHead::Records(mut position, mut losses), records) = response else {
-            return Err(CopyError::unexpected_reply());
+            return Err(CopyError::unexpected_response());
         };
         let mut entries = records.decode().map_err(CopyError::other)?;
         // The site publishes with all permissions, so the hub must not choose other subjects.
@@ -279,7 +279,7 @@ async fn find_former(
             .request(uplink.encode(Operation::Download(request), []), 2 * DOWNLOAD_WAIT)
             .await?;
         let (ResponseHead::Records(position, _), _) = response else {
-            return Err(CopyError::unexpected_reply());
+            return Err(CopyError::unexpected_response());
         };
         let (resumed, new_gaps) = stored.after(position);
         gaps.push(new_gaps);

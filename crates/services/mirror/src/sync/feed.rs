@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use broker_api::{PartitionOffset, PartitionRef, StartPosition, StreamRef, Tail, TailBatch};
+use broker_api::{Call, PartitionOffset, PartitionRef, StartPosition, StreamRef, Tail, TailBatch};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
@@ -258,7 +258,7 @@ impl Feed {
     async fn tail(&self, from: StartPosition) -> Result<TailBatch, CopyError> {
         let (stream, filter) = (StreamRef::Id(self.id), self.filter.clone());
         let tail = Tail { number: 0, stream, filter, known_partitions: from.partitions(), from };
-        calls::tail(&self.client, tail).await.map_err(CopyError::of(READ))
+        self.client.send(Call::tail(tail)).await.map_err(CopyError::of(READ))
     }
 
     async fn history(&self, partition: u32) -> Result<History, CopyError> {

@@ -2,9 +2,7 @@
 
 use std::collections::HashMap;
 
-use broker_api::{
-    FoundRecord, GetRecords, ReadRequest, RecordBound, RecordSelector, Reply, Request, StreamRef,
-};
+use broker_api::{Call, FoundRecord, GetRecords, RecordBound, RecordSelector, StreamRef};
 use model::filter::Filter;
 use service::LocalClient;
 
@@ -57,10 +55,8 @@ async fn has_newer(
             max_bytes: SEARCH_BYTES,
             direct: false,
         };
-        let reply = client.send(Request::Read(ReadRequest::Records(get))).await;
-        let Reply::Records(found) = reply.map_err(CopyError::of("read the sync buffer"))? else {
-            return Err(CopyError::unexpected_reply());
-        };
+        let reply = client.send(Call::get_records(get)).await;
+        let found = reply.map_err(CopyError::of("read the sync buffer"))?;
         let Some(last) = found.records.last() else { return Ok(false) };
         if found.records.iter().any(|newer| newer.record.retain) {
             return Ok(true);

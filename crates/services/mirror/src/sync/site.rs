@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Alter, Durability, GetRecords, PartitionRef, REFRESH_SOURCES, RecordBound, RecordSelector,
-    Reply, Request, Retention, SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDeclaration,
+    Alter, Call, Durability, GetRecords, PartitionRef, REFRESH_SOURCES, RecordBound,
+    RecordSelector, Request, Retention, SOURCES_SERVICE, ServiceCall, StreamDeclaration,
     StreamOptions, StreamRef, StreamRequest, StreamSelector, StreamSource, StreamSources,
 };
 use futures_util::FutureExt;
@@ -17,7 +17,7 @@ use model::filter::Filter;
 use model::record::Record;
 use serde_json::Value;
 use service::task::{default_partition, is_recent};
-use service::{LocalClient, ServiceContext, calls};
+use service::{LocalClient, ServiceContext};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -395,12 +395,8 @@ impl SourceWatcher {
             operation: REFRESH_SOURCES.into(),
             record: Record { value, ..Record::default() },
         };
-        let reply =
-            self.uplink.client.send(Request::Service(ServiceRequest::Call(Box::new(refresh))));
-        let Reply::Service(record) = reply.await.map_err(CopyError::of("start the sources"))?
-        else {
-            return Err(CopyError::unexpected_reply());
-        };
+        let reply = self.uplink.client.send(Call::service(refresh));
+        let record = reply.await.map_err(CopyError::of("start the sources"))?;
         let [states]: [Vec<Value>; 1] =
             serde_json::from_slice(&record.payload()).map_err(CopyError::other)?;
         let lag = states.iter().filter_map(|state| state["lag"].as_u64()).sum();
@@ -446,7 +442,7 @@ async fn count_uncaptured(
                 max_bytes: 1,
                 direct: false,
             };
-            let found = calls::get_records(client, get).await;
+            let found = client.send(Call::get_records(get)).await;
             let found = found.map_err(CopyError::of("read the default stream"))?;
             count += found.records.len() as u64 + found.remaining;
         }

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broker_api::{
-    Publish, Reply, Request, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
-};
+use broker_api::{Call, Publish, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, Exchange, Record};
@@ -87,10 +85,8 @@ impl Uplink {
         subscribe(&self.client, 0, exchange.clone(), Filter::literal(&response)).await?;
         let to = Address::Subject(exchange, subject(SYNC_REQUEST)?);
         let publish = Publish::new(to, Record { value: Some(frame), ..Record::default() });
-        let reply = self.client.send(Request::Publish(publish)).await;
-        let Reply::Published(published) = reply.map_err(CopyError::of("send to the hub"))? else {
-            return Err(CopyError::unexpected_reply());
-        };
+        let reply = self.client.send(Call::publish(publish)).await;
+        let published = reply.map_err(CopyError::of("send to the hub"))?;
         if published.matched == 0 { Err(CopyError::Unreachable) } else { Ok(response) }
     }
 

@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, PartitionRef, PurgeSelector, PurgeStream, RecordBound,
-    RecordSelector, Request, RequestError, SOURCE_HEADER, StreamDetails, StreamRef, WriteRequest,
+    Call, FoundRecord, FoundRecords, GetRecords, PartitionRef, PurgeSelector, PurgeStream,
+    RecordBound, RecordSelector, Request, RequestError, SOURCE_HEADER, StreamDetails, StreamRef,
+    WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use model::log_throttle::LogThrottle;
@@ -600,7 +601,7 @@ impl Uploader {
         let (ResponseHead::Progress(progress, frame_bytes), _) =
             self.uplink.request(frame, limit).await?
         else {
-            return Err(CopyError::unexpected_reply());
+            return Err(CopyError::unexpected_response());
         };
         let mut status = lock(&self.status);
         (status.is_online, status.last_seen_ms) = (true, Some(now_ms()));
@@ -711,7 +712,9 @@ impl Uploader {
             max_bytes: bytes as u64,
             direct: false,
         };
-        calls::get_records(&self.uplink.client, get)
+        self.uplink
+            .client
+            .send(Call::get_records(get))
             .await
             .map_err(CopyError::of("read the sync buffer"))
     }

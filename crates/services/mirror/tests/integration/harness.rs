@@ -348,7 +348,7 @@ impl Server {
             max_bytes: 1 << 20,
             direct: false,
         };
-        block_on(calls::get_records(&self.node.client(""), get)).unwrap().records
+        block_on(self.node.client("").request(broker_api::Call::get_records(get))).unwrap().records
     }
 
     #[track_caller]

@@ -35,7 +35,7 @@ pub struct AgentOptions {
     /// Sends the notifications of webhooks. `None` disables them.
     pub notifier: Option<Arc<dyn Notifier>>,
     /// Encrypts the settings of webhooks.
-    pub cipher: &'static dyn SecretCipher,
+    pub cipher: Arc<dyn SecretCipher>,
     /// The counters that all tenants share.
     pub metrics: Arc<AgentMetrics>,
 }

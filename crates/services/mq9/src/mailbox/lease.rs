@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use admin_api::MailboxPriority as Priority;
 use broker_api::{
-    AckOutcome, Acknowledgement, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
-    ConsumerOutput, ConsumerRequest, ConsumerStart, ConsumerStatus, Inbox, PullRequest, PutMode,
-    Reply, Request, RequestError, SessionRequest, Subscribe, is_delivered_alone,
+    AckOutcome, Acknowledgement, Call, ConsumerConfig, ConsumerError, ConsumerName,
+    ConsumerOperation, ConsumerOutput, ConsumerRequest, ConsumerStart, ConsumerStatus, Inbox,
+    PullRequest, PutMode, Request, RequestError, SessionRequest, Subscribe, is_delivered_alone,
 };
 use model::filter::Filter;
 use model::subject::Subject;
@@ -47,17 +47,21 @@ pub(super) struct LeaseGroup<'a> {
     pub(super) id: u64,
 }
 
-/// Sends a request for the shared consumer of a lease id and a priority.
+/// Returns the name of the shared consumer of a lease id and a priority.
+fn consumer_name(store: &Store, (id, priority): (u64, Priority)) -> ConsumerName {
+    let name = format!("mq9-{id:016x}-{}", priority.as_str()).into();
+    ConsumerName { stream: store.mail.name().clone(), partition: 0, name }
+}
+
+/// Sends a request for such a consumer.
 fn operate(store: &Store, consumer: (u64, Priority), operation: ConsumerOperation) -> PendingReply {
-    let name = format!("mq9-{:016x}-{}", consumer.0, consumer.1.as_str()).into();
-    let consumer = ConsumerName { stream: store.mail.name().clone(), partition: 0, name };
+    let consumer = consumer_name(store, consumer);
     store.client.send(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })))
 }
 
 async fn describe(store: &Store, consumer: (u64, Priority)) -> Result<Option<ConsumerStatus>> {
-    match operate(store, consumer, ConsumerOperation::Describe).await {
-        Ok(Reply::Consumers(mut page)) => Ok(page.consumers.pop()),
-        Ok(_) => Err(Error::unexpected_reply()),
+    match store.client.send(Call::describe_consumer(consumer_name(store, consumer))).await {
+        Ok(status) => Ok(Some(status)),
         Err(RequestError::Consumer(ConsumerError::NotFound)) => Ok(None),
         Err(error) => store.checked(Err(error.into())),
     }
@@ -101,8 +105,7 @@ impl Puller {
         let client = client.ok_or_else(|| Error::no_tenant(tenant))?;
         client.set_event_buffer(PULL_BUFFER_BYTES);
         let name = format!("$mq9/inbox/{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        let subject =
-            Subject::from_canonical(name.into()).map_err(|_| Error::unexpected_reply())?;
+        let subject = Subject::from_canonical(name.into()).map_err(|_| Error::internal())?;
         let inbox = Inbox { exchange: store.mail.exchange().clone(), subject };
         let subscribe = Subscribe::live(0, inbox.exchange.clone(), Filter::literal(&inbox.subject));
         client.send(Request::Session(SessionRequest::Subscribe(subscribe))).await?;
@@ -114,7 +117,7 @@ impl Puller {
         let mut pulled = Vec::new();
         while pulled.len() < limit {
             let LocalEvent::Delivery(delivery) = self.client.next().await else {
-                return Err(Error::unexpected_reply());
+                return Err(Error::internal());
             };
             let output = delivery.message.envelope.as_ref().map(|envelope| &envelope.output);
             let Some(ConsumerOutput::Record(consumed)) = output else { break };
@@ -427,11 +430,9 @@ impl Leases {
 
     /// Returns `false` if a leased message was already acknowledged or rejected.
     async fn is_unsettled(&self, group: LeaseGroup<'_>, entry: Entry) -> Result<bool> {
-        match operate(&self.store, (group.id, entry.priority), ConsumerOperation::Export).await {
-            Ok(Reply::ConsumerState(state)) => {
-                Ok(state.unsettled.iter().any(|record| record.offset == entry.offset))
-            }
-            Ok(_) => Err(Error::unexpected_reply()),
+        let consumer = consumer_name(&self.store, (group.id, entry.priority));
+        match self.store.client.send(Call::export_consumer(consumer)).await {
+            Ok(state) => Ok(state.unsettled.iter().any(|record| record.offset == entry.offset)),
             Err(error) => self.store.checked(Err(error.into())),
         }
     }

@@ -148,7 +148,7 @@ pub(super) async fn collect(store: &Arc<Store>) -> Result<()> {
             result
         }
     });
-    task.await.map_err(|_| Error::unexpected_reply())?
+    task.await.map_err(|_| Error::internal())?
 }
 
 /// Deletes garbage and clears its finished parts. The order keeps the result of a crash consistent: a

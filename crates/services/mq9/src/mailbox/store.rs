@@ -181,7 +181,7 @@ impl Store {
             let written = store.checked(write.await);
             store.with_index(|index| apply(index, written))
         });
-        task.await.map_err(|_| Error::unexpected_reply())?
+        task.await.map_err(|_| Error::internal())?
     }
 
     /// Waits until the writes to a mailbox that have begun are complete, so that a client sees the

@@ -112,8 +112,8 @@ impl SecretCipher for Keys {
     }
 }
 
-pub fn cipher(keys: &'static [&'static str]) -> &'static dyn SecretCipher {
-    Box::leak(Box::new(Keys(keys)))
+pub fn cipher(keys: &'static [&'static str]) -> Arc<dyn SecretCipher> {
+    Arc::new(Keys(keys))
 }
 
 pub struct Settings {

@@ -214,7 +214,7 @@ fn mailboxes_have_different_subjects_after_a_restart() {
         max_bytes: 1 << 20,
         direct: false,
     };
-    let records = block_on(service::calls::get_records(&client, get)).unwrap().records;
+    let records = block_on(client.request(broker_api::Call::get_records(get))).unwrap().records;
     let subjects = BTreeSet::from_iter(records.iter().map(|found| found.subject.to_string()));
     assert_eq!(subjects.len(), 3);
 }

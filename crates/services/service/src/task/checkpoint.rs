@@ -1,8 +1,8 @@
 //! The stored position of a task (ADR 54).
 
 use broker_api::{
-    Checkpoint, CopyOrigin, DEFAULT_STREAM, NewRecord, PartitionRef, ReadCheckpoint, Reply,
-    Request, RequestError, StreamRef, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
+    Call, Checkpoint, CopyOrigin, DEFAULT_STREAM, NewRecord, PartitionRef, ReadCheckpoint,
+    RequestError, StreamRef, StreamViolation, WriteRecords, WriteTarget,
 };
 use bytes::Bytes;
 use serde::Serialize;
@@ -49,8 +49,7 @@ impl CheckpointSlot {
     ) -> Result<(Self, Option<Bytes>), RequestError> {
         let read =
             ReadCheckpoint { partition: partition.clone(), key: key.clone(), entries_from: None };
-        let reply = client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await?;
-        let Reply::Checkpoint(stored) = reply else { return Err(RequestError::UnknownOutcome) };
+        let stored = client.send(Call::read_checkpoint(read)).await?;
         let version = stored.as_ref().map_or(0, |stored| stored.version);
         Ok((
             Self { partition, key, version, staged: Vec::new() },
@@ -87,8 +86,8 @@ impl CheckpointSlot {
     ) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
         let (partition, key) = (self.partition.clone(), self.key.clone());
         let read = ReadCheckpoint { partition, key, entries_from: Some(from.clone()) };
-        let reply = client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await?;
-        let Reply::Checkpoint(Some(page)) = reply else { return Err(RequestError::UnknownOutcome) };
+        let reply = client.send(Call::read_checkpoint(read)).await?;
+        let page = reply.ok_or(RequestError::UnknownOutcome)?;
         if let Some((last, _)) = page.entries.last() {
             *from = [&last[..], &[0]].concat().into();
         }
@@ -206,8 +205,7 @@ impl CheckpointSlot {
             entries: std::mem::take(&mut self.staged),
         };
         let write = WriteRecords { target, records, checkpoint: Some(checkpoint) };
-        let reply = client.send(Request::Write(WriteRequest::Records(Box::new(write)))).await?;
-        let Reply::Written(written) = reply else { return Err(RequestError::UnknownOutcome) };
+        let written = client.send(Call::write_records(write)).await?;
         self.version = written.checkpoint_version;
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{LocalClient, PendingReply, now_ms};
-use broker_api::{AckLevel, Publish, Request, RequestError};
+use broker_api::{AckLevel, Limit, Publish, Request, RequestError};
 use bytes::Bytes;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
@@ -101,7 +101,8 @@ pub fn is_record_error(error: &RequestError) -> bool {
             | RequestError::MissingKeys(_)
             | RequestError::InvalidName
             | RequestError::Reserved
-    ) || matches!(error, RequestError::Limit(limit) if limit.contains("headers"))
+            | RequestError::Limit(Limit::HeadersPerMessage)
+    )
 }
 
 /// Publishes a record as a persistent message. The reply follows its commit.

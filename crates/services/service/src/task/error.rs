@@ -13,9 +13,4 @@ impl TaskError {
     pub fn failed(operation: impl Display, cause: impl Display) -> Self {
         Self(format!("failed to {operation}: {cause}"))
     }
-
-    /// Creates the error for a broker reply of the wrong type.
-    pub fn unexpected_reply() -> Self {
-        Self("internal error: unexpected reply from the broker".to_owned())
-    }
 }

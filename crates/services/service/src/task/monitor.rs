@@ -7,9 +7,7 @@ use std::time::Duration;
 use crate::{Backoff, LocalClient, ServiceContext, now_ms};
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use broker::Capture;
-use broker_api::{
-    DEFAULT_STREAM, GetRecords, ReadRequest, RecordBound, RecordSelector, Reply, Request, StreamRef,
-};
+use broker_api::{Call, DEFAULT_STREAM, GetRecords, RecordBound, RecordSelector, StreamRef};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
@@ -573,11 +571,7 @@ async fn count_backlog(cursor: &Cursor) -> Option<(u64, Option<i64>)> {
             max_bytes: 1,
             direct: false,
         };
-        let Ok(Reply::Records(found)) =
-            cursor.client.request(Request::Read(ReadRequest::Records(get))).await
-        else {
-            return None;
-        };
+        let found = cursor.client.request(Call::get_records(get)).await.ok()?;
         records += found.records.len() as u64 + found.remaining;
         oldest_ms = found.records.iter().map(|one| one.record.timestamp_ms).chain(oldest_ms).min();
     }

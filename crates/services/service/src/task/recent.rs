@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    GetRecords, Message, PartitionOffset, ReadRequest, RecordBound, RecordSelector, Reply, Request,
-    RequestError, StartPosition, StreamRef, StreamStatus, Tail,
+    Call, GetRecords, Message, PartitionOffset, RecordBound, RecordSelector, RequestError,
+    StartPosition, StreamRef, StreamStatus, Tail,
 };
 use model::filter::Filter;
 
@@ -38,13 +38,13 @@ pub async fn recent_messages(
         let from = StartPosition::Offsets(vec![PartitionOffset { partition, offset }]);
         let (stream, filter) = (id.clone(), filter.clone());
         let tail = Tail { number: 0, stream, filter, from, known_partitions: None };
-        match client.request(Request::Read(ReadRequest::Tail(tail))).await {
-            Ok(Reply::TailBatch(batch)) => {
+        match client.request(Call::tail(tail)).await {
+            Ok(batch) => {
                 messages.extend(batch.messages.into_iter().map(|(_, message)| message));
             }
             Err(crate::CallError::Rejected(error)) => return Err(failed(error)),
             // The records were removed after the search.
-            Ok(_) | Err(crate::CallError::Timeout) => break,
+            Err(crate::CallError::Timeout) => break,
         }
         partitions += 1;
         if partitions == RECENT_PARTITIONS_MAX {
@@ -68,7 +68,7 @@ async fn find_start(
         let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
         let (stream, batch) = (stream.clone(), Some(1));
         let get = GetRecords { stream, partition, selector, batch, max_bytes: 1, direct: false };
-        let found = calls::get_records(client, get).await?;
+        let found = client.send(Call::get_records(get)).await?;
         Ok::<_, RequestError>(found.records.len() as u64 + found.remaining)
     };
     let details = calls::inspect_partition(client, stream.clone(), partition).await?;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use broker_api::{
-    DEFAULT_STREAM, FoundRecord, GetRecords, RecordBound, RecordSelector, RequestError, StreamRef,
-    StreamStatus,
+    Call, DEFAULT_STREAM, FoundRecord, GetRecords, RecordBound, RecordSelector, RequestError,
+    StreamRef, StreamStatus,
 };
 use model::filter::Filter;
 use model::record::Record;
@@ -170,7 +170,7 @@ async fn read(
     let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
     let (stream, max_bytes) = (StreamRef::Id(stream), BATCH_BYTES_MAX as u64);
     let get = GetRecords { stream, partition, selector, batch, max_bytes, direct: false };
-    Ok(calls::get_records(client, get).await.map_err(failed)?.records)
+    Ok(client.send(Call::get_records(get)).await.map_err(failed)?.records)
 }
 
 /// Replaces a dead letter with its original record, if that still exists. A client can forge a dead

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use broker_api::{
-    Consumption, DEFAULT_STREAM, PartitionOffset, ReadRequest, Reply, Request, RequestError,
-    StartPosition, StreamDetails, StreamRef, StreamStatus, Tail,
+    Call, Consumption, DEFAULT_STREAM, PartitionOffset, RequestError, StartPosition, StreamDetails,
+    StreamRef, StreamStatus, Tail, TailBatch,
 };
 use model::system_subjects::{AUDIT, AUDIT_STREAM, is_server_event};
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,7 @@ pub(super) struct StreamInput {
     /// The partition that the next request reads first, so that all partitions take turns.
     first: usize,
     /// The request for all partitions, which stays pending across calls.
-    pending: Option<PendingReply>,
+    pending: Option<PendingReply<TailBatch>>,
     /// The gaps of unknown size that [`Self::open`] has found.
     pub(super) new_gaps: u64,
     /// `true` if the stream no longer has its first records.
@@ -248,7 +248,7 @@ impl StreamInput {
     pub(super) fn poll_reply(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Option<Result<Reply, RequestError>> {
+    ) -> Option<Result<TailBatch, RequestError>> {
         let count = self.partitions.len();
         let mut pending = match self.pending.take() {
             Some(pending) => pending,
@@ -261,30 +261,28 @@ impl StreamInput {
         None
     }
 
-    fn tail(&self, partitions: impl Iterator<Item = usize>) -> PendingReply {
+    fn tail(&self, partitions: impl Iterator<Item = usize>) -> PendingReply<TailBatch> {
         let position = |partition: usize| PartitionOffset {
             partition: partition as u32,
             offset: self.partitions[partition].next,
         };
-        self.cx.consumer.send(Request::Read(ReadRequest::Tail(Tail {
+        self.cx.consumer.send(Call::tail(Tail {
             number: self.number,
             stream: StreamRef::Id(self.id),
             filter: self.cx.input.filter.covering().clone(),
             from: StartPosition::Offsets(partitions.map(position).collect()),
             known_partitions: Some(self.partitions.len() as u32),
-        })))
+        }))
     }
 
     /// Buffers the records of a reply. The buffers of the requested partitions are empty.
     pub(super) async fn store(
         &mut self,
-        reply: Result<Reply, RequestError>,
+        reply: Result<TailBatch, RequestError>,
     ) -> Result<(), TaskError> {
         // After a new deny, the broker withholds records, which the position must not pass.
         self.authorize()?;
-        let Reply::TailBatch(batch) = reply.map_err(|error| self.failed(error))? else {
-            return Err(TaskError::unexpected_reply());
-        };
+        let batch = reply.map_err(|error| self.failed(error))?;
         // A client can copy records of any subject into its own stream, and so imitate events.
         let has_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
         let has_copies =

@@ -392,7 +392,7 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     let has_local = local != [None, None];
     let erasure = policy.erase_within_ms.map_or(0, |_| ERASURE_LIMIT);
     out.put_u8(
-        u8::from(policy.interest_based) | erasure | if has_local { LOCAL_LIMITS } else { 0 },
+        u8::from(policy.indexes_cursors) | erasure | if has_local { LOCAL_LIMITS } else { 0 },
     );
     out.put_u64_le(policy.dedup_window_ms);
     for limit in local.into_iter().filter(|_| has_local) {
@@ -414,7 +414,7 @@ pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryE
             0 => DiscardPolicy::Old,
             _ => DiscardPolicy::New,
         },
-        interest_based: {
+        indexes_cursors: {
             flags = fields.u8()?;
             flags & 1 != 0
         },
@@ -639,7 +639,7 @@ mod tests {
             max_bytes: None,
             max_per_subject: Some(1),
             discard: DiscardPolicy::New,
-            interest_based: true,
+            indexes_cursors: true,
             dedup_window_ms: 9,
             local_max_age_ms: None,
             local_max_bytes: Some(0),

@@ -120,7 +120,7 @@ impl Mix {
         self.logs[role as usize] = Some(log);
         let policy = RetentionPolicy {
             max_per_subject: (role == KEY_VALUE).then_some(2),
-            interest_based: role == INTEREST,
+            indexes_cursors: role == INTEREST,
             max_records: (role == BOUNDED).then_some(5),
             discard: if role == BOUNDED { DiscardPolicy::New } else { DiscardPolicy::Old },
             dedup_window_ms: 1 << 40,

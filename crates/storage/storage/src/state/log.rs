@@ -186,7 +186,7 @@ pub(super) struct Extra {
     /// Records from this offset on count toward the per-subject limit.
     pub(super) counted_from: Offset,
     pub(super) dedup: DedupWindow,
-    /// The positions of the log's cursors. Maintained only with interest retention.
+    /// The positions of the log's cursors, if its policy asks for this index.
     pub(super) readers: BTreeSet<Reader>,
     pub(super) transactions: Option<Box<Transactions>>,
     /// Present only if the log has a byte limit and records.
@@ -701,7 +701,7 @@ impl<P: Location> Log<P> {
         after: Option<Offset>,
     ) -> Option<(Offset, Offset)> {
         let Extra { floors, readers, policy, .. } = self.extra_mut();
-        if policy.interest_based {
+        if policy.indexes_cursors {
             if let Some(before) = before {
                 readers.remove(&(before, name.clone()));
             }

@@ -26,8 +26,8 @@ use super::retention::{Changes, RetentionState};
 use super::{Location, State};
 use crate::conditions::{FailedCondition, Superseded};
 use crate::engine::{
-    Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, Producer, RefTarget,
-    StoredRecord, Subjects, SubmitError, WriteBatch, WriteMode,
+    Append, Appended, Body, Committed, LogId, Offset, Op, Producer, RefTarget, StoredRecord,
+    Subjects, SubmitError, WriteBatch, WriteMode,
 };
 use crate::format::batch::{self, BatchHeader};
 use crate::removals::{RemovalCounts, RemovalReason};
@@ -131,13 +131,11 @@ pub(super) struct PendingLog {
     batches: Vec<PlannedBatch>,
     /// Present only if the log has a retention policy.
     pub(super) limits: Option<Box<RetentionState>>,
-    /// The cursors that were moved or removed.
-    pub(super) cursors: HashMap<Bytes, Option<CursorState>>,
 }
 
 impl PendingLog {
     fn new(row: LogRow, limits: Option<Box<RetentionState>>) -> Self {
-        let (windows, cursors) = (HashMap::new(), HashMap::new());
+        let windows = HashMap::new();
         let (transactions, changes) = (HashMap::new(), Changes::default());
         let batches = Vec::new();
         Self {
@@ -149,7 +147,6 @@ impl PendingLog {
             changes,
             batches,
             limits,
-            cursors,
         }
     }
 }
@@ -295,10 +292,6 @@ impl<'a, P: Location> Planner<'a, P> {
                 | Op::UpdateRefs { queue: log, .. }
                     if self.row(log).is_none() => {}
                 Op::Cursor { name, log, state } => {
-                    // If the log does not exist, the operation can only be a removal.
-                    if self.row(log).is_some() {
-                        self.note_cursor(log, &name, state.as_ref());
-                    }
                     self.push_mutation(Mutation::Cursor { name, log, state });
                 }
                 Op::Settle { queue, queue_offsets } => {
@@ -896,7 +889,7 @@ impl<'a, P: Location> Planner<'a, P> {
     }
 
     /// Closes all open batches if any of them might contain a reference of `queue`.
-    pub(super) fn close_batches_referencing(&mut self, queue: LogId) {
+    fn close_batches_referencing(&mut self, queue: LogId) {
         if self.referenced_queues.contains(&queue) {
             self.close_all_batches();
         }

@@ -4,22 +4,17 @@
 //! uncommitted writes. The other limits are enforced once at the end of the group, with one trim
 //! and one delete per log, so that single records can still be combined into batches.
 
-use std::borrow::Cow;
-use std::collections::BTreeSet;
-use std::iter::successors;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 
-use bytes::Bytes;
 use hashbrown::HashMap;
 use model::subject::Subject;
 
-use super::log::Reader;
 use super::mutation::{LogRow, Mutation};
 use super::planner::{PendingLog, Planner};
 use super::size_index::SizeIndex;
 use super::subject_limit::PlannedHistories;
 use super::{Location, State};
-use crate::engine::{CursorState, LogId, Offset, RetentionPolicy};
+use crate::engine::{LogId, Offset, RetentionPolicy};
 use crate::ranges;
 use crate::removals::RemovalReason;
 use crate::sizes::{self, SizeRun};
@@ -33,11 +28,6 @@ pub(super) struct RetentionState {
     expired: Vec<Offset>,
     /// The deduplication ids that this group appends.
     dedup_ids: HashMap<u128, Offset>,
-    /// The cursor positions set in this group, for interest retention. Entries are stale if the
-    /// cursor moved again.
-    readers: BTreeSet<Reader>,
-    /// A lower bound on the positions of all cursors.
-    lowest: Reader,
 }
 
 impl RetentionState {
@@ -54,23 +44,12 @@ impl RetentionState {
     }
 
     fn new(policy: RetentionPolicy, counted_from: Offset) -> Self {
-        let (readers, lowest) = (BTreeSet::new(), Reader::default());
         Self {
             policy,
             histories: PlannedHistories::new(counted_from),
             expired: Vec::new(),
             dedup_ids: HashMap::new(),
-            readers,
-            lowest,
         }
-    }
-
-    /// Records a new cursor position.
-    fn note_reader(&mut self, reader: Reader) {
-        if reader < self.lowest {
-            self.lowest = reader.clone();
-        }
-        self.readers.insert(reader);
     }
 }
 
@@ -101,7 +80,6 @@ impl<P: Location> Planner<'_, P> {
     /// Plans a change of the retention policy.
     pub(super) fn set_policy(&mut self, log: LogId, policy: RetentionPolicy) {
         self.close_batch(log);
-        let readers = policy.interest_based.then(|| self.all_readers(log));
         self.delete_expired(log);
         self.usage.get_mut().remove(&log);
         let next = self.pending_log_mut(log).row.next;
@@ -110,90 +88,7 @@ impl<P: Location> Planner<'_, P> {
             limits.histories = PlannedHistories::new(next);
         }
         limits.policy = policy.clone();
-        (limits.readers, limits.lowest) = (readers.unwrap_or_default(), Reader::default());
-        if policy.interest_based {
-            self.expire_acked(log, Vec::new());
-        }
         self.push_mutation(Mutation::SetRetention { log, policy });
-    }
-
-    /// Records that a cursor is moved or removed.
-    pub(super) fn note_cursor(&mut self, log: LogId, name: &Bytes, state: Option<&CursorState>) {
-        let limits = self.pending_log_mut(log).limits.as_ref();
-        let interest_based = limits.is_some_and(|limits| limits.policy.interest_based);
-        let new = state
-            .filter(|_| interest_based)
-            .map(|state| state.acked_since(self.cursor(log, name).as_deref()));
-        let pending = self.pending_log_mut(log);
-        pending.cursors.insert(name.clone(), state.cloned());
-        if !interest_based {
-            return;
-        }
-        if let (Some(limits), Some(state)) = (&mut pending.limits, state) {
-            limits.note_reader((state.floor, name.clone()));
-        }
-        // Close the open batches first, because the cursor can acknowledge their records.
-        self.close_batch(log);
-        self.close_batches_referencing(log);
-        self.expire_acked(log, new.unwrap_or_default());
-    }
-
-    /// Returns the state of a cursor, including uncommitted changes.
-    fn cursor(&self, log: LogId, name: &Bytes) -> Option<Cow<'_, CursorState>> {
-        match self.pending_logs(log).find_map(|pending| pending.cursors.get(name)) {
-            Some(planned) => planned.as_ref().map(Cow::Borrowed),
-            None => self.state.cursors.get(name, log),
-        }
-    }
-
-    /// Collects the positions of all cursors on a log. They are not indexed until interest
-    /// retention is enabled.
-    fn all_readers(&self, log: LogId) -> BTreeSet<Reader> {
-        let moved = self.pending_logs(log).flat_map(|pending| &pending.cursors);
-        let moved = moved.filter_map(|(name, state)| Some((state.as_ref()?.floor, name.clone())));
-        self.state.readers(log).chain(moved).collect()
-    }
-
-    /// Iterates over the cursors on a log in the order of their planned floors, starting at `from`.
-    fn readers(
-        &self,
-        log: LogId,
-        from: &Reader,
-    ) -> impl Iterator<Item = (&Reader, Cow<'_, CursorState>)> {
-        let first = self.next_reader(log, Bound::Included(from));
-        let all = successors(first, move |last| self.next_reader(log, Bound::Excluded(*last)));
-        all.filter_map(move |reader| {
-            let state = self.cursor(log, &reader.1)?;
-            (state.floor == reader.0).then_some((reader, state))
-        })
-    }
-
-    /// Returns the first cursor position after the bound. The position can be stale.
-    fn next_reader(&self, log: LogId, from: Bound<&Reader>) -> Option<&Reader> {
-        let stored = self.state.existing(log).map(|log| &log.extra().readers);
-        let planned = self.limits(log).map(|limits| &limits.readers);
-        let (all, from) = (stored.into_iter().chain(planned), (from, Bound::Unbounded));
-        all.filter_map(|readers| readers.range::<Reader, _>(from).next()).min()
-    }
-
-    /// Plans the expiry of the records that all cursors have acknowledged, with the same result as
-    /// [`State::apply`]. `new` contains the offsets that one cursor has just acknowledged.
-    fn expire_acked(&mut self, log: LogId, new: Vec<Range<Offset>>) {
-        let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
-        let from = std::mem::take(&mut limits.lowest);
-        let mut readers = self.readers(log, &from).peekable();
-        let Some((lowest, _)) = readers.peek() else { return };
-        let lowest = Reader::clone(lowest);
-        let floor = lowest.0;
-        let new = ranges::from(&new, floor);
-        let removed = CursorState::acked_by_all(new, readers.map(|(_, state)| state));
-        if let Some(limits) = &mut self.pending_log_mut(log).limits {
-            limits.lowest = lowest;
-        }
-        self.count_removals(log, &removed, Some(RemovalReason::NoInterest));
-        self.note_delete(log, &removed);
-        // Emit the trim as its own mutation, because the log end can differ during replay.
-        self.trim(log, floor, Some(RemovalReason::NoInterest));
     }
 
     /// Records the parts of an append for the purpose of retention.
@@ -333,80 +228,6 @@ impl<P: Location> Planner<'_, P> {
         expired.sort_unstable();
         if !expired.is_empty() {
             self.delete(log, ranges::of(expired), None);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::engine::{Op, Subjects, WriteBatch, WriteMode};
-    use crate::state::mutation::BatchMeta;
-    use crate::state::planner::{PendingState, Plan, PlanStep};
-    use crate::suite::Generator;
-
-    const LOG: LogId = LogId(1);
-
-    /// Returns a state with one log of 100 records.
-    fn hundred_records() -> State<Bytes> {
-        let mut state = State::new();
-        state.apply(&Mutation::Log(LogRow::none(LOG)));
-        let meta = BatchMeta {
-            log: LOG,
-            base: 0,
-            last: 99,
-            max_timestamp_ms: 0,
-            appended_ms: 0,
-            is_copy: false,
-            subjects: Subjects::One(Subject::from_canonical("a".into()).unwrap()),
-            targets: Vec::new(),
-            producer: None,
-            dedup_ids: Vec::new(),
-            sizes: Vec::new(),
-        };
-        state.apply_batch(&meta, Bytes::from("a batch"));
-        state
-    }
-
-    /// Generates an operation, usually a cursor move whose floor grows with `round`.
-    fn any_op(random: &mut Generator, round: u64) -> Op {
-        if random.below(10) == 0 {
-            let (interest_based, max_records) = (random.below(3) > 0, Some(1_000));
-            let policy =
-                RetentionPolicy { interest_based, max_records, ..RetentionPolicy::default() };
-            return Op::SetRetention { log: LOG, policy };
-        }
-        let name = Bytes::copy_from_slice(&random.below(5).to_be_bytes());
-        let floor = round + random.below(9);
-        let acked = vec![floor + 1..floor + 3, floor + 5..floor + 6];
-        let state = CursorState { floor, acked, pending: Vec::new() };
-        Op::Cursor { name, log: LOG, state: (random.below(9) > 0).then_some(state) }
-    }
-
-    #[test]
-    fn pipelined_group_predicts_interest_expiry() {
-        for seed in 0..50 {
-            let (mut state, mut random) = (hundred_records(), Generator::new(seed));
-            let mut before: Option<(Plan, PendingState, u64)> = None;
-            for round in 0..60 {
-                let pending_state = before.as_ref().map(|(_, pending_state, _)| pending_state);
-                let mut planner = Planner::after(&state, 0, 0, pending_state);
-                let ops = (0..random.below(6)).map(|_| any_op(&mut random, round)).collect();
-                planner
-                    .submit(WriteBatch { ops, mode: WriteMode::Async })
-                    .expect("the write is valid");
-                let records = planner.records(LOG);
-                let (plan, pending_state) = planner.finish_with_pending();
-                let committed = before.replace((plan, pending_state, records));
-                let Some((plan, _, records)) = committed else { continue };
-                for step in &plan.steps {
-                    if let PlanStep::Mutation(mutation) = step {
-                        state.apply(mutation);
-                    }
-                }
-                let bounds = state.bounds(LOG).expect("the log exists");
-                assert_eq!(bounds.records, records, "seed {seed} round {round}");
-            }
         }
     }
 }

@@ -176,7 +176,7 @@ impl Generator {
         let max_records = some(50, 12);
         let max_bytes = some(100, 600).filter(|_| has_byte_limit(log));
         let max_per_subject = some(40, 3).and_then(|max| u32::try_from(max).ok());
-        let interest_based = some(30, 1).is_some();
+        let indexes_cursors = some(30, 1).is_some();
         let dedup_window_ms = some(30, 1).map_or(0, |_| u64::MAX >> 2);
         let reject = some(30, 1).is_some();
         let discard = if reject { DiscardPolicy::New } else { DiscardPolicy::Old };
@@ -185,7 +185,7 @@ impl Generator {
             max_bytes,
             max_per_subject,
             discard,
-            interest_based,
+            indexes_cursors,
             dedup_window_ms,
             ..RetentionPolicy::default()
         }

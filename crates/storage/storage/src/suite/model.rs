@@ -198,26 +198,6 @@ impl Model {
         }
     }
 
-    /// Applies interest retention by expiring the records that all cursors have acknowledged.
-    fn expire_acked(&mut self, id: LogId, new: &[Offset]) {
-        let cursors = self.cursors.iter().filter(|((_, cursor_log), _)| *cursor_log == id);
-        let states: Vec<_> = cursors.map(|(_, state)| state.clone()).collect();
-        let Some(log) = self.logs.get_mut(&id).filter(|log| log.policy.interest_based) else {
-            return;
-        };
-        let Some(floor) = states.iter().map(|state| state.floor).min() else { return };
-        let done = |at: &Offset| {
-            states.iter().all(|s| s.floor > *at || s.acked.iter().any(|range| range.contains(at)))
-        };
-        for at in new.iter().filter(|at| done(at)) {
-            if let Some(record) = log.records.get_mut(at) {
-                log.unpinned.insert(*at);
-                record.deleted |= *at >= log.first;
-            }
-        }
-        log.first = log.first.max(floor.min(log.next));
-    }
-
     fn op(&mut self, op: &Op, appended: &mut Vec<Appended>) -> Result<(), SubmitError> {
         match op {
             Op::CreateLog { log, mode, first } => self.create(*log, *mode, *first)?,
@@ -261,28 +241,16 @@ impl Model {
                     log.sizes.clear();
                 }
                 log.policy = policy.clone();
-                self.expire_acked(*id, &[]);
             }
             Op::Cursor { name, log, state } => {
                 let key = (name.clone(), *log);
                 match state {
                     Some(_) if self.log(*log).is_err() => {}
                     Some(state) => {
-                        let before = self.cursors.insert(key, state.clone());
-                        let known = before.as_ref().map(|before| before.acked.clone());
-                        let known = known.unwrap_or_default();
-                        let passed = before.map_or(state.floor, |before| before.floor)..state.floor;
-                        let is_new = |at: &Offset| !known.iter().any(|range| range.contains(at));
-                        // A range can span millions of offsets that a crash has skipped.
-                        let ranges = || state.acked.iter().chain([&passed]);
-                        let is_acked = |at: &Offset| ranges().any(|range| range.contains(at));
-                        let stored = self.log(*log)?.records.keys().copied();
-                        let new: Vec<_> = stored.filter(is_acked).filter(is_new).collect();
-                        self.expire_acked(*log, &new);
+                        self.cursors.insert(key, state.clone());
                     }
                     None => {
                         self.cursors.remove(&key);
-                        self.expire_acked(*log, &[]);
                     }
                 }
             }

@@ -1,11 +1,10 @@
-//! Conformance cases for pinned records: queues, cursors, dropped logs and interest retention.
+//! Conformance cases for pinned records: queues, cursors and dropped logs.
 
 use bytes::Bytes;
 
 use super::cases::{Case, LOG, READ, READ_PINNED, commit_ok, create, one, record, values};
 use crate::engine::{
-    Bounds, CursorState, Engine, LogId, Op, ReadError, RefTarget, Reference, RetentionPolicy,
-    WriteMode,
+    CursorState, Engine, LogId, Op, ReadError, RefTarget, Reference, RetentionPolicy, WriteMode,
 };
 
 pub(super) const ALL: &[Case] = &[
@@ -18,12 +17,8 @@ pub(super) const ALL: &[Case] = &[
     cursor_does_not_pin_unpinned_records,
     cursors_are_listed_by_name_and_log,
     memory_log_supports_references,
-    interest_expires_record_acked_in_same_write,
-    record_limit_excludes_acked_records,
-    interest_expires_records_when_last_cursor_is_removed,
-    interest_ignores_acknowledgement_order,
-    interest_counts_cursors_that_predate_the_policy,
-    interest_scales_to_thousands_of_cursors,
+    acked_offsets_are_those_of_all_cursors,
+    acked_offsets_include_cursors_that_predate_the_index,
 ];
 
 const QUEUE: LogId = LogId(20);
@@ -200,89 +195,31 @@ fn memory_log_supports_references(engine: &dyn Engine) {
     assert_eq!(read_pinned(engine, 0), None);
 }
 
-fn interest_retention(log: LogId, max_records: Option<u64>) -> Op {
-    let policy =
-        RetentionPolicy { interest_based: true, max_records, ..RetentionPolicy::default() };
-    Op::SetRetention { log, policy }
+fn index_cursors() -> Op {
+    let policy = RetentionPolicy { indexes_cursors: true, ..RetentionPolicy::default() };
+    Op::SetRetention { log: LOG, policy }
 }
 
-fn interest_expires_record_acked_in_same_write(engine: &dyn Engine) {
-    commit_ok(
-        engine,
-        [create(LOG), interest_retention(LOG, None), Op::Append(record(LOG, "a", "zero"))],
-    );
-    commit_ok(engine, [Op::Append(record(LOG, "a", "one")), cursor("c", LOG, Some(2))]);
-    let empty = Bounds { first: 2, contiguous_from: 2, end: 2, ..Bounds::default() };
-    assert_eq!(engine.bounds(LOG), Some(empty));
+fn acked_offsets_are_those_of_all_cursors(engine: &dyn Engine) {
+    commit_ok(engine, [create(LOG), index_cursors()]);
+    assert_eq!(engine.acked_offsets(LOG), None);
+
+    // Each cursor has also acknowledged the offset after its floor.
+    commit_ok(engine, [cursor("stuck", LOG, Some(0)), cursor("fast", LOG, Some(1))]);
+    assert_eq!(engine.acked_offsets(LOG), Some(Vec::new()));
+    commit_ok(engine, [cursor("fast", LOG, Some(2))]);
+    assert_eq!(engine.acked_offsets(LOG), Some(one(1)));
+
+    commit_ok(engine, [cursor("stuck", LOG, None)]);
+    assert_eq!(engine.acked_offsets(LOG), Some(vec![0..2, 3..4]));
+    commit_ok(engine, [cursor("fast", LOG, None)]);
+    assert_eq!(engine.acked_offsets(LOG), None);
 }
 
-fn record_limit_excludes_acked_records(engine: &dyn Engine) {
-    commit_ok(engine, [create(LOG), interest_retention(LOG, Some(3))]);
-    for value in ["zero", "one", "two"] {
-        commit_ok(engine, [Op::Append(record(LOG, "a", value))]);
-    }
-    // The cursor has acknowledged record 1, so one more record fits.
-    commit_ok(engine, [cursor("c", LOG, Some(0)), Op::Append(record(LOG, "a", "three"))]);
-    let visible = values(engine, LOG, 0, READ).into_iter().map(|(at, _)| at);
-    assert_eq!(visible.collect::<Vec<_>>(), [0, 2, 3]);
-}
+fn acked_offsets_include_cursors_that_predate_the_index(engine: &dyn Engine) {
+    commit_ok(engine, [create(LOG), cursor("slow", LOG, Some(1))]);
+    assert_eq!(engine.acked_offsets(LOG), Some(one(0)));
 
-fn interest_expires_records_when_last_cursor_is_removed(engine: &dyn Engine) {
-    commit_ok(engine, [create(LOG), interest_retention(LOG, None)]);
-    commit_ok(engine, ["zero", "one", "two"].map(|value| Op::Append(record(LOG, "a", value))));
-    commit_ok(engine, [cursor("away", LOG, Some(0)), cursor("there", LOG, Some(2))]);
-    assert_eq!(engine.bounds(LOG).map(|bounds| bounds.first), Some(0));
-    commit_ok(engine, [cursor("away", LOG, None)]);
-    assert_eq!(engine.bounds(LOG).map(|bounds| bounds.first), Some(2));
-}
-
-fn interest_ignores_acknowledgement_order(engine: &dyn Engine) {
-    for (log, names) in [(LOG, ["stuck", "fast"]), (OTHER, ["fast", "stuck"])] {
-        commit_ok(engine, [create(log), interest_retention(log, None)]);
-        commit_ok(engine, ["zero", "one", "two"].map(|value| Op::Append(record(log, "a", value))));
-        commit_ok(engine, names.map(|name| cursor(name, log, Some(0))));
-        // The stuck cursor has not acknowledged record 0.
-        for name in names {
-            commit_ok(engine, [cursor(name, log, Some(if name == "fast" { 2 } else { 0 }))]);
-        }
-        let visible: Vec<_> = values(engine, log, 0, READ).into_iter().map(|(at, _)| at).collect();
-        assert_eq!(visible, [0, 2], "{names:?}");
-    }
-}
-
-fn interest_counts_cursors_that_predate_the_policy(engine: &dyn Engine) {
-    commit_ok(engine, [create(LOG)]);
-    for value in ["zero", "one", "two"] {
-        commit_ok(engine, [Op::Append(record(LOG, "a", value))]);
-    }
-    commit_ok(engine, [cursor("slow", LOG, Some(1))]);
-    commit_ok(engine, [interest_retention(LOG, None), cursor("fast", LOG, Some(3))]);
-    assert_eq!(
-        engine.bounds(LOG).map(|bounds| bounds.first),
-        Some(1),
-        "the slow cursor keeps record 1 visible"
-    );
-}
-
-fn interest_scales_to_thousands_of_cursors(engine: &dyn Engine) {
-    commit_ok(engine, [create(LOG), interest_retention(LOG, None)]);
-    for value in ["zero", "one", "two"] {
-        commit_ok(engine, [Op::Append(record(LOG, "a", value))]);
-    }
-    // This would take minutes if each cursor update scanned all other cursors.
-    let all_at = |floor, settled| {
-        let state = CursorState { floor, acked: settled, pending: Vec::new() };
-        // Update the cursors in a scattered order, as session flushes do.
-        let names = (0..20_000_u32).map(|number| number.wrapping_mul(0x9e37_79b9).to_be_bytes());
-        let moves = names.map(|name| Op::Cursor {
-            name: Bytes::copy_from_slice(&name),
-            log: LOG,
-            state: Some(state.clone()),
-        });
-        commit_ok(engine, moves.collect::<Vec<_>>());
-        engine.bounds(LOG).map(|bounds| (bounds.first, bounds.records))
-    };
-    assert_eq!(all_at(0, Vec::new()), Some((0, 3)));
-    assert_eq!(all_at(0, one(1)), Some((0, 2)));
-    assert_eq!(all_at(2, Vec::new()), Some((2, 1)));
+    commit_ok(engine, [index_cursors(), cursor("fast", LOG, Some(3))]);
+    assert_eq!(engine.acked_offsets(LOG), Some(vec![0..1, 2..3]));
 }

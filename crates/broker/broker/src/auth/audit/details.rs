@@ -81,7 +81,7 @@ pub(crate) fn of_stream(old: Option<&Stream>, new: &Stream) -> String {
     found.add_set("filters", &old.map(filters).unwrap_or_default(), &filters(new));
     let retention = old.map_or_else(Retention::default, |old| old.retention.clone());
     compare!(found, retention, new.retention;
-        max_age_ms max_bytes max_records max_per_subject discard_new interest_based cleanup compaction
+        max_age_ms max_bytes max_records max_per_subject discard_new keep_unread cleanup compaction
         max_message_bytes max_pinned_bytes max_pinned_age_ms local_max_age_ms local_max_bytes);
     let no_rules = RecordRules::default();
     let [rules, new_rules] =

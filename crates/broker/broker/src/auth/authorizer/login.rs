@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use broker_api::{ConnId, RequestError};
+use broker_api::{ConnId, Limit, RequestError};
 use bytes::Bytes;
 use security::{AccessPolicy, Action, Bans, Decision, Identity, Quota, ResourceKind};
 
@@ -218,7 +218,7 @@ impl AuthState {
 
         let in_tenant = self.authenticated - u64::from(own.is_some()) - leaving;
         if is_reached(self.tenant_quota(&self.policy).connections, in_tenant) {
-            return Err(RequestError::Limit("connections per tenant"));
+            return Err(RequestError::Limit(Limit::ConnectionsPerTenant));
         }
 
         if let Some(user) = &identity.account_user {
@@ -226,14 +226,14 @@ impl AuthState {
             let own_kind = self.connections.get(&conn).and_then(ConnectionAuth::account_kind);
             let in_account = self.account_connections[kind] - u64::from(own_kind == Some(kind));
             if is_reached(user.max_connections, in_account) {
-                return Err(RequestError::Limit("connections per account"));
+                return Err(RequestError::Limit(Limit::ConnectionsPerAccount));
             }
         }
 
         let connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
         let of_user = connected - u64::from(own.as_ref() == Some(&identity.user)) - leaving;
         if is_reached(quota.connections, of_user) {
-            return Err(RequestError::Limit("connections per user"));
+            return Err(RequestError::Limit(Limit::ConnectionsPerUser));
         }
         Ok(())
     }

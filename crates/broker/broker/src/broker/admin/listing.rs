@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    BindTarget, Binding, ConnId, Durability, ExchangeDeclaration, Message, Now, QueueStatus,
-    RequestError, Retention,
+    BindTarget, Binding, ConnId, Durability, ExchangeDeclaration, Limit, Message, Now, QueueStatus,
+    RequestError, Retention, StreamOptions,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -85,9 +85,8 @@ pub struct StreamSummary {
     pub internal: bool,
     /// The filters of a stream, or the subject of a view.
     pub filters: Vec<Filter>,
-    /// The exchange on which its filters that start with `$` capture. It identifies the protocol
-    /// that has configured the stream.
-    pub private_exchange: Option<Exchange>,
+    /// The settings other than the limits.
+    pub options: Arc<StreamOptions>,
     /// The retention settings.
     pub retention: Retention,
     /// The durability, or `None` for a view.
@@ -201,7 +200,7 @@ impl BrokerHandle {
                         .map(|log| bounds(log).unwrap_or_default())
                         .collect(),
                     durability: Some(stream.durability).filter(|_| !is_view),
-                    private_exchange: stream.options.private_exchange.clone(),
+                    options: stream.options,
                     name: stream.name,
                     internal: stream.internal,
                     filters: stream.filters,
@@ -217,7 +216,7 @@ impl BrokerHandle {
                     name,
                     internal: false,
                     filters,
-                    private_exchange: None,
+                    options: Arc::default(),
                     retention: Retention::default(),
                     durability: None,
                     partitions: vec![Bounds { first, end, ..Bounds::default() }],
@@ -368,7 +367,7 @@ impl BrokerHandle {
                 logs.extend(BrowsedPartition::all(&state.catalog, permit));
             }
             if logs.len() > LOGS_MAX {
-                return Err(RequestError::Limit("partitions searched per filter"));
+                return Err(RequestError::Limit(Limit::PartitionsSearchedPerFilter));
             }
         }
         logs.sort_unstable();

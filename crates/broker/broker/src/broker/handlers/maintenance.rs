@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use broker_api::BlockedReason;
 use model::budget::MemoryClass;
 use storage::{EngineStats, Op, ReadError, SubmitError, WriteMode};
 
@@ -20,7 +21,7 @@ use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
 use crate::limits::LimitEvent;
-use crate::limits::resources::{STORAGE_FAILED, log_blocked_change, stored_bytes};
+use crate::limits::resources::{log_blocked_change, stored_bytes};
 use crate::pins::{PinEvent, scan};
 use crate::publish::pending::PendingFlush;
 use crate::request_context::RequestContext;
@@ -103,7 +104,9 @@ impl BrokerState {
         let reason = resources.blocked_reason();
         if reason != self.blocked_reason {
             // Writes also fail when a leader steps down. A replica logs its real failures itself.
-            if reason != Some(STORAGE_FAILED) || !cx.shared.shards.shard_channels.is_cluster() {
+            if reason != Some(BlockedReason::StorageFailed)
+                || !cx.shared.shards.shard_channels.is_cluster()
+            {
                 log_blocked_change(
                     &cx.shared.tenant,
                     self.blocked_reason,
@@ -324,16 +327,21 @@ impl CursorHandler<'_> {
 
     /// Records the contents of a flush, so that they can be retried if it fails.
     pub(crate) fn pending_flush(&self, ops: &[Op]) -> PendingFlush {
-        let (mut sessions, mut queues) = (Vec::new(), Vec::new());
+        let mut sessions = Vec::new();
+        let mut logs = std::collections::BTreeSet::new();
+        let mut queues = Vec::new();
         for op in ops {
-            if let Op::Cursor { name, .. } = op {
+            if let Op::Cursor { name, log, .. } = op {
+                if self.consumers.waits_for_sessions(*log) {
+                    logs.insert(*log);
+                }
                 sessions.extend(name[..].try_into().map(SessionId::from_be_bytes));
             } else {
                 queues.push(op.clone());
             }
         }
         sessions.dedup();
-        PendingFlush { flush: self.sessions.last_flush(), sessions, queues }
+        PendingFlush { flush: self.sessions.last_flush(), sessions, logs, queues }
     }
 
     /// Handles the result of a flush. After a failure, its contents join a later flush.
@@ -344,6 +352,10 @@ impl CursorHandler<'_> {
         error: Option<&SubmitError>,
     ) {
         self.sessions.on_flushed(flush.flush, &flush.sessions, error.is_none());
+        for log in &flush.logs {
+            self.consumers.on_cursors_changed(cx, *log);
+        }
+
         let Some(error) = error else { return };
         if !flush.queues.is_empty() {
             self.queues.failed_flushes().fetch_sub(1, Ordering::Release);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    AttachSession, ConnId, DeliveryTag, DetachSession, Notice, PutSessionState, Reply,
+    AttachSession, ConnId, DeliveryTag, DetachSession, Limit, Notice, PutSessionState, Reply,
     RequestError, SessionAttached, SessionClaim,
 };
 use bytes::Bytes;
@@ -130,16 +130,16 @@ impl SessionHandler<'_> {
                 cx.now.instant,
             )
         {
-            return cx.reject(reply_to, RequestError::Limit("connects per minute of a client"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::ConnectsPerMinute));
         }
         let limit = cx.shared.authorizer.quota(conn).sessions;
         let owned = user.and_then(|user| self.sessions.count_of_user(&user));
         if is_more && limit.zip(owned).is_some_and(|(limit, owned)| owned >= limit) {
-            return cx.reject(reply_to, RequestError::Limit("sessions per user"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::SessionsPerUser));
         }
         let all = cx.shared.authorizer.tenant_quota().sessions;
         if known.is_none() && all.is_some_and(|limit| self.sessions.len() as u64 >= limit) {
-            return cx.reject(reply_to, RequestError::Limit("sessions per tenant"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::SessionsPerTenant));
         }
         // A durable session is admitted once, when it becomes durable.
         let was_durable = known.and_then(|id| self.sessions.get(id)).map(|s| s.expiry.is_durable());

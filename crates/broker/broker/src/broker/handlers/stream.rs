@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    Alter, Declared, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError, Retention,
-    StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
+    Alter, Declared, Limit, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError,
+    Retention, StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
 };
 use bytes::Bytes;
 use catalog::memory::{options_memory, stream_memory, view_memory};
@@ -154,7 +154,7 @@ impl StreamHandler<'_> {
                     .collect()
             }
             Some(streams) if streams.len() > DESCRIBE_MAX => {
-                return cx.reject(reply_to, RequestError::Limit("streams per request"));
+                return cx.reject(reply_to, RequestError::Limit(Limit::StreamsPerRequest));
             }
             Some(streams) => streams
                 .into_iter()
@@ -169,7 +169,7 @@ impl StreamHandler<'_> {
                                 describe_permission((Action::Describe, ResourceKind::Stream, name)),
                             );
                         } else if let RequestError::Limit(limit) = error {
-                            model::reached_limits::report(limit);
+                            model::reached_limits::report(limit.name());
                         }
                         error_status(stream, error)
                     }
@@ -229,7 +229,7 @@ impl StreamHandler<'_> {
     ) -> Result<StreamOrView, RequestError> {
         if let Some(view) = find_filter_view(self.catalog, stream) {
             return match view.logs.is_empty() {
-                true => Err(RequestError::Limit("partitions per view; create the view again")),
+                true => Err(RequestError::Limit(Limit::PartitionsPerExistingView)),
                 false => Ok(StreamOrView::Stream(view.clone())),
             };
         }
@@ -754,10 +754,9 @@ pub(super) fn inherited_retention() -> Retention {
 }
 
 /// Returns `true` if the settings suit the default stream. It holds unrelated subjects, so it
-/// cannot be compacted, follow the interest of consumers, or limit the size of messages.
+/// cannot be compacted or limit the size of messages.
 fn has_only_limits(retention: &Retention) -> bool {
     !retention.cleanup.compacts()
-        && !retention.interest_based
         && retention.max_message_bytes.is_none()
         && retention
             .rules

@@ -43,7 +43,7 @@ pub(crate) fn home_setting(stream: &Stream) -> Option<&'static str> {
         // A relay log cannot count the records of a subject, and a partition cannot reject
         // records that the home has acknowledged.
         (options.discard_new_per_subject, needs_home!("rejecting messages per subject")),
-        (stream.retention.interest_based, needs_home!("interest-based retention")),
+        (stream.retention.keep_unread, needs_home!("interest retention without discard_unread")),
     ];
     settings.into_iter().find_map(|(is_set, text)| is_set.then_some(text))
 }

@@ -175,6 +175,10 @@ macro_rules! delegate_lookups {
             self.inner.cursors(from, limit)
         }
 
+        fn acked_offsets(&self, log: storage::LogId) -> Option<Vec<std::ops::Range<u64>>> {
+            self.inner.acked_offsets(log)
+        }
+
         fn refs(&self, queue: storage::LogId, from: u64, limit: usize) -> Vec<storage::Reference> {
             self.inner.refs(queue, from, limit)
         }

@@ -81,13 +81,90 @@ fn record_at_the_delivery_limit_stays_in_the_stream() {
     }
 }
 
+/// Returns an interest stream that keeps unread records. It has a limit, under which other interest
+/// streams remove such records in their own commit.
+fn keeping_unread() -> Jobs {
+    let retention = Retention { keep_unread: true, max_records: Some(99), ..Retention::default() };
+    Jobs::on(TestBroker::new(), retention, Consumption::Interest)
+}
+
+/// Starts a durable session that reads the whole stream.
+fn add_session(jobs: &mut Jobs, conn: ConnId, name: &str) {
+    jobs.broker.attach(conn, name, false, 10);
+    jobs.broker.subscribe(conn, 1, "jobs/#", true);
+}
+
+/// Acknowledges the deliveries of a session that have these indexes.
+fn session_ack(jobs: &mut Jobs, conn: ConnId, indexes: &[usize]) {
+    let deliveries = jobs.broker.take_deliveries(conn);
+    let tags = indexes.iter().map(|index| deliveries[*index].tag.unwrap()).collect();
+    let settle = broker_api::Settle { tags, outcome: broker_api::Settlement::Ack };
+    jobs.broker.request(conn, broker_api::SessionRequest::Settle(settle));
+}
+
 #[test]
-fn cursor_interest_counts_a_shared_consumer() {
-    let retention = Retention { interest_based: true, ..Retention::default() };
-    let mut jobs = Jobs::on(TestBroker::new(), retention, Consumption::Limits);
+fn interest_stream_keeps_a_record_until_its_sessions_and_consumers_acknowledge() {
+    let mut jobs = keeping_unread();
+    add_session(&mut jobs, conn(3), "one");
+    add_session(&mut jobs, conn(4), "two");
+    jobs.put("c", ConsumerConfig { is_stored: false, ..config() }).unwrap();
+    jobs.publish_many(4);
+
+    jobs.pull("c", 4);
+    jobs.ack("c", [1, 2, 3]);
+    session_ack(&mut jobs, conn(3), &[0, 2, 3]);
+    assert_eq!(stored(&mut jobs), [0, 1, 2, 3]);
+    session_ack(&mut jobs, conn(4), &[0, 1, 3]);
+    assert_eq!(stored(&mut jobs), [0, 1, 2]);
+    jobs.ack("c", [0]);
+    assert_eq!(stored(&mut jobs), [1, 2]);
+}
+
+#[test]
+fn interest_stream_keeps_unread_records_for_their_first_stored_consumer() {
+    let mut jobs = keeping_unread();
+    jobs.publish("a b a");
+    jobs.put("memory", ConsumerConfig { is_stored: false, ..config() }).unwrap();
+    jobs.pull("memory", 3);
+    jobs.ack("memory", [0, 1, 2]);
+    assert_eq!(stored(&mut jobs), [0, 1, 2]);
+
+    jobs.put("a", filtered(&["jobs/a"])).unwrap();
+    assert_eq!(jobs.pull("a", 2), [0, 2]);
+    jobs.ack("a", [2]);
+    assert_eq!(stored(&mut jobs), [0, 1]);
+}
+
+#[test]
+fn interest_stream_waits_for_an_offline_session_until_it_ends() {
+    let mut jobs = keeping_unread();
+    add_session(&mut jobs, conn(3), "away");
+    jobs.broker.disconnect(conn(3));
     jobs.put("c", config()).unwrap();
-    jobs.publish_many(3);
-    jobs.pull("c", 3);
-    jobs.ack("c", [0, 1]);
-    assert_eq!(stored(&mut jobs), [2]);
+    jobs.publish_many(2);
+    jobs.pull("c", 2);
+    jobs.ack("c", [0]);
+    assert_eq!(stored(&mut jobs), [0, 1]);
+
+    let mut jobs = jobs.restarted();
+    assert_eq!(stored(&mut jobs), [0, 1]);
+    jobs.broker.attach(conn(3), "away", true, 10);
+    jobs.advance(1_000);
+    assert_eq!(stored(&mut jobs), [1]);
+}
+
+#[test]
+fn offline_session_gets_the_records_that_an_interest_stream_has_discarded() {
+    let mut jobs = stream(Consumption::Interest);
+    add_session(&mut jobs, conn(3), "away");
+    jobs.broker.disconnect(conn(3));
+    jobs.put("a", filtered(&["jobs/a"])).unwrap();
+    jobs.publish("a b");
+    jobs.pull("a", 1);
+    jobs.ack("a", [0]);
+    assert!(stored(&mut jobs).is_empty());
+
+    let mut jobs = jobs.restarted();
+    jobs.broker.attach(conn(3), "away", false, 10);
+    assert_eq!(jobs.broker.take_deliveries(conn(3)).len(), 2);
 }

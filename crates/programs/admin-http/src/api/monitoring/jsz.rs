@@ -3,8 +3,7 @@
 use admin_api::Code;
 use axum::response::Response;
 use broker_api::{
-    ConsumerName, ConsumerOperation, Durability, InspectStreams, ReadRequest, Reply, Request,
-    StreamDetail, StreamDetails, StreamSelector,
+    Call, ConsumerName, Durability, InspectStreams, StreamDetail, StreamDetails, StreamSelector,
 };
 use driver::read_clocks;
 use serde::{Deserialize, Serialize};
@@ -137,8 +136,8 @@ impl Stream {
         let mut has_more = is_set(&query.consumers) && details.contents.consumers > 0;
         while has_more {
             let skip = self.consumer_detail.len();
-            let list = ConsumerOperation::List { skip, limit: 256, exact: true };
-            let page = match consumers::operate(cx, consumer_name.clone(), list).await {
+            let list = |partition| Call::list_consumers(partition, skip, 256, true);
+            let page = match consumers::call_consumer(cx, consumer_name.clone(), list).await {
                 // The stream was deleted meanwhile.
                 Err(error) if error.is(Code::NotFound) => break,
                 other => other?,
@@ -169,11 +168,7 @@ pub(super) async fn show(
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip: jsz.streams, limit: 1024 };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        let Reply::StreamDetails(page) =
-            cx.request(Request::Read(ReadRequest::Inspect(inspect))).await?
-        else {
-            return Err(HttpError::unexpected_reply());
-        };
+        let page = cx.request(Call::inspect_streams(inspect)).await?;
         if with_streams && page.total > LISTED_MAX as u64 {
             let text = format!("cannot list more than {LISTED_MAX} streams");
             return Err(HttpError::invalid(text).hint("GET /api/v1/streams lists all streams"));

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use super::{LISTED_MAX, timestamp};
 use crate::api::extract::PlainQuery;
 use crate::api::{ApiContext, ApiResult};
-use node::registry::leaf_links::links;
 
 /// The query of `/leafz`. The parameters of nats-server are rejected.
 #[derive(Debug, Deserialize)]
@@ -20,7 +19,7 @@ pub(super) struct LeafzQuery {}
 
 pub(super) async fn show(cx: ApiContext, _: PlainQuery<LeafzQuery>) -> ApiResult<Json<Value>> {
     let services = cx.require_describe("connections")?;
-    let mut all = links().all();
+    let mut all = services.state.leaf_links.all();
     all.retain(|link| cx.includes_tenant(&link.tenant));
     let listed: Vec<_> = all.iter().take(LISTED_MAX).map(|link| view(link)).collect();
     Ok(Json(json!({

@@ -2,8 +2,8 @@
 
 use admin_api::StoredObject;
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, Publish, PurgeSelector, PurgeStream, ReadRequest,
-    RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
+    Call, FoundRecord, FoundRecords, GetRecords, Publish, PurgeSelector, PurgeStream,
+    RecordSelector, Request, RequestError, StreamViolation, WriteRequest,
 };
 use driver::read_clocks;
 use model::filter::Filter;
@@ -70,11 +70,6 @@ impl ObjectStore {
         Ok(Self { cx, bucket: bucket_name(bucket)? })
     }
 
-    /// Sends a request to the broker.
-    async fn request(&self, request: Request) -> ApiResult<Reply> {
-        self.cx.client().request(request).await.map_err(|error| self.cx.explain(error.into()))
-    }
-
     fn name_bucket(&self, error: HttpError) -> HttpError {
         error.for_resource("bucket", self.bucket.as_str())
     }
@@ -87,11 +82,8 @@ impl ObjectStore {
     ) -> ApiResult<FoundRecords> {
         let (stream, max_bytes) = (self.bucket.stream_ref(), 256 << 10);
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
-        let reply = self.request(Request::Read(ReadRequest::Records(get))).await;
-        let Reply::Records(found) = reply.map_err(|error| self.name_bucket(error))? else {
-            return Err(HttpError::unexpected_reply());
-        };
-        Ok(found)
+        let reply = self.cx.request(Call::get_records(get)).await;
+        reply.map_err(|error| self.name_bucket(error))
     }
 
     /// Returns the subject of an object's metadata.
@@ -115,7 +107,7 @@ impl ObjectStore {
 
     /// Stores a record and returns its offset.
     async fn append(&self, publish: Publish) -> ApiResult<u64> {
-        let Reply::Stored(stored) = self.request(Request::Publish(publish)).await? else {
+        let Some(stored) = self.cx.request(Call::publish_captured(publish)).await? else {
             let text = "its stream does not capture the subjects of an object store";
             return Err(HttpError::conflict(text));
         };
@@ -131,7 +123,7 @@ impl ObjectStore {
     async fn purge(&self, subject: &Subject, below: Option<u64>) -> ApiResult<()> {
         let selector = PurgeSelector::Matching { filter: Filter::literal(subject), below, keep: 0 };
         let purge = PurgeStream { stream: self.bucket.stream_ref(), partition: 0, selector };
-        let reply = self.request(Request::Write(WriteRequest::Purge(purge))).await;
+        let reply = self.cx.request(Request::Write(WriteRequest::Purge(purge))).await;
         reply.map(drop).map_err(|error| self.name_bucket(error))
     }
 

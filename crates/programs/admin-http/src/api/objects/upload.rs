@@ -72,7 +72,7 @@ impl Upload {
             self.status.objects.count_upload(result.is_ok());
             result
         });
-        task.await.map_err(|_| HttpError::unexpected_reply())?
+        task.await.map_err(|_| HttpError::internal())?
     }
 
     async fn store_object(&self, body: Body) -> ApiResult<StoredObject> {
@@ -86,9 +86,9 @@ impl Upload {
             store.check_purge(&meta_subject).await?;
         }
         let mut random = [0; 16];
-        getrandom::fill(&mut random).map_err(|_| HttpError::unexpected_reply())?;
+        getrandom::fill(&mut random).map_err(|_| HttpError::internal())?;
         let nuid = format!("{:032X}", u128::from_be_bytes(random));
-        let subject = store.bucket.chunk_subject(&nuid).ok_or_else(HttpError::unexpected_reply)?;
+        let subject = store.bucket.chunk_subject(&nuid).ok_or_else(HttpError::internal)?;
         let chunk_bytes = self.chunk_bytes()?;
         let mut meta = ObjectMeta {
             name: self.name.clone(),
@@ -152,7 +152,7 @@ impl Upload {
             let appends = chunks.into_iter().map(|chunk| self.store.append_chunk(subject, chunk));
             let offsets = join_all(appends).await.into_iter().collect::<ApiResult<Vec<_>>>()?;
             if !offsets.is_sorted() {
-                return Err(HttpError::unexpected_reply());
+                return Err(HttpError::internal());
             }
             meta.chunks += offsets.len() as u64;
             meta.size += bytes;

@@ -76,7 +76,7 @@ pub(super) async fn commit_change<T: Send + 'static>(
 }
 
 /// Checks whether a user has a permission, and returns the deciding grant.
-#[route(post, "/access-checks")]
+#[route(post, "/access-checks", AnsweredBy::Home)]
 async fn check(
     cx: ApiContext,
     Body(request): Body<AccessCheck>,

@@ -89,7 +89,7 @@ pub(super) fn wait_of(query: WaitQuery) -> ApiResult<Duration> {
 }
 
 /// Lists the agents that the caller can describe, ordered by name.
-#[route(get, "/agents")]
+#[route(get, "/agents", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Agent>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
@@ -98,21 +98,21 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Agent>>
 }
 
 /// Registers or updates an agent from an A2A agent card or the simple form.
-#[route(post, "/agents")]
+#[route(post, "/agents", AnsweredBy::Home)]
 async fn register(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResult<Json<Agent>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.register(&caller, document).await)
 }
 
 /// Returns an agent.
-#[route(get, "/agents/{name}")]
+#[route(get, "/agents/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Agent>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.agent(&caller, &name).await)
 }
 
 /// Deregisters an agent. Its queued tasks fail, and its mailbox stays.
-#[route(delete, "/agents/{name}")]
+#[route(delete, "/agents/{name}", AnsweredBy::Home)]
 async fn deregister(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.deregister(&caller, &name);
@@ -120,7 +120,7 @@ async fn deregister(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Statu
 }
 
 /// Searches agents by capability, by words or by meaning.
-#[route(get, "/agent-search")]
+#[route(get, "/agent-search", AnsweredBy::Home)]
 async fn search(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<AgentQuery>,
@@ -130,7 +130,7 @@ async fn search(
 }
 
 /// Lists the tools that the caller can describe, ordered by name.
-#[route(get, "/agent-tools")]
+#[route(get, "/agent-tools", AnsweredBy::Home)]
 async fn list_tools(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Tool>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
@@ -139,14 +139,14 @@ async fn list_tools(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<T
 }
 
 /// Registers or updates a tool.
-#[route(post, "/agent-tools")]
+#[route(post, "/agent-tools", AnsweredBy::Home)]
 async fn register_tool(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResult<Json<Tool>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.register_tool(&caller, document).await)
 }
 
 /// Deregisters a tool. Its queued tasks fail, and its mailbox stays.
-#[route(delete, "/agent-tools/{name}")]
+#[route(delete, "/agent-tools/{name}", AnsweredBy::Home)]
 async fn deregister_tool(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.deregister_tool(&caller, &name);
@@ -155,7 +155,7 @@ async fn deregister_tool(cx: ApiContext, Path(name): Path<String>) -> ApiResult<
 
 /// Lists the tasks that the caller can read, newest first. `match` applies to the name of the agent,
 /// tool or capability. A page has at most 100 tasks.
-#[route(get, "/agent-tasks")]
+#[route(get, "/agent-tasks", AnsweredBy::Home)]
 async fn list_tasks(
     cx: ApiContext,
     request: ListQuery<AgentTaskFilter>,
@@ -185,7 +185,7 @@ async fn list_tasks(
 
 /// Invokes an agent or a tool. The response does not wait for the result. The headers
 /// `Idempotency-Key` and `traceparent` can replace those fields.
-#[route(post, "/agent-tasks")]
+#[route(post, "/agent-tasks", AnsweredBy::Home)]
 async fn invoke(
     cx: ApiContext,
     headers: HeaderMap,
@@ -199,7 +199,7 @@ async fn invoke(
 }
 
 /// Returns a task with its input, its history and its result.
-#[route(get, "/agent-tasks/{id}")]
+#[route(get, "/agent-tasks/{id}", AnsweredBy::Home)]
 async fn show_task(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -213,14 +213,14 @@ async fn show_task(
 }
 
 /// Cancels a task and removes it from the agent's mailbox.
-#[route(post, "/agent-tasks/{id}/cancel")]
+#[route(post, "/agent-tasks/{id}/cancel", AnsweredBy::Home)]
 async fn cancel_task(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<AgentTask>> {
     let (agents, caller) = open(&cx).await?;
     audited(&cx, format!("cancel task {id}"), agents.cancel(&caller, &id)).await
 }
 
 /// Answers the question of a task's agent. The response does not wait for the result.
-#[route(post, "/agent-tasks/{id}/input")]
+#[route(post, "/agent-tasks/{id}/input", AnsweredBy::Home)]
 async fn answer_task(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -232,7 +232,7 @@ async fn answer_task(
 }
 
 /// Starts a new task with the target and the input of one that has ended.
-#[route(post, "/agent-tasks/{id}/retry")]
+#[route(post, "/agent-tasks/{id}/retry", AnsweredBy::Home)]
 async fn retry_task(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<AgentTask>> {
     let (agents, caller) = open(&cx).await?;
     let retried = audited(&cx, format!("retry task {id}"), agents.retry(&caller, &id));

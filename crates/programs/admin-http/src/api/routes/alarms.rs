@@ -8,7 +8,7 @@ define_routes!(list);
 
 /// Lists the active alarms and the last 256 cleared ones, newest first. `match` applies to the
 /// kind.
-#[route(get, "/alarms")]
+#[route(get, "/alarms", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery<AlarmFilter>) -> ApiResult<Json<Page<Alarm>>> {
     let alarms = cx.require_describe("alarms")?.monitor.alarms.all();
     let paginator = Paginator::of(request.page)?;

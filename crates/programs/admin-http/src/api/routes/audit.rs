@@ -11,7 +11,7 @@ define_routes!(list);
 
 /// Lists changes, reads of messages, logins and denials, oldest first unless `reverse` is set. `match`
 /// applies to the action. A request in a named tenant gets only the events of that tenant.
-#[route(get, "/audit")]
+#[route(get, "/audit", AnsweredBy::Meta)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<AuditFilter>,

@@ -2,34 +2,22 @@
 
 use std::sync::Arc;
 
-use admin_api::{Backup, BackupOperation, BackupOperationState, Code, NewBackup, Page, PageQuery};
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Backup, BackupOperation, BackupOperationState, NewBackup};
 use storage_object::backup::{
     BackupError, BackupKind, BackupRequest, Backups, OperationState, OperationStatus,
 };
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
-use node::registry::object_storage;
+use super::prelude::*;
 
 /// The area of `admin` grants.
 const AREA: &str = "backups";
 
 type Started = ApiResult<(StatusCode, Json<BackupOperation>)>;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, create))
-        .routes(routes!(remove))
-        .routes(routes!(verify))
-        .routes(routes!(operation))
-}
+define_routes!(list, create, remove, verify, operation);
 
-fn configured() -> Option<&'static Arc<Backups>> {
-    object_storage::configured()?.backups.as_ref()
+fn configured(cx: &ApiContext) -> Option<Arc<Backups>> {
+    cx.status().state.object_storage.backups.clone()
 }
 
 fn not_configured() -> HttpError {
@@ -38,10 +26,10 @@ fn not_configured() -> HttpError {
 }
 
 /// Reads the list of backups from their store. It is empty if none is configured.
-async fn all() -> ApiResult<Vec<Backup>> {
-    let Some(backups) = configured() else { return Ok(Vec::new()) };
-    let listed = tokio::task::spawn_blocking(|| backups.repository().list()).await;
-    let listed = listed.map_err(|_| HttpError::unexpected_reply())?.map_err(|error| {
+async fn all(cx: &ApiContext) -> ApiResult<Vec<Backup>> {
+    let Some(backups) = configured(cx) else { return Ok(Vec::new()) };
+    let listed = tokio::task::spawn_blocking(move || backups.repository().list()).await;
+    let listed = listed.map_err(|_| HttpError::internal())?.map_err(|error| {
         HttpError::new(Code::Unavailable, format!("failed to list the backups: {error}"))
     })?;
     let items = listed.into_iter().map(|(id, summary)| {
@@ -61,51 +49,35 @@ async fn all() -> ApiResult<Vec<Backup>> {
 }
 
 /// Lists the complete backups, oldest first.
-#[utoipa::path(
-    get,
-    path = "/backups",
-    params(PageQuery),
-    responses((status = 200, body = Page<Backup>))
-)]
+#[route(get, "/backups", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Backup>>> {
     cx.require_describe(AREA)?;
     let paginator = Paginator::of(request.page)?;
     let is_listed = |backup: &Backup| backup.id > paginator.after && paginator.matches(&backup.id);
-    Ok(Json(paginator.first(all().await?.into_iter().filter(is_listed), |one| one.id.clone())))
+    Ok(Json(paginator.first(all(&cx).await?.into_iter().filter(is_listed), |one| one.id.clone())))
 }
 
 /// Starts a backup that contains every message that was acknowledged before this request.
-#[utoipa::path(
-    post,
-    path = "/backups",
-    request_body = NewBackup,
-    responses((status = 202, body = BackupOperation))
-)]
+#[route(post, "/backups", AnsweredBy::Meta, status = 202, body = BackupOperation)]
 async fn create(cx: ApiContext, Body(options): Body<NewBackup>) -> Started {
     let services = cx.require_alter(AREA)?;
-    let source = node::cluster::backup::source(cx.status().cluster_source(), &services.engine);
-    let source = source.ok_or_else(not_configured)?;
+    let source = services.backup_source.clone().ok_or_else(not_configured)?;
     let kind = if options.full { BackupKind::Full } else { BackupKind::Incremental };
     start(&cx, BackupRequest::Create { source, kind, cluster_id: services.cluster_id.clone() })
         .await
 }
 
 /// Starts to read all data of a backup and to verify its checksums.
-#[utoipa::path(
-    post,
-    path = "/backups/{id}/verify",
-    params(("id" = String, Path, description = "The backup's id.")),
-    responses((status = 202, body = BackupOperation))
-)]
+#[route(post, "/backups/{id}/verify", AnsweredBy::Meta, status = 202, body = BackupOperation)]
 async fn verify(cx: ApiContext, Path(id): Path<String>) -> Started {
     start(&cx, BackupRequest::Verify(existing(&cx, id).await?)).await
 }
 
 /// Starts to delete a backup, and the data that no other backup needs.
-#[utoipa::path(
+#[route(
     delete,
-    path = "/backups/{id}",
-    params(("id" = String, Path, description = "The backup's id.")),
+    "/backups/{id}",
+    AnsweredBy::Meta,
     responses((status = 202, body = BackupOperation))
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> Started {
@@ -113,10 +85,10 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> Started {
 }
 
 /// Returns the running operation on backups, or else the last one since the server started.
-#[utoipa::path(get, path = "/backup-operation", responses((status = 200, body = BackupOperation)))]
+#[route(get, "/backup-operation", AnsweredBy::Meta)]
 async fn operation(cx: ApiContext) -> ApiResult<Json<BackupOperation>> {
     cx.require_describe(AREA)?;
-    let status = configured().and_then(|backups| backups.status());
+    let status = configured(&cx).and_then(|backups| backups.status());
     let none = || HttpError::new(Code::NotFound, "this node has run no operation on backups");
     Ok(Json(view(status.ok_or_else(none)?)))
 }
@@ -124,14 +96,14 @@ async fn operation(cx: ApiContext) -> ApiResult<Json<BackupOperation>> {
 /// Authorizes a change of a backup, and checks that it exists.
 async fn existing(cx: &ApiContext, id: String) -> ApiResult<String> {
     cx.require_alter(AREA)?;
-    match all().await?.iter().any(|backup| backup.id == id) {
+    match all(cx).await?.iter().any(|backup| backup.id == id) {
         true => Ok(id),
         false => Err(HttpError::not_found("backup", &id)),
     }
 }
 
 async fn start(cx: &ApiContext, request: BackupRequest) -> Started {
-    let backups = configured().ok_or_else(not_configured)?;
+    let backups = configured(cx).ok_or_else(not_configured)?;
     let status = backups.start(request, driver::read_clocks().unix_ms).map_err(|error| {
         let is_busy = matches!(error, BackupError::Refused(_));
         HttpError::new(if is_busy { Code::Conflict } else { Code::Unavailable }, error.to_string())

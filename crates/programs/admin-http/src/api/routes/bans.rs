@@ -21,7 +21,7 @@ fn read(id: &str) -> ApiResult<BanTarget> {
 }
 
 /// Lists the active bans, ordered by id.
-#[route(get, "/bans")]
+#[route(get, "/bans", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Ban>>> {
     let bans = cx.require_describe(AREA)?.broker.bans();
     let now = read_clocks().unix_ms;
@@ -31,7 +31,12 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Ban>>> 
 }
 
 /// Creates or replaces a ban, and disconnects the matching clients.
-#[route(put, "/bans/{id}", id = "`user:NAME`, `client:NAME` or `address:ADDRESS`.")]
+#[route(
+    put,
+    "/bans/{id}",
+    AnsweredBy::Meta,
+    id = "`user:NAME`, `client:NAME` or `address:ADDRESS`."
+)]
 async fn put(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -53,7 +58,7 @@ async fn put(
 }
 
 /// Deletes a ban.
-#[route(delete, "/bans/{id}")]
+#[route(delete, "/bans/{id}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let who = read(&id)?;

@@ -11,12 +11,12 @@ use serde::Deserialize;
 
 use super::prelude::*;
 use crate::ServerStatus;
-use crate::api::ROOT;
 use crate::api::RequestLimits;
 use crate::api::encoding::text;
 use crate::api::objects::download;
 use crate::api::objects::store::{ObjectStore, bucket_name};
 use crate::api::objects::upload::Upload;
+use crate::api::{ROOT, RouteGroup};
 use crate::erased_handler::erased;
 use node::registry::protocols::objects::{BucketName, STREAM_PREFIX};
 
@@ -26,11 +26,12 @@ const LIST_BATCH: u32 = 256;
 define_routes!(list, show, create, remove, list_objects, get_object, put_object, remove_object);
 
 /// Returns the route for object names with unescaped slashes, which OpenAPI cannot describe.
-pub(in crate::api) fn nested_names() -> Router<Arc<ServerStatus>> {
+pub(in crate::api) fn nested_names() -> RouteGroup {
     let methods = axum::routing::get(erased!(get_object))
         .put(erased!(put_object))
         .delete(erased!(remove_object));
-    Router::new().route(&format!("{ROOT}/buckets/{{bucket}}/objects/{{name}}/{{*rest}}"), methods)
+    let path = format!("{ROOT}/buckets/{{bucket}}/objects/{{name}}/{{*rest}}");
+    (AnsweredBy::Home, Router::new().route(&path, methods))
 }
 
 /// The path of an object.
@@ -72,7 +73,7 @@ fn find(cx: &ApiContext, bucket: &BucketName) -> ApiResult<Bucket> {
 }
 
 /// Lists the buckets that the caller can see, ordered by name.
-#[route(get, "/buckets")]
+#[route(get, "/buckets", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Bucket>>> {
     let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
     let scan = |after: &[u8], limit| {
@@ -88,13 +89,13 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Bucket>
 }
 
 /// Returns a bucket.
-#[route(get, "/buckets/{bucket}")]
+#[route(get, "/buckets/{bucket}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(bucket): Path<String>) -> ApiResult<Json<Bucket>> {
     find(&cx, &bucket_name(&bucket)?).map(Json)
 }
 
 /// Creates a bucket. To change its limits later, change those of its stream.
-#[route(put, "/buckets/{bucket}", status = 201)]
+#[route(put, "/buckets/{bucket}", AnsweredBy::Home, status = 201)]
 async fn create(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -110,7 +111,7 @@ async fn create(
 }
 
 /// Deletes a bucket with all its objects.
-#[route(delete, "/buckets/{bucket}")]
+#[route(delete, "/buckets/{bucket}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let delete = Request::Stream(StreamRequest::Delete(bucket_name(&name)?.stream_ref()));
     cx.request(delete).await.map_err(|error| error.for_resource("bucket", &name))?;
@@ -118,14 +119,14 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Lists the objects of a bucket, ordered by the time of their last change.
-#[route(get, "/buckets/{bucket}/objects", body = Page<StoredObject>)]
+#[route(get, "/buckets/{bucket}/objects", AnsweredBy::Home, body = Page<StoredObject>)]
 async fn list_objects(
     cx: ApiContext,
     Path(bucket): Path<String>,
     request: ListQuery,
 ) -> ApiResult<Response> {
     let (paginator, store) = (Paginator::of(request.page)?, ObjectStore::new(cx, &bucket)?);
-    let filter = store.bucket.meta_filter().ok_or_else(HttpError::unexpected_reply)?;
+    let filter = store.bucket.meta_filter().ok_or_else(HttpError::internal)?;
     let permit = store.cx.page_permit().await;
     let (mut offset, mut budget) = (paginator.number_after()?, paginator.budget());
     let (mut items, mut bytes) = (Vec::new(), 0);
@@ -158,6 +159,7 @@ async fn list_objects(
 #[route(
     get,
     "/buckets/{bucket}/objects/{name}",
+    AnsweredBy::Home,
     responses(
         (status = 200, description = "The object.", content_type = "application/octet-stream"),
         (status = 206, description = "The range.", content_type = "application/octet-stream")
@@ -178,6 +180,7 @@ async fn get_object(
 #[route(
     put,
     "/buckets/{bucket}/objects/{name}",
+    AnsweredBy::Home,
     request_body(content_type = "application/octet-stream")
 )]
 async fn put_object(
@@ -194,7 +197,7 @@ async fn put_object(
 }
 
 /// Deletes an object.
-#[route(delete, "/buckets/{bucket}/objects/{name}")]
+#[route(delete, "/buckets/{bucket}/objects/{name}", AnsweredBy::Home)]
 async fn remove_object(cx: ApiContext, Path(path): Path<ObjectPath>) -> ApiResult<StatusCode> {
     let (store, name) = path.open(cx)?;
     store.delete(&name).await?;

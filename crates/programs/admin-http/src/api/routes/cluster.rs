@@ -38,7 +38,7 @@ impl FromRequestParts<Arc<ServerStatus>> for Caller {
 
 /// Returns the cluster as this node sees it, also without a quorum. Like all requests under
 /// `/cluster`, it accepts the header `Cluster-Secret` instead of credentials.
-#[route(get, "/cluster")]
+#[route(get, "/cluster", AnsweredBy::Node)]
 async fn show(Caller { status, mut parts }: Caller) -> ApiResult<Json<Cluster>> {
     let Some(front) = status.cluster.get() else {
         let cx = ApiContext::from_request_parts(&mut parts, &status).await?;
@@ -75,14 +75,14 @@ async fn execute(caller: Caller, change: String, operation: Operation) -> ApiRes
 }
 
 /// Founds a cluster on this node, with the data that it has. A local caller needs no credentials.
-#[route(post, "/cluster/init")]
+#[route(post, "/cluster/init", AnsweredBy::Node)]
 async fn initialize(caller: Caller) -> ApiResult<StatusCode> {
     let change = "initialize cluster".to_owned();
     execute(caller, change, Operation::Initialize).await
 }
 
 /// Makes this node join the cluster of another node. A local caller needs no credentials.
-#[route(post, "/cluster/join")]
+#[route(post, "/cluster/join", AnsweredBy::Node)]
 async fn join(
     caller: Caller,
     Body(ClusterJoin { address }): Body<ClusterJoin>,
@@ -93,7 +93,7 @@ async fn join(
 
 /// Moves the clients, the leaders and the data shards away from a node. It becomes not ready. The
 /// request first waits until the node can be stopped without losing a quorum.
-#[route(post, "/cluster/nodes/{name}/drain")]
+#[route(post, "/cluster/nodes/{name}/drain", AnsweredBy::Node)]
 async fn drain(
     caller: Caller,
     Path(node): Path<String>,
@@ -104,21 +104,21 @@ async fn drain(
 }
 
 /// Ends the draining of a node.
-#[route(post, "/cluster/nodes/{name}/resume")]
+#[route(post, "/cluster/nodes/{name}/resume", AnsweredBy::Node)]
 async fn resume(caller: Caller, Path(node): Path<String>) -> ApiResult<StatusCode> {
     let change = format!("resume node {node}");
     execute(caller, change, Operation::Resume { node }).await
 }
 
 /// Moves the data shards away from a node, and removes it from the cluster.
-#[route(delete, "/cluster/nodes/{name}")]
+#[route(delete, "/cluster/nodes/{name}", AnsweredBy::Node)]
 async fn remove(caller: Caller, Path(node): Path<String>) -> ApiResult<StatusCode> {
     let change = format!("remove node {node}");
     execute(caller, change, Operation::Remove { node }).await
 }
 
 /// Replaces a node with one that has joined.
-#[route(post, "/cluster/nodes/{name}/replace")]
+#[route(post, "/cluster/nodes/{name}/replace", AnsweredBy::Node)]
 async fn replace(
     caller: Caller,
     Path(old): Path<String>,
@@ -129,7 +129,7 @@ async fn replace(
 }
 
 /// Adds a data shard, and waits until it is active. During a removal, it keeps that shard instead.
-#[route(post, "/cluster/shards")]
+#[route(post, "/cluster/shards", AnsweredBy::Node)]
 async fn add_shard(caller: Caller) -> ApiResult<StatusCode> {
     execute(caller, "add shard".to_owned(), Operation::AddShard).await
 }
@@ -138,6 +138,7 @@ async fn add_shard(caller: Caller) -> ApiResult<StatusCode> {
 #[route(
     delete,
     "/cluster/shards/{shard}",
+    AnsweredBy::Node,
     params(("shard" = u16, Path, description = "The shard's id."))
 )]
 async fn remove_shard(caller: Caller, Path(shard): Path<String>) -> ApiResult<StatusCode> {
@@ -146,7 +147,7 @@ async fn remove_shard(caller: Caller, Path(shard): Path<String>) -> ApiResult<St
 }
 
 /// Makes another node the leader of a shard.
-#[route(post, "/cluster/transfer-leader")]
+#[route(post, "/cluster/transfer-leader", AnsweredBy::Node)]
 async fn transfer_leader(
     caller: Caller,
     Body(ClusterTransfer { node, shard }): Body<ClusterTransfer>,

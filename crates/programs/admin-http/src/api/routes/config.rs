@@ -13,7 +13,7 @@ const AREA: &str = "config";
 define_routes!(list, change, reload, history, roll_back);
 
 /// Lists all configuration keys, ordered by name.
-#[route(get, "/config")]
+#[route(get, "/config", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<ConfigKey>>> {
     let manager = &cx.require_describe(AREA)?.config;
     let paginator = Paginator::of(request.page)?;
@@ -70,7 +70,7 @@ fn view(change: HistoryEntry) -> ConfigChange {
 
 /// Changes dynamic keys. The values take effect immediately and override the configuration file,
 /// also after a restart. Returns the latest change.
-#[route(patch, "/config")]
+#[route(patch, "/config", AnsweredBy::Meta)]
 async fn change(
     cx: ApiContext,
     Body(ConfigValues(values)): Body<ConfigValues>,
@@ -84,7 +84,7 @@ async fn change(
 
 /// Reloads the configuration file and the certificates, like SIGHUP. An invalid file changes
 /// nothing.
-#[route(post, "/config/reload")]
+#[route(post, "/config/reload", AnsweredBy::Meta)]
 async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     let manager = cx.require_alter(AREA)?.config.clone();
     let audited = cx.begin_server_audit("reload configuration".to_owned())?;
@@ -97,7 +97,7 @@ async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
 
 /// Lists the last 1,000 changes made through the API, oldest first. `match` applies to the changed
 /// keys.
-#[route(get, "/config/history")]
+#[route(get, "/config/history", AnsweredBy::Meta)]
 async fn history(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<ConfigChange>>> {
     let manager = &cx.require_describe(AREA)?.config;
     let paginator = Paginator::of(request.page)?;
@@ -108,7 +108,7 @@ async fn history(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Conf
 }
 
 /// Rolls the configuration back to an earlier change, as a new change. Returns the latest change.
-#[route(post, "/config/rollback")]
+#[route(post, "/config/rollback", AnsweredBy::Meta)]
 async fn roll_back(
     cx: ApiContext,
     Body(ConfigRollback { to }): Body<ConfigRollback>,

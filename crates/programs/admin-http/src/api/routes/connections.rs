@@ -101,7 +101,7 @@ impl<'a> ConnectionScan<'a> {
 
 /// Lists the open connections of all tenants, or of the selected tenant. `match` applies to the
 /// client id.
-#[route(get, "/connections")]
+#[route(get, "/connections", AnsweredBy::Meta)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<ConnectionFilter, SortQuery>,
@@ -229,7 +229,7 @@ async fn scan_page(
 }
 
 /// Returns a connection, with its channels if it has any.
-#[route(get, "/connections/{id}")]
+#[route(get, "/connections/{id}", AnsweredBy::ShardOfConnection)]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Connection>> {
     let services = cx.require_describe(AREA)?;
     let own = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
@@ -266,7 +266,12 @@ pub(super) async fn find(
 }
 
 /// Disconnects a client. To prevent it from reconnecting, disable its user or ban it.
-#[route(delete, "/connections/{id}", description = "The connection is being closed.")]
+#[route(
+    delete,
+    "/connections/{id}",
+    AnsweredBy::ShardOfConnection,
+    description = "The connection is being closed."
+)]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let services = cx.require_alter(AREA)?;
     let none = || HttpError::not_found("connection", &id);

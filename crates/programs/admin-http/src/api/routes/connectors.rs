@@ -24,35 +24,35 @@ const KIND: RuleKind = RuleKind::Connector;
 define_routes!(list, show, put, delete, pause, resume, replay, promote, copy_schemas, test);
 
 /// Lists the connectors, ordered by name.
-#[route(get, "/connectors")]
+#[route(get, "/connectors", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<StreamTaskStatus>>> {
     cx.require_describe(AREA)?;
     rules::list(&cx, KIND, request).await
 }
 
 /// Returns the status and the definition of a connector.
-#[route(get, "/connectors/{name}")]
+#[route(get, "/connectors/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_describe(AREA)?;
     Ok(rules::status(&*rules::find(&cx, KIND, &name).await?).await)
 }
 
 /// Deletes a connector that was created at run time, with its position.
-#[route(delete, "/connectors/{name}")]
+#[route(delete, "/connectors/{name}", AnsweredBy::Home)]
 async fn delete(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(DEFINITIONS)?;
     rules::delete(&cx, KIND, &name).await
 }
 
 /// Pauses a connector until it is resumed, also across restarts.
-#[route(post, "/connectors/{name}/pause")]
+#[route(post, "/connectors/{name}/pause", AnsweredBy::Home)]
 async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, true).await
 }
 
 /// Resumes a connector at its stored position.
-#[route(post, "/connectors/{name}/resume")]
+#[route(post, "/connectors/{name}/resume", AnsweredBy::Home)]
 async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, false).await
@@ -60,7 +60,7 @@ async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 
 /// Starts to give a connector those of its dead letters that no earlier replay has covered. No other
 /// subscriber gets them.
-#[route(post, "/connectors/{name}/replay")]
+#[route(post, "/connectors/{name}/replay", AnsweredBy::Home)]
 async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(DEFINITIONS)?;
     rules::replay(&cx, KIND, &name).await
@@ -68,7 +68,7 @@ async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 
 /// Makes the topics of a Kafka source with `keep_offsets` writable, after a last copy of their configs,
 /// groups and schemas. Repeat the request while it fails with `pending`.
-#[route(post, "/connectors/{name}/promote")]
+#[route(post, "/connectors/{name}/promote", AnsweredBy::Home)]
 async fn promote(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -82,7 +82,7 @@ async fn promote(
 }
 
 /// Copies the schemas of a connector's `schema_registry` with their ids. Repeat it while it is `pending`.
-#[route(post, "/connectors/{name}/copy-schemas")]
+#[route(post, "/connectors/{name}/copy-schemas", AnsweredBy::Home)]
 async fn copy_schemas(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(DEFINITIONS)?;
     let rule = rules::find_own(&cx, KIND, &name, "copy the schemas of").await?;
@@ -150,7 +150,7 @@ impl LocalRegistry for CallerRegistry<'_> {
 }
 
 /// Creates or replaces a connector, which then has the caller's permissions. A change keeps the position.
-#[route(put, "/connectors/{name}")]
+#[route(put, "/connectors/{name}", AnsweredBy::Home)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -180,6 +180,7 @@ async fn read_definition(
 #[route(
     post,
     "/connectors/{name}/test",
+    AnsweredBy::Home,
     name = "The connector's name. With a definition, the connector need not exist."
 )]
 async fn test(
@@ -201,7 +202,7 @@ async fn test(
                 let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
                 rules::authorize(&cx, &compiled).await?;
                 let Compiled::Connector(draft) = compiled else {
-                    return Err(HttpError::unexpected_reply());
+                    return Err(HttpError::internal());
                 };
                 Arc::from(draft)
             }

@@ -1,52 +1,32 @@
 //! `/consumers/{stream}/{name}/config`: creates and changes JetStream consumers.
 
 use admin_api::{ConsumerQuery, ConsumerSettings};
-use serde_json::{Value, json};
 
 use super::consumers::name_of;
 use super::prelude::*;
 use crate::api::encoding::text;
 use crate::api::jetstream::JetStreamConsumer;
+use node::registry::protocols::jetstream_admin::Action;
 
 /// The two ways to give the filters, of which a configuration can have only one.
 const FILTER_FIELDS: [&str; 2] = ["filter_subject", "filter_subjects"];
 
 define_routes!(show, create, update);
 
-/// Returns the configuration in the description of a consumer.
-fn settings_of(mut info: Value) -> ApiResult<ConsumerSettings> {
-    let config = info.get_mut("config").map(Value::take).unwrap_or_default();
-    serde_json::from_value(config).map_err(|_| HttpError::unexpected_reply())
-}
-
-async fn put(
-    cx: &ApiContext,
-    consumer: &JetStreamConsumer,
-    action: &str,
-    config: ConsumerSettings,
-) -> ApiResult<Json<ConsumerSettings>> {
-    // The JetStream API would replace another name silently.
-    if config.0.get("name").is_some_and(|name| !name.is_null() && *name != consumer.name) {
-        return Err(HttpError::invalid("the name in the configuration differs from the path"));
-    }
-    let body = json!({ "stream_name": consumer.stream, "config": config, "action": action });
-    settings_of(consumer.call(cx, "CREATE", &body).await?).map(Json)
-}
-
 /// Returns the configuration of a JetStream consumer.
-#[route(get, "/consumers/{stream}/{name}/config")]
+#[route(get, "/consumers/{stream}/{name}/config", AnsweredBy::Home)]
 async fn show(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
     PlainQuery(query): PlainQuery<ConsumerQuery>,
 ) -> ApiResult<Json<ConsumerSettings>> {
     let (consumer, _) = JetStreamConsumer::find(&cx, name_of(names, query)).await?;
-    settings_of(consumer.call(&cx, "INFO", &Value::Null).await?).map(Json)
+    consumer.settings(&cx).await.map(Json)
 }
 
 /// Creates a durable JetStream consumer, by default with the `ack_policy` `explicit`. An existing
 /// consumer is left unchanged if its configuration is equal, and is a conflict otherwise.
-#[route(put, "/consumers/{stream}/{name}/config")]
+#[route(put, "/consumers/{stream}/{name}/config", AnsweredBy::Home)]
 async fn create(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -70,12 +50,12 @@ async fn create(
     for (field, default) in [("durable_name", consumer.name.as_str()), ("ack_policy", "explicit")] {
         config.0.entry(field.to_owned()).or_insert_with(|| default.into());
     }
-    put(&cx, &consumer, "create", config).await
+    consumer.put(&cx, Action::Create, config).await.map(Json)
 }
 
 /// Changes fields of the configuration of a JetStream consumer, which keeps its position. `null`
 /// restores the default of a field. The start, the acknowledgement policy and the mode are permanent.
-#[route(patch, "/consumers/{stream}/{name}/config")]
+#[route(patch, "/consumers/{stream}/{name}/config", AnsweredBy::Home)]
 async fn update(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -83,10 +63,10 @@ async fn update(
     Body(changes): Body<ConsumerSettings>,
 ) -> ApiResult<Json<ConsumerSettings>> {
     let (consumer, _) = JetStreamConsumer::find(&cx, name_of(names, query)).await?;
-    let mut config = settings_of(consumer.call(&cx, "INFO", &Value::Null).await?)?;
+    let mut config = consumer.settings(&cx).await?;
     if FILTER_FIELDS.iter().any(|field| changes.0.contains_key(*field)) {
         config.0.retain(|field, _| !FILTER_FIELDS.contains(&field.as_str()));
     }
     config.0.extend(changes.0);
-    put(&cx, &consumer, "update", config).await
+    consumer.put(&cx, Action::Update, config).await.map(Json)
 }

@@ -3,8 +3,8 @@
 use admin_api::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery};
 use broker::{ConsumerKey, StreamSummary};
 use broker_api::{
-    ConsumerError, ConsumerName, ConsumerOperation, ConsumerPage, ConsumerRequest, ConsumerStatus,
-    DeliveryMode, Reply, Request, RequestError,
+    Call, ConsumerError, ConsumerName, ConsumerOperation, ConsumerRequest, ConsumerStatus,
+    DeliveryMode, Request, RequestError,
 };
 use bytes::Bytes;
 use driver::read_clocks;
@@ -20,32 +20,44 @@ const STREAMS_PER_STEP: usize = 250;
 
 define_routes!(list, show, remove, pause, resume);
 
-/// Runs an operation. The page is empty if the operation has no result.
+/// Executes the call that `build` makes for a consumer, and names the consumer in an error.
+pub(in crate::api) async fn call_consumer<T>(
+    cx: &ApiContext,
+    consumer: ConsumerName,
+    build: impl FnOnce(ConsumerName) -> Call<T>,
+) -> ApiResult<T> {
+    let label = format!("{}/{}", text(&consumer.stream), text(&consumer.name));
+    cx.request(build(consumer)).await.map_err(|error| {
+        if error.cause() == Some(&RequestError::Consumer(ConsumerError::NotFound)) {
+            HttpError::not_found("consumer", &label)
+        } else {
+            error.for_resource("consumer", &label)
+        }
+    })
+}
+
+/// Runs an operation that has no result.
 pub(in crate::api) async fn operate(
     cx: &ApiContext,
     consumer: ConsumerName,
     operation: ConsumerOperation,
-) -> ApiResult<ConsumerPage> {
-    let label = format!("{}/{}", text(&consumer.stream), text(&consumer.name));
-    let request = Request::Consumer(Box::new(ConsumerRequest { consumer, operation }));
-    match cx.request(request).await {
-        Ok(Reply::Consumers(page)) => Ok(page),
-        Ok(_) => Ok(ConsumerPage::default()),
-        Err(error) if error.cause() == Some(&RequestError::Consumer(ConsumerError::NotFound)) => {
-            Err(HttpError::not_found("consumer", &label))
-        }
-        Err(error) => Err(error.for_resource("consumer", &label)),
-    }
+) -> ApiResult<()> {
+    let build =
+        |consumer| Call::from(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })));
+    call_consumer(cx, consumer, build).await.map(drop)
 }
 
-/// Runs an operation whose result is the consumer.
-async fn describe(
+async fn describe(cx: &ApiContext, consumer: ConsumerName) -> ApiResult<Consumer> {
+    Ok(view(&call_consumer(cx, consumer, Call::describe_consumer).await?))
+}
+
+async fn set_pause(
     cx: &ApiContext,
     consumer: ConsumerName,
-    operation: ConsumerOperation,
+    until_ms: Option<i64>,
 ) -> ApiResult<Consumer> {
-    let status = operate(cx, consumer, operation).await?.consumers.pop();
-    status.as_ref().map(view).ok_or_else(HttpError::unexpected_reply)
+    let pause = |consumer| Call::pause_consumer(consumer, until_ms);
+    Ok(view(&call_consumer(cx, consumer, pause).await?))
 }
 
 fn view(status: &ConsumerStatus) -> Consumer {
@@ -128,8 +140,8 @@ impl PageBuilder<'_> {
         let mut skip = 0;
         loop {
             // Only the consumers on the page are counted exactly, because that can read the log.
-            let list = ConsumerOperation::List { skip, limit: usize::MAX, exact: false };
-            let page = operate(self.cx, partition.clone(), list).await?;
+            let list = |partition| Call::list_consumers(partition, skip, usize::MAX, false);
+            let page = call_consumer(self.cx, partition.clone(), list).await?;
             skip += page.consumers.len();
             let is_last = page.consumers.is_empty() || skip >= page.total;
             for ConsumerStatus { consumer, config, .. } in page.consumers {
@@ -142,7 +154,7 @@ impl PageBuilder<'_> {
                 if self.items.len() == self.paginator.limit {
                     return Ok(true);
                 }
-                match describe(self.cx, consumer.clone(), ConsumerOperation::Describe).await {
+                match describe(self.cx, consumer.clone()).await {
                     Ok(item) => self.items.push(item),
                     Err(error) if error.is(Code::NotFound) => {}
                     Err(error) => return Err(error),
@@ -209,7 +221,7 @@ pub(in crate::api) async fn page(
 
 /// Lists the JetStream consumers that the caller can see, ordered by stream, partition and name.
 /// `match` applies to the consumer's name.
-#[route(get, "/consumers")]
+#[route(get, "/consumers", AnsweredBy::Home)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<ConsumerFilter>,
@@ -219,21 +231,21 @@ async fn list(
 }
 
 /// Returns a shared consumer with its pending and unacknowledged counts.
-#[route(get, "/consumers/{stream}/{name}")]
+#[route(get, "/consumers/{stream}/{name}", AnsweredBy::Home)]
 async fn show(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
     PlainQuery(query): PlainQuery<ConsumerQuery>,
 ) -> ApiResult<Json<Consumer>> {
     let name = name_of(names, query);
-    let consumer = describe(&cx, name.clone(), ConsumerOperation::Describe).await?;
+    let consumer = describe(&cx, name.clone()).await?;
     let partition = Some((name.stream, name.partition));
     let key = ConsumerKey { kind: ConsumerKey::CONSUMER, name: name.name, partition };
     Ok(Json(Consumer { clients: super::members::of(&cx, key).await?, ..consumer }))
 }
 
 /// Stops the deliveries of a shared consumer. Acknowledgements are still accepted.
-#[route(post, "/consumers/{stream}/{name}/pause")]
+#[route(post, "/consumers/{stream}/{name}/pause", AnsweredBy::Home)]
 async fn pause(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -245,17 +257,17 @@ async fn pause(
         return Err(HttpError::invalid("duration_ms must be between 1 ms and 100 years"));
     }
     let until_ms = read_clocks().unix_ms.saturating_add_unsigned(duration_ms);
-    describe(&cx, name_of(names, query), ConsumerOperation::Pause(Some(until_ms))).await.map(Json)
+    set_pause(&cx, name_of(names, query), Some(until_ms)).await.map(Json)
 }
 
 /// Ends the pause of a shared consumer.
-#[route(post, "/consumers/{stream}/{name}/resume")]
+#[route(post, "/consumers/{stream}/{name}/resume", AnsweredBy::Home)]
 async fn resume(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
     PlainQuery(query): PlainQuery<ConsumerQuery>,
 ) -> ApiResult<Json<Consumer>> {
-    let consumer = describe(&cx, name_of(names, query), ConsumerOperation::Pause(None)).await?;
+    let consumer = set_pause(&cx, name_of(names, query), None).await?;
     if consumer.stopped {
         let Consumer { stream, name, .. } = consumer;
         let text =
@@ -267,7 +279,7 @@ async fn resume(
 }
 
 /// Deletes a shared consumer with its position.
-#[route(delete, "/consumers/{stream}/{name}")]
+#[route(delete, "/consumers/{stream}/{name}", AnsweredBy::Home)]
 async fn remove(
     cx: ApiContext,
     Path(names): Path<(String, String)>,

@@ -57,7 +57,7 @@ pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<Daily
 
 /// Lists the usage of each tenant per day, ordered by day and name. It includes deleted tenants and the
 /// current day. With a `Tenant` header, only that tenant is listed.
-#[route(get, "/usage/daily")]
+#[route(get, "/usage/daily", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery<DayRange>) -> ApiResult<Json<Page<DailyUsage>>> {
     let tenants = cx.require_describe("usage")?.tenants.clone();
     let pattern = request.page.query.pattern.clone();

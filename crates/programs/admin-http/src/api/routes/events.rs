@@ -40,7 +40,14 @@ const PING_EVERY: u64 = 10;
 define_routes!(events);
 
 /// Streams events over a WebSocket as JSON frames.
-#[route(get, "/events", status = 101, description = "Each frame is an `Event`.", body = Event)]
+#[route(
+    get,
+    "/events",
+    AnsweredBy::HomeForTail,
+    status = 101,
+    description = "Each frame is an `Event`.",
+    body = Event
+)]
 async fn events(
     mut cx: ApiContext,
     PlainQuery(request): PlainQuery<EventQuery>,

@@ -1,23 +1,20 @@
 //! `/exchanges` and `/bindings`.
 
 #[cfg(feature = "standard")]
-use std::sync::Arc;
-
-#[cfg(feature = "standard")]
 use admin_api::ExchangeSpec;
 use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, SortQuery, SortedPage};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broker::{Fields, Page as BrokerPage};
 use broker_api::{
-    BindTarget, Delete, ExchangeDeclaration, MessageMeter, QueueRequest, Reply, Request,
+    BindTarget, Call, Delete, ExchangeDeclaration, MessageMeter, QueueRequest, Request,
 };
 use bytes::{Buf, BufMut, Bytes};
 use model::filter::{Filter, WildcardScope};
 
 use super::prelude::*;
 #[cfg(feature = "standard")]
-use crate::api::declarations;
+use crate::api::declarations::Declarations;
 use crate::api::encoding::{Spelling, binding_filter, queue_key, queue_name, text};
 use crate::api::pagination::meter_figure;
 use node::registry::protocols;
@@ -76,7 +73,7 @@ fn view(cx: &ApiContext, exchange: &ExchangeDeclaration) -> Exchange {
 }
 
 /// Lists the exchanges that the caller can see, ordered by name.
-#[route(get, "/exchanges")]
+#[route(get, "/exchanges", AnsweredBy::Home)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
@@ -91,7 +88,7 @@ async fn list(
 }
 
 /// Returns an exchange.
-#[route(get, "/exchanges/{name}")]
+#[route(get, "/exchanges/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchange>> {
     describe(&cx, &name).await.map(Json)
 }
@@ -99,29 +96,26 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchan
 /// Creates an exchange. An existing exchange is left unchanged if its settings are equal, and is a
 /// conflict otherwise.
 #[cfg(feature = "standard")]
-#[route(put, "/exchanges/{name}")]
+#[route(put, "/exchanges/{name}", AnsweredBy::Home)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
     Body(to): Body<ExchangeSpec>,
 ) -> ApiResult<Json<Exchange>> {
-    let cx = Arc::new(cx);
-    declarations::exchange(cx.clone(), &name, &to).await?;
+    Declarations::new(&cx)?.exchange(&name, &to).await?;
     describe(&cx, &name).await.map(Json)
 }
 
 async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Exchange> {
-    let request =
-        Request::Queue(QueueRequest::DescribeExchange(Bytes::copy_from_slice(name.as_bytes())));
-    let found = cx.request(request).await.map_err(|error| error.for_resource("exchange", name))?;
-    let Reply::Exchange(status) = found else { return Err(HttpError::unexpected_reply()) };
+    let request = Call::describe_exchange(Bytes::copy_from_slice(name.as_bytes()));
+    let status = cx.request(request).await.map_err(|error| error.for_resource("exchange", name))?;
     let mut unroutable_keys = super::tenant::unroutable_keys(cx);
     unroutable_keys.retain(|key| key.exchange == name);
     Ok(Exchange { unroutable_keys, ..view(cx, &status.declaration) })
 }
 
 /// Deletes an exchange and its bindings.
-#[route(delete, "/exchanges/{name}")]
+#[route(delete, "/exchanges/{name}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let destroy =
         Delete::Exchange { name: Bytes::copy_from_slice(name.as_bytes()), if_unused: false };
@@ -131,7 +125,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Lists the bindings, ordered by destination, with bindings to queues first.
-#[route(get, "/bindings")]
+#[route(get, "/bindings", AnsweredBy::Home)]
 async fn bindings(
     cx: ApiContext,
     request: ListQuery<BindingFilter, SortQuery>,
@@ -167,14 +161,16 @@ async fn bindings(
 
 /// Binds a queue to a filter, so that it receives the matching messages of all protocols, or binds a
 /// queue or an exchange to a source exchange.
-#[route(post, "/bindings", status = 201)]
+#[route(post, "/bindings", AnsweredBy::Home, status = 201)]
 async fn bind(
     cx: ApiContext,
     Body(to): Body<BindingSpec>,
 ) -> ApiResult<(StatusCode, Json<Binding>)> {
     #[cfg(feature = "standard")]
-    if to.source.is_some() && to.filter.is_none() {
-        let binding = declarations::binding(Arc::new(cx), to).await?;
+    if let Some(source) = &to.source
+        && to.filter.is_none()
+    {
+        let binding = Declarations::new(&cx)?.binding(source, &to).await?;
         return Ok((StatusCode::CREATED, Json(binding_view(&binding))));
     }
     let has_source_fields = to.source.is_some()
@@ -203,7 +199,7 @@ async fn bind(
 }
 
 /// Deletes a binding.
-#[route(delete, "/bindings/{id}")]
+#[route(delete, "/bindings/{id}", AnsweredBy::Home)]
 async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let key = parse_id(&id)?;
     let found = cx.with_handle(|handle, conn| handle.binding(conn, &key));

@@ -6,13 +6,13 @@ use std::sync::LazyLock;
 use admin_api::{ConsumerKind, Group, GroupOffset};
 use broker::Lag;
 use broker_api::{
-    ConsumerName, ConsumerOperation, CoordinatorCommand, GroupAdmin, GroupPosition, Reply, Request,
-    RequestError, ServiceRequest,
+    Call, ConsumerName, ConsumerOperation, CoordinatorCommand, GroupAdmin, GroupPosition,
+    RequestError,
 };
 use bytes::Bytes;
 use storage::{Bounds, NonBlocking};
 
-use super::consumers::operate;
+use super::consumers::{call_consumer, operate};
 use super::members;
 use super::prelude::*;
 use crate::api::encoding::text;
@@ -36,21 +36,15 @@ pub(super) async fn call_coordinator<T>(
     read: impl FnOnce(Bytes) -> Result<T, RequestError>,
 ) -> ApiResult<T> {
     let name = text(&command.key);
-    let read = |reply| {
-        let Reply::Coordinator(response) = reply else { return Ok(None) };
-        read(response).map(Some)
-    };
-    let response =
-        cx.request_with(Request::Service(ServiceRequest::Coordinator(command)), read).await;
-    let response = response.map_err(|error| match error.is(Code::NotFound) {
+    let response = cx.call_coordinator(command, read).await;
+    response.map_err(|error| match error.is(Code::NotFound) {
         true => HttpError::not_found("group", &name),
         false => error.for_resource("group", &name),
-    });
-    response?.ok_or_else(HttpError::unexpected_reply)
+    })
 }
 
 /// Lists the consumer groups, ordered by name.
-#[route(get, "/groups")]
+#[route(get, "/groups", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Group>>> {
     page(&cx, &Paginator::of(request.page)?).await.map(Json)
 }
@@ -81,7 +75,7 @@ pub(super) fn is_hidden(error: &HttpError) -> bool {
 }
 
 /// Returns a consumer group and its committed offsets.
-#[route(get, "/groups/{name}")]
+#[route(get, "/groups/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Group>> {
     let group = describe(&cx, group_admin()?, &name).await?;
     let kind = if group.kind == "share" { ConsumerKind::ShareGroup } else { ConsumerKind::Group };
@@ -146,8 +140,8 @@ async fn shared_offset(
     consumer: ConsumerName,
 ) -> ApiResult<Option<GroupOffset>> {
     let (stream, partition) = (consumer.stream.clone(), consumer.partition);
-    let status = match operate(cx, consumer, ConsumerOperation::Describe).await {
-        Ok(mut page) => page.consumers.pop().filter(|consumer| consumer.config.metadata.is_empty()),
+    let status = match call_consumer(cx, consumer, Call::describe_consumer).await {
+        Ok(status) => status.config.metadata.is_empty().then_some(status),
         Err(error) if is_hidden(&error) => None,
         Err(error) => return Err(error),
     };
@@ -182,7 +176,7 @@ impl BoundsCache {
 }
 
 /// Deletes a group that has no members, with its committed offsets.
-#[route(delete, "/groups/{name}")]
+#[route(delete, "/groups/{name}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let admin = group_admin()?;
     let deleted =

@@ -45,14 +45,19 @@ async fn refresh_totals(cx: &ApiContext) -> ApiResult<&HistoryStore> {
 }
 
 /// Returns the last hour of the server or of the whole cluster, and of the traffic of each protocol.
-#[route(get, "/overview/history")]
+#[route(get, "/overview/history", AnsweredBy::Meta)]
 async fn of_server(cx: ApiContext) -> ApiResult<Json<History>> {
     refresh_totals(&cx).await?;
     read(&cx, Kind::Server, &Key::new(&[]))
 }
 
 /// Returns the last hour of a node. That of a node that does not answer ends with its last answer.
-#[route(get, "/nodes/{name}/history", name = "The node's name, as in the overview.")]
+#[route(
+    get,
+    "/nodes/{name}/history",
+    AnsweredBy::Meta,
+    name = "The node's name, as in the overview."
+)]
 async fn of_node(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     let key = Key::new(&[name.as_bytes()]);
     if !refresh_totals(&cx).await?.contains(Kind::Node, &key) {
@@ -62,7 +67,7 @@ async fn of_node(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<His
 }
 
 /// Returns the last hour of a stream.
-#[route(get, "/streams/{name}/history", tag = "streams")]
+#[route(get, "/streams/{name}/history", AnsweredBy::Home, tag = "streams")]
 async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     let stream = streams::find(&cx, &name)?;
     if stream.durability.is_none() {
@@ -73,14 +78,14 @@ async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<H
 }
 
 /// Returns the last hour of a queue.
-#[route(get, "/queues/{name}/history", tag = "queues")]
+#[route(get, "/queues/{name}/history", AnsweredBy::Home, tag = "queues")]
 async fn of_queue(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     queues::describe(&cx, &name).await?;
     read(&cx, Kind::Queue, &Key::in_tenant(cx.broker().tenant_id(), &queue_key(&name)))
 }
 
 /// Returns the last hour of a consumer of any protocol. The caller must see all streams that it reads.
-#[route(get, "/lag/history", tag = "consumers")]
+#[route(get, "/lag/history", AnsweredBy::Home, tag = "consumers")]
 async fn of_consumer(
     cx: ApiContext,
     PlainQuery(consumer): PlainQuery<ConsumerRef>,
@@ -135,6 +140,7 @@ fn find_backlog(cx: &ApiContext, key: &ConsumerKey, viewer: Option<ConnId>) -> O
 #[route(
     get,
     "/connections/{id}/history",
+    AnsweredBy::Meta,
     tag = "connections",
     id = "The connection's id, as in the list of connections."
 )]
@@ -147,7 +153,7 @@ async fn of_connection(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json
 }
 
 /// Returns the last hour of a site.
-#[route(get, "/sites/{name}/history", tag = "edge")]
+#[route(get, "/sites/{name}/history", AnsweredBy::Home, tag = "edge")]
 async fn of_site(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     sites::find(&cx, &name).await?;
     read(&cx, Kind::Site, &Key::in_tenant(cx.broker().tenant_id(), name.as_bytes()))

@@ -10,13 +10,13 @@ const AREA: &str = "tenants";
 define_routes!(list_exports, list_imports);
 
 /// Lists the subjects that tenants export, ordered by tenant. `match` applies to the subject.
-#[route(get, "/exports")]
+#[route(get, "/exports", AnsweredBy::Meta)]
 async fn list_exports(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantExport>>> {
-    cx.require_describe(AREA)?;
+    let services = cx.require_describe(AREA)?;
     let after = request.page.query.after.clone().unwrap_or_default();
     let paginator = Paginator::of(request.page)?;
     // A tenant can export the same subject several times.
-    let numbered = imports::describe_exports().into_iter().enumerate();
+    let numbered = services.state.imports.describe_exports().into_iter().enumerate();
     let mut all: Vec<_> = numbered.map(|(at, it)| (format!("{} {at:08}", it.tenant), it)).collect();
     all.retain(|(key, export)| {
         *key > after && paginator.matches(&export.subject) && cx.includes_tenant(&export.tenant)
@@ -27,13 +27,13 @@ async fn list_exports(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page
 }
 
 /// Lists the subjects that tenants import, ordered by tenant and name. `match` applies to the name.
-#[route(get, "/imports")]
+#[route(get, "/imports", AnsweredBy::Meta)]
 async fn list_imports(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantImport>>> {
-    cx.require_describe(AREA)?;
+    let services = cx.require_describe(AREA)?;
     let after = request.page.query.after.clone().unwrap_or_default();
     let paginator = Paginator::of(request.page)?;
     let key = |import: &TenantImport| format!("{} {}", import.tenant, import.name);
-    let mut all = imports::describe_imports();
+    let mut all = services.state.imports.describe_imports();
     all.retain(|import| {
         key(import) > after
             && paginator.matches(&import.name)

@@ -9,7 +9,6 @@ use broker_api::{Durability, RecordBound, RecordSelector};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
-use serde_json::Value;
 
 use super::prelude::*;
 use crate::api::encoding::{from_content, text};
@@ -55,7 +54,7 @@ fn find(cx: &ApiContext, bucket: &Bucket) -> ApiResult<KvBucket> {
 }
 
 /// Lists the key-value buckets that the caller can see, ordered by name.
-#[route(get, "/kv")]
+#[route(get, "/kv", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<KvBucket>>> {
     let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
     let scan = |after: &[u8], limit| {
@@ -71,14 +70,14 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<KvBucke
 }
 
 /// Returns a key-value bucket.
-#[route(get, "/kv/{bucket}")]
+#[route(get, "/kv/{bucket}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<KvBucket>> {
     find(&cx, &bucket_named(&name)?).map(Json)
 }
 
 /// Creates a key-value bucket. An existing one is left unchanged if its settings are equal, and is a
 /// conflict otherwise. To change its limits later, change those of its stream.
-#[route(put, "/kv/{bucket}")]
+#[route(put, "/kv/{bucket}", AnsweredBy::Home)]
 async fn create(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -90,21 +89,15 @@ async fn create(
     super::streams::check_message_size(&cx, max_value_bytes)?;
     let settings =
         BucketSettings { history, max_age_ms, max_bytes, max_value_bytes, is_in_memory: memory };
-    let (subject, object) = (format!("STREAM.CREATE.{}", bucket.stream()), label(&bucket));
-    jetstream::call(&cx, &subject, &bucket.stream_config(&settings), &object).await?;
+    jetstream::create_bucket(&cx, &bucket, &settings).await?;
     find(&cx, &bucket).map(Json)
 }
 
-fn label(bucket: &Bucket) -> String {
-    format!("bucket {:?}", bucket.name())
-}
-
 /// Deletes a key-value bucket with all its keys.
-#[route(delete, "/kv/{bucket}", description = "The bucket was deleted.")]
+#[route(delete, "/kv/{bucket}", AnsweredBy::Home, description = "The bucket was deleted.")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let bucket = bucket_named(&name)?;
-    let subject = format!("STREAM.DELETE.{}", bucket.stream());
-    jetstream::call(&cx, &subject, &Value::Null, &label(&bucket)).await?;
+    jetstream::delete_bucket(&cx, &bucket).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -127,7 +120,7 @@ async fn subjects_after(
 }
 
 /// Lists the keys that have a value, ordered by key.
-#[route(get, "/kv/{bucket}/keys", body = Page<KvEntry>)]
+#[route(get, "/kv/{bucket}/keys", AnsweredBy::Home, body = Page<KvEntry>)]
 async fn list_keys(
     cx: ApiContext,
     Path(bucket): Path<String>,
@@ -136,7 +129,7 @@ async fn list_keys(
     let (paginator, store) =
         (Paginator::of(request.page)?, KeyValueStore::open(cx, &bucket).await?);
     store.require_readable().await?;
-    let all = store.bucket.filter(">").ok_or_else(HttpError::unexpected_reply)?;
+    let all = store.bucket.filter(">").ok_or_else(HttpError::internal)?;
     let after = Some(&paginator.after).filter(|key| !key.is_empty());
     let mut after = after.map(|key| store.subject(key)).transpose()?;
     let permit = store.cx.page_permit().await;
@@ -172,7 +165,7 @@ async fn list_keys(
 }
 
 /// Returns the current value of a key with its revision.
-#[route(get, "/kv/{bucket}/keys/{key}", key = "The key.")]
+#[route(get, "/kv/{bucket}/keys/{key}", AnsweredBy::Home, key = "The key.")]
 async fn get_key(
     cx: ApiContext,
     Path((bucket, key)): Path<(String, String)>,
@@ -184,7 +177,7 @@ async fn get_key(
 }
 
 /// Sets the value of a key. With `revision`, a change by another client in the meantime is a conflict.
-#[route(put, "/kv/{bucket}/keys/{key}", key = "The key.")]
+#[route(put, "/kv/{bucket}/keys/{key}", AnsweredBy::Home, key = "The key.")]
 async fn put_key(
     cx: ApiContext,
     Path((bucket, key)): Path<(String, String)>,
@@ -200,7 +193,7 @@ async fn put_key(
 }
 
 /// Deletes a key. The deletion is a revision of its own, which watchers receive.
-#[route(delete, "/kv/{bucket}/keys/{key}", key = "The key.")]
+#[route(delete, "/kv/{bucket}/keys/{key}", AnsweredBy::Home, key = "The key.")]
 async fn remove_key(
     cx: ApiContext,
     Path((bucket, key)): Path<(String, String)>,
@@ -214,7 +207,7 @@ async fn remove_key(
 
 /// Lists the stored revisions of keys, oldest first. With one `key`, this is its history. To watch
 /// for changes, repeat the request with `wait`, and with `next` as `from`.
-#[route(get, "/kv/{bucket}/revisions", body = KvRevisions)]
+#[route(get, "/kv/{bucket}/revisions", AnsweredBy::Home, body = KvRevisions)]
 async fn list_revisions(
     cx: ApiContext,
     Path(bucket): Path<String>,

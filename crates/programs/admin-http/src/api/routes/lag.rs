@@ -30,7 +30,7 @@ pub(in crate::api) fn ref_of(key: &ConsumerKey) -> Option<ConsumerRef> {
 
 /// Lists the groups, JetStream consumers, queues, shared subscriptions and sessions that the caller can
 /// see, highest lag first. `match` applies to the name.
-#[route(get, "/lag")]
+#[route(get, "/lag", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery<LagFilter>) -> ApiResult<Json<ConsumerLags>> {
     let paginator = Paginator::of(request.page)?;
     if request.filter.kind == Some(ConsumerKind::Session) {

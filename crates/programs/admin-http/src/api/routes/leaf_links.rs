@@ -9,12 +9,12 @@ define_routes!(list);
 
 /// Lists the leaf node links and the configured hubs that are not connected, ordered by name.
 /// `match` applies to the name.
-#[route(get, "/links")]
+#[route(get, "/links", AnsweredBy::DefaultHome)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Link>>> {
-    cx.require_describe("connections")?;
+    let services = cx.require_describe("connections")?;
     let after = request.page.query.after.clone().unwrap_or_default();
     let paginator = Paginator::of(request.page)?;
-    let mut all = describe();
+    let mut all = describe(&services.state.leaf_links);
     all.retain(|link| {
         link.id > after && paginator.matches(&link.name) && cx.includes_tenant(&link.tenant)
     });

@@ -40,7 +40,7 @@ fn view(
 }
 
 /// Returns the caller's login session, if it has one. No authentication is required.
-#[route(get, "/login")]
+#[route(get, "/login", AnsweredBy::Meta)]
 async fn show(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -56,7 +56,7 @@ async fn show(
 }
 
 /// Starts a login session and sets its cookie. Failed attempts are throttled as in all protocols.
-#[route(post, "/login", body = LoginStatus)]
+#[route(post, "/login", AnsweredBy::Meta, body = LoginStatus)]
 async fn log_in(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -98,14 +98,14 @@ pub(super) async fn start_session(
         services.session_idle_timeout,
         now,
     );
-    let (cookie, session) = started.map_err(|_| HttpError::unexpected_reply())?;
+    let (cookie, session) = started.map_err(|_| HttpError::internal())?;
     cx.audit(broker::AuditKind::Login, action);
     let cookie = SESSION_COOKIE.set(services, peer, &parts.headers, Some(&cookie));
     Ok((cookie, Json(view(services, peer, parts, Some(&session)))).into_response())
 }
 
 /// Ends the caller's login session, with its event streams, and deletes the cookie.
-#[route(delete, "/login", description = "The caller is logged out.")]
+#[route(delete, "/login", AnsweredBy::Meta, description = "The caller is logged out.")]
 async fn log_out(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<Response> {
     let (services, peer) = admit(&status, &parts)?;
     if let Some(session) = find_session(&status, peer, &parts.headers) {

@@ -92,7 +92,7 @@ fn deleted(cx: &ApiContext, result: mq9::Result<()>) -> ApiResult<StatusCode> {
 }
 
 /// Lists the mailboxes that the caller can describe, ordered by address. A page has at most 1,000.
-#[route(get, "/mailboxes")]
+#[route(get, "/mailboxes", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Mailbox>>> {
     let paginator = Paginator::of(request.page)?;
     let (mailboxes, caller) = open(&cx).await?;
@@ -106,7 +106,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Mailbox
 }
 
 /// Creates a mailbox that belongs to the caller.
-#[route(post, "/mailboxes", status = 201)]
+#[route(post, "/mailboxes", AnsweredBy::Home, status = 201)]
 async fn create(
     cx: ApiContext,
     Body(spec): Body<MailboxSpec>,
@@ -130,14 +130,14 @@ async fn create(
 }
 
 /// Returns a mailbox with its groups.
-#[route(get, "/mailboxes/{address}")]
+#[route(get, "/mailboxes/{address}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(address): Path<String>) -> ApiResult<Json<Mailbox>> {
     let (mailboxes, caller) = open(&cx).await?;
     mailboxes.describe(&caller, &address).map(Json).map_err(|error| failed(&cx, error))
 }
 
 /// Deletes a mailbox with its messages and groups.
-#[route(delete, "/mailboxes/{address}")]
+#[route(delete, "/mailboxes/{address}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(address): Path<String>) -> ApiResult<StatusCode> {
     let (mailboxes, caller) = open(&cx).await?;
     deleted(&cx, mailboxes.delete(&caller, &address).await)
@@ -170,7 +170,7 @@ fn view(message: Message) -> MailboxMessage {
 }
 
 /// Returns the oldest matching messages of a mailbox. It does not affect any group.
-#[route(get, "/mailboxes/{address}/messages", body = MailboxMessages)]
+#[route(get, "/mailboxes/{address}/messages", AnsweredBy::Home, body = MailboxMessages)]
 async fn messages(
     cx: ApiContext,
     Path(address): Path<String>,
@@ -186,7 +186,7 @@ async fn messages(
 }
 
 /// Sends a message to a mailbox. The response follows when the message is durable.
-#[route(post, "/mailboxes/{address}/messages")]
+#[route(post, "/mailboxes/{address}/messages", AnsweredBy::Home)]
 async fn send(
     cx: ApiContext,
     Path(address): Path<String>,
@@ -210,7 +210,7 @@ async fn send(
 
 /// Moves dead letters among the first 1,000 messages back to their mailboxes, with the caller as
 /// their sender. A message is removed only after its copy is stored.
-#[route(post, "/mailboxes/{address}/republish")]
+#[route(post, "/mailboxes/{address}/republish", AnsweredBy::Home)]
 async fn republish(
     cx: ApiContext,
     Path(address): Path<String>,
@@ -263,6 +263,7 @@ async fn republish(
 #[route(
     delete,
     "/mailboxes/{address}/messages/{id}",
+    AnsweredBy::Home,
     params(
         ("address" = String, Path, description = "The address of the mailbox."),
         ("id" = u64, Path, description = "The message id.")
@@ -282,7 +283,7 @@ async fn remove_message(
 }
 
 /// Deletes a group of a mailbox with its position and its leases.
-#[route(delete, "/mailboxes/{address}/groups/{group}")]
+#[route(delete, "/mailboxes/{address}/groups/{group}", AnsweredBy::Home)]
 async fn remove_group(
     cx: ApiContext,
     Path((address, group)): Path<(String, String)>,

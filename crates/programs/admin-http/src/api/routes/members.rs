@@ -25,7 +25,7 @@ define_routes!(list);
 
 /// Lists the members of a consumer, or the memberships of a connection. The list is empty if the caller
 /// cannot describe the consumer.
-#[route(get, "/members")]
+#[route(get, "/members", AnsweredBy::HomeWithConnectionId)]
 async fn list(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<MemberQuery>,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use admin_api::{Message, Publish, Published, RequestQuery, SubscribeQuery};
 use broker_api::{
-    AckLevel, Notice, Reply, Request, RequestError, SendRetained, SessionRequest, Subscribe,
+    AckLevel, Call, Notice, Request, RequestError, SendRetained, SessionRequest, Subscribe,
 };
 use bytes::Bytes;
 use driver::LocalEvent;
@@ -24,7 +24,7 @@ define_routes!(publish, listen, request_reply);
 
 /// Publishes a message. The response is sent once the message is stored with the durability of its
 /// stream.
-#[route(post, "/messages")]
+#[route(post, "/messages", AnsweredBy::Home)]
 async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json<Published>> {
     send(&cx, request, None).await.map(Json)
 }
@@ -61,18 +61,17 @@ async fn send(
     let mut publish = broker_api::Publish::new(to, record);
     publish.ack_level = AckLevel::Stored;
     publish.mandatory = is_for_queue;
-    let published = cx.request(Request::Publish(publish)).await;
+    let published = cx.request(Call::publish(publish)).await;
     let published = published.map_err(|error| match &request.queue {
         Some(queue) if error.is(Code::Conflict) => HttpError::not_found("queue", queue),
         Some(_) | None => error.for_resource(kind, &name),
     })?;
-    let Reply::Published(published) = published else { return Err(HttpError::unexpected_reply()) };
     Ok(Published { matched: published.matched, queues: published.queues })
 }
 
 /// Publishes a message with a new inbox as its reply address, and returns the first reply. The
 /// responder can use NATS, MQTT 5 or AMQP.
-#[route(post, "/messages/request")]
+#[route(post, "/messages/request", AnsweredBy::Home)]
 async fn request_reply(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<RequestQuery>,
@@ -84,7 +83,7 @@ async fn request_reply(
         return Err(HttpError::invalid(text));
     }
     let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|_| HttpError::unexpected_reply())?;
+    getrandom::fill(&mut random).map_err(|_| HttpError::internal())?;
     let inbox = subject(&format!("_INBOX/{:032x}", u128::from_be_bytes(random)))?;
     subscribe(&cx, Filter::literal(&inbox), SendRetained::Never).await?;
     let name = request.subject.clone().or_else(|| request.queue.clone()).unwrap_or_default();
@@ -126,7 +125,7 @@ async fn subscribe(cx: &ApiContext, filter: Filter, send_retained: SendRetained)
 
 /// Subscribes to a filter and streams one line of JSON per message until the caller disconnects.
 /// Empty lines are heartbeats.
-#[route(get, "/messages", body = Message, content_type = "application/x-ndjson")]
+#[route(get, "/messages", AnsweredBy::Home, body = Message, content_type = "application/x-ndjson")]
 async fn listen(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubscribeQuery>,

@@ -1,7 +1,7 @@
 //! Starts and lists the moves of partitions between shards.
 
 use admin_api::{PartitionMove, StreamMove};
-use broker_api::{MovePartition, MoveStatus, Reply, Request, ShardId, StreamRequest};
+use broker_api::{Call, MovePartition, MoveStatus, Request, ShardId, StreamRequest};
 
 use super::prelude::*;
 use super::streams::partition_error;
@@ -10,12 +10,10 @@ use crate::api::encoding::text;
 define_routes!(list_moves, move_partition);
 
 /// Lists the moving partitions of the streams that the caller can see.
-#[route(get, "/moves")]
+#[route(get, "/moves", AnsweredBy::Home)]
 async fn list_moves(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<PartitionMove>>> {
     cx.require_describe("cluster")?;
-    let Reply::Moves(moves) = cx.request(Request::Stream(StreamRequest::ListMoves)).await? else {
-        return Err(HttpError::unexpected_reply());
-    };
+    let moves = cx.request(Call::list_moves()).await?;
     let view = |MoveStatus { stream, partition, from, to, remaining, problem }| PartitionMove {
         stream: text(&stream),
         partition,
@@ -33,7 +31,7 @@ async fn list_moves(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<P
 }
 
 /// Starts to move a partition to another shard, while its clients keep working.
-#[route(post, "/streams/{name}/move")]
+#[route(post, "/streams/{name}/move", AnsweredBy::Home)]
 async fn move_partition(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -10,7 +10,7 @@ use crate::ServerStatus;
 define_routes!(version, who_am_i);
 
 /// Returns the server's version. No authentication is required.
-#[route(get, "/version")]
+#[route(get, "/version", AnsweredBy::Node)]
 async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
     Json(Version {
         name: "robust-server".to_owned(),
@@ -23,7 +23,7 @@ async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
 }
 
 /// Returns the caller's identity, roles and grants.
-#[route(get, "/whoami")]
+#[route(get, "/whoami", AnsweredBy::Meta)]
 async fn who_am_i(cx: ApiContext) -> ApiResult<Json<WhoAmI>> {
     Ok(Json(cx.describe()))
 }

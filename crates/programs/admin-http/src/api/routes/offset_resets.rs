@@ -7,11 +7,9 @@ use std::collections::BTreeSet;
 
 use admin_api::{ConsumerKind, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
 use broker_api::{
-    ConsumerName, ConsumerOperation, ConsumerState, GroupPosition, Position, Read, ReadRequest,
-    Reply, Request, StreamRef,
+    Call, ConsumerName, ConsumerOperation, ConsumerState, GroupPosition, Position, Read, StreamRef,
 };
 use bytes::Bytes;
-use serde_json::json;
 
 use super::consumers::operate;
 use super::groups::{BoundsCache, call_coordinator, describe, group_admin, is_hidden};
@@ -36,7 +34,12 @@ enum OffsetStore {
 
 /// Resets the offsets of a group, or previews the reset. The members of a Kafka group must be stopped.
 /// Those of a RocketMQ group and of a JetStream consumer continue at the new offsets.
-#[route(post, "/groups/{name}/reset-offsets", name = "The name of the group or consumer.")]
+#[route(
+    post,
+    "/groups/{name}/reset-offsets",
+    AnsweredBy::Home,
+    name = "The name of the group or consumer."
+)]
 async fn reset_offsets(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -179,7 +182,7 @@ impl OffsetStore {
                 for GroupPosition { stream, partition, offset } in to {
                     let consumer = consumer_at(&stream, partition, name);
                     let consumer = JetStreamConsumer::new(&consumer, partitions)?;
-                    consumer.call(cx, "RESET", &json!({ "seq": offset + 1 })).await?;
+                    consumer.reset(cx, offset).await?;
                 }
                 Ok(())
             }
@@ -193,9 +196,7 @@ impl OffsetStore {
 async fn require_readable(cx: &ApiContext, positions: &[GroupPosition]) -> ApiResult<()> {
     let streams: BTreeSet<_> = positions.iter().map(|at| at.stream.clone()).collect();
     let read = Read::permission_check(streams.into_iter().map(StreamRef::Name));
-    let Reply::Read(outcomes) = cx.request(Request::Read(ReadRequest::Batches(read))).await? else {
-        return Err(HttpError::unexpected_reply());
-    };
+    let outcomes = cx.request(Call::read(read)).await?;
     Ok(outcomes.into_iter().try_for_each(|outcome| outcome.authorization())?)
 }
 

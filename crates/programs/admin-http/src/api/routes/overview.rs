@@ -78,7 +78,7 @@ fn node_overview((name, answer): (&String, &Result<NodeMetrics, String>)) -> Nod
 
 /// Returns the load and health of the server or of the whole cluster, and the traffic of each
 /// protocol.
-#[route(get, "/overview")]
+#[route(get, "/overview", AnsweredBy::Meta)]
 async fn show(
     State(status): State<Arc<ServerStatus>>,
     cx: ApiContext,

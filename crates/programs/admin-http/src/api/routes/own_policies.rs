@@ -4,7 +4,7 @@
 //! As in RabbitMQ, a change is therefore a policy. This one matches only the name of its resource.
 
 use admin_api::{AppliedPolicies, PolicyChanges};
-use broker_api::{Declare, QueueRequest, Reply, Request, ResourcePolicy};
+use broker_api::{Call, Declare, ResourcePolicy};
 use security::{Action, NameRegex};
 use sha2::{Digest as _, Sha256};
 
@@ -94,7 +94,7 @@ async fn edit(
 
 /// Changes the settings of a queue through a policy that matches only this queue. A change that its
 /// arguments or an operator policy would override is a conflict.
-#[route(patch, "/queues/{name}/policy")]
+#[route(patch, "/queues/{name}/policy", AnsweredBy::Home)]
 async fn change_queue(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -111,16 +111,16 @@ async fn change_queue(
 }
 
 /// Changes the alternate exchange of an exchange through a policy that matches only this exchange.
-#[route(patch, "/exchanges/{name}/policy")]
+#[route(patch, "/exchanges/{name}/policy", AnsweredBy::Home)]
 async fn change_exchange(
     cx: ApiContext,
     Path(name): Path<String>,
     Body(changes): Body<PolicyChanges>,
 ) -> ApiResult<Json<AppliedPolicies>> {
     require(&cx, Action::Alter, AREA)?;
-    let request = Request::Queue(QueueRequest::DescribeExchange(name.clone().into()));
-    let found = cx.request(request).await.map_err(|error| error.for_resource("exchange", &name))?;
-    let Reply::Exchange(status) = found else { return Err(HttpError::unexpected_reply()) };
+    let request = Call::describe_exchange(name.clone().into());
+    let status =
+        cx.request(request).await.map_err(|error| error.for_resource("exchange", &name))?;
     edit(&cx, ("exchange", &name), &Declare::Exchange(status.declaration.clone()), changes).await
 }
 

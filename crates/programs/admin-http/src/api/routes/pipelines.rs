@@ -24,35 +24,35 @@ const KIND: RuleKind = RuleKind::Pipeline;
 define_routes!(list, show, put, delete, pause, resume, replay, test);
 
 /// Lists the pipelines, ordered by name.
-#[route(get, "/pipelines")]
+#[route(get, "/pipelines", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<StreamTaskStatus>>> {
     cx.require_describe(AREA)?;
     rules::list(&cx, KIND, request).await
 }
 
 /// Returns the status and the definition of a pipeline.
-#[route(get, "/pipelines/{name}")]
+#[route(get, "/pipelines/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_describe(AREA)?;
     Ok(rules::status(&*rules::find(&cx, KIND, &name).await?).await)
 }
 
 /// Deletes a pipeline that was created at run time, with its position.
-#[route(delete, "/pipelines/{name}")]
+#[route(delete, "/pipelines/{name}", AnsweredBy::Home)]
 async fn delete(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     rules::delete(&cx, KIND, &name).await
 }
 
 /// Pauses a pipeline until it is resumed, also across restarts.
-#[route(post, "/pipelines/{name}/pause")]
+#[route(post, "/pipelines/{name}/pause", AnsweredBy::Home)]
 async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, true).await
 }
 
 /// Resumes a pipeline at its stored position.
-#[route(post, "/pipelines/{name}/resume")]
+#[route(post, "/pipelines/{name}/resume", AnsweredBy::Home)]
 async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, false).await
@@ -60,14 +60,14 @@ async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 
 /// Starts to give a pipeline those of its dead letters that no earlier replay has covered. No other
 /// subscriber gets them.
-#[route(post, "/pipelines/{name}/replay")]
+#[route(post, "/pipelines/{name}/replay", AnsweredBy::Home)]
 async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::replay(&cx, KIND, &name).await
 }
 
 /// Creates or replaces a pipeline, which then has the caller's permissions. A change keeps the position.
-#[route(put, "/pipelines/{name}")]
+#[route(put, "/pipelines/{name}", AnsweredBy::Home)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -101,6 +101,7 @@ pub(in crate::api) fn authorize_test(cx: &ApiContext) -> ApiResult<()> {
 #[route(
     post,
     "/pipelines/{name}/test",
+    AnsweredBy::Home,
     name = "The pipeline's name. With a definition, the pipeline need not exist."
 )]
 async fn test(

@@ -8,5 +8,6 @@ pub(super) use axum::http::StatusCode;
 pub(super) use axum::response::Response;
 
 pub(super) use super::{ApiContext, ApiResult, HttpError, define_routes};
+pub(super) use crate::api::AnsweredBy;
 pub(super) use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery, up_to};
 pub(super) use crate::api::pagination::Paginator;

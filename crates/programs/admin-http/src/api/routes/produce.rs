@@ -8,8 +8,8 @@ use admin_api::{
 };
 use broker::StreamSummary;
 use broker_api::{
-    FindPartition, Message, NewRecord, PartitionRef, Reply, Request, StreamRef, TargetPartition,
-    WriteRecords, WriteRequest, WriteTarget, Written,
+    Call, FindPartition, Message, NewRecord, PartitionRef, StreamRef, TargetPartition,
+    WriteRecords, WriteTarget, Written,
 };
 use model::record::{Address, DeliveryGuarantee, Record};
 use model::subject::Subject;
@@ -54,12 +54,8 @@ fn subject_in(stream: &StreamSummary, given: Option<&str>) -> ApiResult<Subject>
 /// Returns the partition that the broker selects for a record.
 async fn find_partition(cx: &ApiContext, new: &NewRecord) -> ApiResult<TargetPartition> {
     let find = FindPartition { to: new.to.clone(), key: new.record.key.clone() };
-    let Reply::Partition(found) =
-        cx.request(Request::Write(WriteRequest::FindPartition(find))).await?
-    else {
-        return Err(HttpError::unexpected_reply());
-    };
-    Ok(found)
+
+    cx.request(Call::find_partition(find)).await
 }
 
 /// Publishes records of one partition, and returns when they are stored.
@@ -69,11 +65,8 @@ async fn write(
     records: Vec<NewRecord>,
 ) -> ApiResult<Written> {
     let write = WriteRecords { target: WriteTarget::Publish(partition), records, checkpoint: None };
-    let request = Request::Write(WriteRequest::Records(Box::new(write)));
-    let Reply::Written(written) = cx.request(request).await? else {
-        return Err(HttpError::unexpected_reply());
-    };
-    Ok(written)
+    let request = Call::write_records(write);
+    cx.request(request).await
 }
 
 /// Converts a record and selects its partition. `turn` selects one for a record without a key.
@@ -109,7 +102,7 @@ async fn place(
 
 /// Writes records to the partitions of a stream. They are also delivered to the subscribers and
 /// queues of their subjects. The response is sent once all are stored.
-#[route(post, "/streams/{name}/records")]
+#[route(post, "/streams/{name}/records", AnsweredBy::Home)]
 async fn produce(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -191,7 +184,7 @@ async fn send_again(cx: &ApiContext, message: &Message, to: Option<&Subject>) ->
 
 /// Sends the dead letters of RocketMQ groups, pipelines and connectors to their origin again. They
 /// remain in this stream, so a repeated request sends them twice.
-#[route(post, "/streams/{name}/republish")]
+#[route(post, "/streams/{name}/republish", AnsweredBy::Home)]
 async fn republish(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -20,7 +20,7 @@ const RATE: i32 = 99;
 define_routes!(profile);
 
 /// Samples CPU usage and returns the profile as one line of JSON. Empty lines are heartbeats.
-#[route(get, "/profile", body = Profile, content_type = "application/x-ndjson")]
+#[route(get, "/profile", AnsweredBy::Meta, body = Profile, content_type = "application/x-ndjson")]
 async fn profile(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<ProfileQuery>,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use admin_api::{QueueMessage, QueueMessages, Republish, Republished, Search};
 use broker::QueuePage;
 use broker_api::{
-    AckLevel, DeliveryTag, Message, Overflow, Pull, QueueRequest, Reply, Request, RequestError,
+    AckLevel, Call, DeliveryTag, Limit, Message, Overflow, Pull, Request, RequestError,
     SessionRequest, Settle, Settlement,
 };
 use bytes::Bytes;
@@ -49,16 +49,13 @@ impl<'a> PulledMessages<'a> {
         Self { cx, queue, held: Vec::new(), remaining: 0 }
     }
 
-    async fn request(&self, request: Request) -> ApiResult<Reply> {
-        self.cx.request(request).await.map_err(|error| error.for_resource("queue", self.queue))
+    async fn request<T>(&self, call: impl Into<Call<T>>) -> ApiResult<T> {
+        self.cx.request(call).await.map_err(|error| error.for_resource("queue", self.queue))
     }
 
     async fn pull(&mut self) -> ApiResult<Option<Arc<Message>>> {
         let pull = Pull { queue: queue_key(self.queue), no_ack: false };
-        let Reply::Pulled(pulled) = self.request(Request::Queue(QueueRequest::Pull(pull))).await?
-        else {
-            return Err(HttpError::unexpected_reply());
-        };
+        let pulled = self.request(Call::pull(pull)).await?;
         self.remaining = pulled.as_ref().map_or(0, |pulled| pulled.remaining);
         let delivery = pulled.map(|pulled| pulled.delivery);
         self.held.extend(delivery.as_ref().and_then(|delivery| delivery.tag));
@@ -170,7 +167,7 @@ async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMe
 
 /// Executes one step of a search in the ready messages of a queue, which does not count as a delivery.
 /// Repeat the request with `after` until `next` is `null`, also if a step finds nothing.
-#[route(post, "/queues/{name}/search", body = QueueMessages)]
+#[route(post, "/queues/{name}/search", AnsweredBy::Home, body = QueueMessages)]
 async fn search(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -189,7 +186,7 @@ async fn search(
 /// Moves dead letters back to the queues in which they failed, or moves messages to another queue.
 /// They keep their original exchange and routing key. A message is removed only after its copy is
 /// stored, so a crash can duplicate it but not lose it.
-#[route(post, "/queues/{name}/republish")]
+#[route(post, "/queues/{name}/republish", AnsweredBy::Home)]
 async fn republish(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -318,7 +315,7 @@ async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
     let MessageCopy { queue, address, record } = copy;
     let failed = |error: HttpError| error.for_resource("queue", &queue_name(&queue));
     if would_discard(cx, &queue, &record) {
-        return Err(failed(RequestError::Limit("messages per queue").into()));
+        return Err(failed(RequestError::Limit(Limit::MessagesPerQueue).into()));
     }
     let mut publish = broker_api::Publish::new(address, record);
     if matches!(publish.to, Address::Subject(..)) {
@@ -328,10 +325,9 @@ async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
     publish.ack_level = AckLevel::Stored;
     publish.mandatory = true;
     publish.report_queue_drops = true;
-    match cx.request(Request::Publish(publish)).await {
+    match cx.request(Call::publish(publish)).await {
         // A transient message is not rejected if it has no receiver.
-        Ok(Reply::Published(published)) => Ok(published.matched > 0),
-        Ok(_) => Err(HttpError::unexpected_reply()),
+        Ok(published) => Ok(published.matched > 0),
         Err(error)
             if matches!(error.cause(), Some(RequestError::Unmatched | RequestError::NotFound)) =>
         {

@@ -1,13 +1,11 @@
 //! `/queues`: queues and their settings.
 
-use std::sync::Arc;
-
 use admin_api::{
     DeadLetterTarget, DeleteQueueQuery, Discard, Purged, Queue, QueueSpec, SortQuery, SortedPage,
 };
 use broker::{ConsumerKey, Fields, Page as BrokerPage, QueueSummary};
 use broker_api::{
-    DeadLetter, Declare, Delete, Overflow, QueueOptions, QueueRequest, Reply, Request,
+    Call, DeadLetter, Declare, Delete, Overflow, QueueOptions, QueueRequest, Request,
 };
 use model::record::{Address, Exchange};
 
@@ -84,7 +82,7 @@ fn dead_letter_target(to: &DeadLetter) -> DeadLetterTarget {
 }
 
 /// Lists the queues that the caller can see, ordered by name.
-#[route(get, "/queues")]
+#[route(get, "/queues", AnsweredBy::Home)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
@@ -101,7 +99,7 @@ async fn list(
 }
 
 /// Returns a queue.
-#[route(get, "/queues/{name}")]
+#[route(get, "/queues/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Queue>> {
     let mut queue = describe(&cx, &name).await?;
     if queue.consumers > 0 || queue.unacked > 0 {
@@ -115,17 +113,15 @@ pub(super) async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
         return Ok(view(cx, &queue));
     }
     // The request tells a missing queue from a missing permission, and audits the latter.
-    let answer = cx.request(Request::Queue(QueueRequest::Describe(queue_key(name)))).await;
-    let Reply::Queue(status) = answer.map_err(|error| error.for_resource("queue", name))? else {
-        return Err(HttpError::unexpected_reply());
-    };
+    let answer = cx.request(Call::describe_queue(queue_key(name))).await;
+    let status = answer.map_err(|error| error.for_resource("queue", name))?;
     let (ready_bytes, unacked, memory_bytes, meter) = Default::default();
     Ok(view(cx, &QueueSummary { status, ready_bytes, unacked, memory_bytes, meter }))
 }
 
 /// Creates a queue. An existing queue is left unchanged if its settings are equal, and is a
 /// conflict otherwise.
-#[route(put, "/queues/{name}")]
+#[route(put, "/queues/{name}", AnsweredBy::Home)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -149,7 +145,6 @@ async fn put(
         },
         ..QueueOptions::default()
     };
-    let cx = Arc::new(cx);
     declare(&cx, &name, to, options).await?;
     describe(&cx, &name).await.map(Json)
 }
@@ -157,7 +152,7 @@ async fn put(
 /// Declares a queue as an AMQP client would, with the arguments that stand for `options`.
 #[cfg(feature = "standard")]
 async fn declare(
-    cx: &Arc<ApiContext>,
+    cx: &ApiContext,
     name: &str,
     mut to: QueueSpec,
     options: QueueOptions,
@@ -167,13 +162,13 @@ async fn declare(
             return Err(HttpError::invalid(format!("another field already sets {argument}")));
         }
     }
-    crate::api::declarations::queue(cx.clone(), name, &to).await
+    crate::api::declarations::Declarations::new(cx)?.queue(name, &to).await
 }
 
 /// Declares a queue in a build that has no protocol with arguments.
 #[cfg(not(feature = "standard"))]
 async fn declare(
-    cx: &Arc<ApiContext>,
+    cx: &ApiContext,
     name: &str,
     to: QueueSpec,
     options: QueueOptions,
@@ -200,7 +195,7 @@ async fn declare(
 }
 
 /// Deletes a queue and its messages.
-#[route(delete, "/queues/{name}")]
+#[route(delete, "/queues/{name}", AnsweredBy::Home)]
 async fn remove(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -214,11 +209,9 @@ async fn remove(
 }
 
 /// Removes all ready messages from a queue.
-#[route(post, "/queues/{name}/purge")]
+#[route(post, "/queues/{name}/purge", AnsweredBy::Home)]
 async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purged>> {
-    let purged = cx.request(Request::Queue(QueueRequest::Purge(queue_key(&name)))).await;
-    let Reply::Purged(removed) = purged.map_err(|error| error.for_resource("queue", &name))? else {
-        return Err(HttpError::unexpected_reply());
-    };
+    let purged = cx.request(Call::purge_queue(queue_key(&name))).await;
+    let removed = purged.map_err(|error| error.for_resource("queue", &name))?;
     Ok(Json(Purged { removed }))
 }

@@ -56,7 +56,7 @@ fn view(grantee: &Grantee, quota: security::Quota) -> Quota {
 }
 
 /// Lists the quotas that override the defaults, ordered by id.
-#[route(get, "/quotas")]
+#[route(get, "/quotas", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Quota>>> {
     let policy = cx.describe_policy(AREA)?;
     let quotas = policy.quotas().map(|(grantee, quota)| view(grantee, *quota));
@@ -64,7 +64,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Quota>>
 }
 
 /// Returns a quota. Its limits are empty if none are set.
-#[route(get, "/quotas/{id}", id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
+#[route(get, "/quotas/{id}", AnsweredBy::Meta, id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> {
     let policy = cx.describe_policy(AREA)?;
     let grantee = read(&id)?;
@@ -72,7 +72,7 @@ async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> 
 }
 
 /// Replaces all limits of a quota. The change also applies to connected clients.
-#[route(put, "/quotas/{id}", id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
+#[route(put, "/quotas/{id}", AnsweredBy::Meta, id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
 async fn put(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -95,7 +95,12 @@ async fn put(
 }
 
 /// Deletes a quota, so that the defaults apply.
-#[route(delete, "/quotas/{id}", id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
+#[route(
+    delete,
+    "/quotas/{id}",
+    AnsweredBy::Meta,
+    id = "`user:NAME`, `role:NAME` or `tenant:NAME`."
+)]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     change(&cx, Change::PutQuota(read(&id)?, security::Quota::default())).await?;

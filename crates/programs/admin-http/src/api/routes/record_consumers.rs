@@ -17,6 +17,7 @@ define_routes!(list);
 #[route(
     get,
     "/streams/{name}/records/{offset}/consumers",
+    AnsweredBy::Home,
     params(
         ("name" = String, Path, description = "The stream's name."),
         ("offset" = u64, Path, description = "The record's offset."),

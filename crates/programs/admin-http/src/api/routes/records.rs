@@ -1,7 +1,7 @@
 //! `/streams/{name}/records`: reads records by offset, by time or from the end.
 
 use admin_api::{LIMIT, LIMIT_MAX, RecordQuery, Records};
-use broker_api::{Position, Read, ReadItem, ReadRequest, Reply, Request};
+use broker_api::{Call, Position, Read, ReadItem};
 
 use super::prelude::*;
 use super::streams::{find, named, partition_error};
@@ -15,7 +15,7 @@ const WAIT_MAX: u64 = 18_000;
 define_routes!(list);
 
 /// Reads records from one partition of a stream or view.
-#[route(get, "/streams/{name}/records", body = Records)]
+#[route(get, "/streams/{name}/records", AnsweredBy::Home, body = Records)]
 async fn list(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -79,11 +79,7 @@ pub(super) async fn open_partition(
     };
     let wait_ms = wait_ms.min(WAIT_MAX);
     let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
-    let Reply::Read(outcomes) =
-        cx.request(Request::Read(ReadRequest::Batches(read))).await.map_err(here)?
-    else {
-        return Err(HttpError::unexpected_reply());
-    };
+    let outcomes = cx.request(Call::read(read)).await.map_err(here)?;
     let read_error = outcomes.into_iter().find_map(|outcome| outcome.error);
     match read_error {
         // The response contains the valid offset range.
@@ -118,17 +114,11 @@ pub(super) async fn locate(
     position: Position,
 ) -> ApiResult<u64> {
     for position in [position, Position::Latest] {
-        let answer = cx
-            .request(Request::Read(ReadRequest::ListOffset(named(name), partition, position)))
-            .await;
-        let Reply::Located(located) =
-            answer.map_err(|error| partition_error(cx, name, partition, error))?
-        else {
-            return Err(HttpError::unexpected_reply());
-        };
+        let answer = cx.request(Call::list_offset(named(name), partition, position)).await;
+        let located = answer.map_err(|error| partition_error(cx, name, partition, error))?;
         if let Some(located) = located {
             return Ok(located.offset);
         }
     }
-    Err(HttpError::unexpected_reply())
+    Err(HttpError::internal())
 }

@@ -87,7 +87,7 @@ pub(super) fn applied(cx: &ApiContext, declared: &Declare) -> AppliedPolicies {
 }
 
 /// Lists the policies and operator policies, ordered by id.
-#[route(get, "/policies")]
+#[route(get, "/policies", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Policy>>> {
     require(&cx, Action::Describe, AREA)?;
     let mut all: Vec<_> = cx.broker().resource_policies().iter().map(|it| view(it)).collect();
@@ -96,7 +96,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Policy>
 }
 
 /// Returns a policy.
-#[route(get, "/policies/{kind}/{name}", kind = "`user` or `operator`.")]
+#[route(get, "/policies/{kind}/{name}", AnsweredBy::Home, kind = "`user` or `operator`.")]
 async fn show(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
@@ -108,7 +108,7 @@ async fn show(
 }
 
 /// Creates or replaces a policy. The response is sent once it applies to all queues and exchanges.
-#[route(put, "/policies/{kind}/{name}", kind = "`user` or `operator`.")]
+#[route(put, "/policies/{kind}/{name}", AnsweredBy::Home, kind = "`user` or `operator`.")]
 async fn put(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
@@ -134,7 +134,7 @@ async fn put(
 }
 
 /// Deletes a policy. Its queues and exchanges get their declared settings, or those of another policy.
-#[route(delete, "/policies/{kind}/{name}", kind = "`user` or `operator`.")]
+#[route(delete, "/policies/{kind}/{name}", AnsweredBy::Home, kind = "`user` or `operator`.")]
 async fn remove(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,

@@ -1,7 +1,7 @@
 //! `/rocketmq/groups`: the consumer groups of RocketMQ clients.
 
 use admin_api::{ConsumerKind, RocketMqGroup, RocketMqGroupSpec};
-use broker_api::{GroupPosition, Reply, Request, RequestError};
+use broker_api::{Call, GroupPosition, RequestError};
 use driver::CallError;
 use rocketmq::{Broker, Error, ErrorKind, groups};
 
@@ -11,8 +11,8 @@ define_routes!(list, show, put, remove);
 
 /// The broker, as the caller of an HTTP request reaches it.
 impl Broker for ApiContext {
-    async fn call(&self, request: Request) -> Result<Reply, RequestError> {
-        self.client().request(request).await.map_err(|error| match error {
+    async fn call<T>(&self, call: impl Into<Call<T>> + Send) -> Result<T, RequestError> {
+        self.client().request(call).await.map_err(|error| match error {
             CallError::Rejected(error) => error,
             CallError::Timeout => RequestError::UnknownOutcome,
         })
@@ -71,7 +71,7 @@ pub(super) async fn apply_subscriptions(
 }
 
 /// Lists the RocketMQ consumer groups, ordered by name.
-#[route(get, "/rocketmq/groups")]
+#[route(get, "/rocketmq/groups", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<RocketMqGroup>>> {
     let paginator = Paginator::of(request.page)?;
     let names = groups::list(&cx).await.map_err(|error| failed(&cx, error))?;
@@ -89,7 +89,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<RocketM
 }
 
 /// Returns a RocketMQ consumer group and its position in each queue.
-#[route(get, "/rocketmq/groups/{name}")]
+#[route(get, "/rocketmq/groups/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<RocketMqGroup>> {
     let group = groups::describe(&cx, &name).await.map_err(|error| failed(&cx, error))?;
     let clients = super::members::of_group(&cx, ConsumerKind::RocketmqGroup, &name).await?;
@@ -97,7 +97,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Rocket
 }
 
 /// Creates a RocketMQ consumer group or changes its settings.
-#[route(put, "/rocketmq/groups/{name}")]
+#[route(put, "/rocketmq/groups/{name}", AnsweredBy::Home)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -109,7 +109,7 @@ async fn put(
 }
 
 /// Deletes a RocketMQ consumer group that has no members, with its positions.
-#[route(delete, "/rocketmq/groups/{name}")]
+#[route(delete, "/rocketmq/groups/{name}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let result = groups::delete(&cx, &name).await;
     result.map(|()| StatusCode::NO_CONTENT).map_err(|error| failed(&cx, error))

@@ -16,7 +16,7 @@ fn view(role: &security::Role) -> Role {
 }
 
 /// Lists the roles, ordered by name.
-#[route(get, "/roles")]
+#[route(get, "/roles", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Role>>> {
     let roles = cx.describe_policy(AREA)?.roles();
     let page = Paginator::of(request.page)?.page(roles.iter(), |role| &role.name);
@@ -24,7 +24,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Role>>>
 }
 
 /// Returns a role.
-#[route(get, "/roles/{name}")]
+#[route(get, "/roles/{name}", AnsweredBy::Meta)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>> {
     let policy = cx.describe_policy(AREA)?;
     let role = policy.role(&name).ok_or_else(|| HttpError::not_found("role", &name))?;
@@ -32,7 +32,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>>
 }
 
 /// Creates or replaces a role. The change also applies to connected clients.
-#[route(put, "/roles/{name}")]
+#[route(put, "/roles/{name}", AnsweredBy::Meta)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -47,7 +47,7 @@ async fn put(
 }
 
 /// Deletes a role that no user has. Deleting `anonymous` restores its default grants.
-#[route(delete, "/roles/{name}")]
+#[route(delete, "/roles/{name}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let policy = cx.visible_policy();

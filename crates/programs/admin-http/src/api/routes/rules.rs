@@ -192,7 +192,7 @@ async fn change<T: Send + 'static>(
     work: impl Future<Output = Result<T, RuleError>> + Send + 'static,
 ) -> ApiResult<T> {
     let audited = cx.begin_audit(format!("{verb} {key}")).with_details(definition);
-    let result = tokio::spawn(Box::pin(work)).await.map_err(|_| HttpError::unexpected_reply())?;
+    let result = tokio::spawn(Box::pin(work)).await.map_err(|_| HttpError::internal())?;
     audited.end(result.is_err());
     result.map_err(|error| {
         let code = match error {

@@ -27,7 +27,7 @@ async fn call(
     let subject = subject.replace('%', "%25").replace('/', "%2F");
     let (path, body) = (format!("/{resource}/{subject}{rest}"), body.to_string().into());
     let result = run(cx, RegistryCall { method, path, query: String::new(), body }).await;
-    let text = result.map_err(|ApiError { code, message }| {
+    let text = result.map_err(|ApiError { code, message, .. }| {
         let code = match status_of(code) {
             403 => Code::PermissionDenied,
             404 => Code::NotFound,
@@ -39,7 +39,7 @@ async fn call(
         };
         HttpError::new(code, message)
     })?;
-    serde_json::from_str(&text).map_err(|_| HttpError::unexpected_reply())
+    serde_json::from_str(&text).map_err(|_| HttpError::internal())
 }
 
 /// Converts the registry's description of a version.
@@ -60,9 +60,9 @@ async fn version_of(cx: &ApiContext, name: String, found: &Value) -> ApiResult<S
 }
 
 /// Lists the subjects that the caller can describe, ordered by name.
-#[route(get, "/schemas")]
+#[route(get, "/schemas", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SchemaSubject>>> {
-    let (registry, permissions) = open(&cx).ok_or_else(HttpError::unexpected_reply)?;
+    let (registry, permissions) = open(&cx).ok_or_else(HttpError::internal)?;
     let state = registry.snapshot();
     let visible =
         state.summaries().filter(|summary| allows(&permissions, Action::Describe, summary.name));
@@ -78,7 +78,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SchemaS
 }
 
 /// Returns a version of a subject.
-#[route(get, "/schemas/{name}", name = "The subject's name.")]
+#[route(get, "/schemas/{name}", AnsweredBy::Home, name = "The subject's name.")]
 async fn show(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -95,7 +95,13 @@ async fn find(cx: &ApiContext, name: &str, version: Option<u32>) -> ApiResult<Sc
 }
 
 /// Compares two versions of a subject line by line.
-#[route(get, "/schemas/{name}/diff", name = "The subject's name.", body = SchemaDiff)]
+#[route(
+    get,
+    "/schemas/{name}/diff",
+    AnsweredBy::Home,
+    name = "The subject's name.",
+    body = SchemaDiff
+)]
 async fn compare(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -114,7 +120,7 @@ async fn compare(
 }
 
 /// Registers a schema as the next version of a subject, unless the subject already has it.
-#[route(post, "/schemas/{name}", name = "The subject's name.")]
+#[route(post, "/schemas/{name}", AnsweredBy::Home, name = "The subject's name.")]
 async fn register(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -130,6 +136,7 @@ async fn register(
 #[route(
     patch,
     "/schemas/{name}",
+    AnsweredBy::Home,
     name = "The subject's name.",
     description = "The settings were changed."
 )]
@@ -146,6 +153,7 @@ async fn configure(
 #[route(
     delete,
     "/schemas/{name}",
+    AnsweredBy::Home,
     name = "The subject's name.",
     description = "The versions were deleted."
 )]

@@ -10,7 +10,6 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use admin_api::{LIMIT, SEARCH_LIMIT_MAX, Search, SearchMatch, SearchProgress, SearchResults};
@@ -38,8 +37,6 @@ const CONDITION_BYTES_MAX: usize = 64 << 10;
 /// Limits the steps that run on this node, and those of each user.
 static STEPS: Semaphore = Semaphore::const_new(2);
 static USERS: UserSemaphore = UserSemaphore::new(1);
-/// The number of records that the searches through this node have examined.
-pub(crate) static SCANNED: AtomicU64 = AtomicU64::new(0);
 
 define_routes!(search);
 
@@ -212,7 +209,7 @@ impl<'a> Step<'a> {
             let _permit = permit;
             scan()
         });
-        done.await.map_err(|_| HttpError::unexpected_reply())
+        done.await.map_err(|_| HttpError::internal())
     }
 
     /// Scans the next part of a partition, on the shard that stores it.
@@ -261,7 +258,7 @@ impl<'a> Step<'a> {
         }
         self.progress.scanned += scanned;
         self.progress.withheld += withheld;
-        SCANNED.fetch_add(scanned, Ordering::Relaxed);
+        self.cx.status().state.searched_records.add(scanned);
         Ok((next < end).then_some((next, end)))
     }
 }
@@ -276,7 +273,7 @@ pub(super) fn authorize(cx: &ApiContext, name: &str, request: &Search) -> ApiRes
 /// Executes one step of a search in a stream or view, which reads for less than half a second. Repeat
 /// the request with `after` until `next` is `null`, also if a step finds nothing. The search reads the
 /// committed records from the oldest on, up to the end that each partition has when it is first read.
-#[route(post, "/streams/{name}/search", body = SearchResults)]
+#[route(post, "/streams/{name}/search", AnsweredBy::Home, body = SearchResults)]
 async fn search(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -18,7 +18,7 @@ const COUNTING_TIME: Duration = Duration::from_secs(10);
 define_routes!(list, remove);
 
 /// Lists the sessions, ordered by id. `match` applies to the client id.
-#[route(get, "/sessions")]
+#[route(get, "/sessions", AnsweredBy::Home)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<SessionFilter, SortQuery>,
@@ -127,6 +127,7 @@ fn page(
 #[route(
     delete,
     "/sessions/{id}",
+    AnsweredBy::Home,
     params(("id" = u64, Path, description = "The session's id.")),
     description = "The session was deleted, or is deleted when its connection has closed."
 )]

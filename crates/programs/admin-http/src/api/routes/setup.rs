@@ -13,7 +13,7 @@ define_routes!(create);
 /// Creates the first user, with the role `admin`. The request needs no credentials, but it must
 /// come from the server's machine, and no user may exist. Afterwards, every request of the admin
 /// API needs credentials.
-#[route(post, "/setup", status = 201)]
+#[route(post, "/setup", AnsweredBy::Meta, status = 201)]
 async fn create(
     cx: ApiContext,
     Body(FirstUser { user, password }): Body<FirstUser>,

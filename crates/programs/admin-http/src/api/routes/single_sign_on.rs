@@ -24,10 +24,10 @@ define_routes!(begin, finish);
 
 /// Begins a single sign-on: sets a cookie, and returns the login page of the OpenID provider. The
 /// `Origin` header selects one of `oidc.redirect_urls`. No authentication is required.
-#[route(post, "/login/oidc", body = OidcRedirect)]
+#[route(post, "/login/oidc", AnsweredBy::Meta, body = OidcRedirect)]
 async fn begin(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<Response> {
     let (services, peer) = admit(&status, &parts)?;
-    let secret = random_secret().map_err(|_| HttpError::unexpected_reply())?;
+    let secret = random_secret().map_err(|_| HttpError::internal())?;
     let flow = flow(Some(secret.as_bytes()), &parts.headers);
     let url = configured(services, peer)?.begin(peer.address.ip(), flow).await;
     let url = url.map_err(|error| report(services, peer, error))?;
@@ -36,7 +36,7 @@ async fn begin(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResu
 }
 
 /// Completes a single sign-on with the provider's response, and starts a login session.
-#[route(post, "/login/oidc/callback", body = LoginStatus)]
+#[route(post, "/login/oidc/callback", AnsweredBy::Meta, body = LoginStatus)]
 async fn finish(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,

@@ -40,7 +40,7 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
 }
 
 /// Lists the sites. `sort=-state` begins with the offline and the failing ones.
-#[route(get, "/sites")]
+#[route(get, "/sites", AnsweredBy::Home)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<SiteFilter, SortQuery>,
@@ -59,7 +59,7 @@ async fn list(
 }
 
 /// Returns a site.
-#[route(get, "/sites/{name}")]
+#[route(get, "/sites/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Site>> {
     find(&cx, &name).await.map(Json)
 }
@@ -70,7 +70,7 @@ pub(super) async fn find(cx: &ApiContext, name: &str) -> ApiResult<Site> {
 }
 
 /// Makes the hub forget an offline site and its position. The site's records stay.
-#[route(delete, "/sites/{name}")]
+#[route(delete, "/sites/{name}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let hub = &cx.require_alter(AREA)?.running.replication.hub;
     hub.remove(cx.broker().tenant(), &name).await.map_err(|error| match error {
@@ -84,7 +84,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Lists the groups of sites with their settings.
-#[route(get, "/site-groups")]
+#[route(get, "/site-groups", AnsweredBy::Home)]
 async fn groups(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SiteGroup>>> {
     let hub = &cx.require_describe(AREA)?.running.replication.hub;
     let groups = hub.groups(cx.broker().tenant()).await.map_err(|error| unavailable(&error))?;
@@ -92,7 +92,7 @@ async fn groups(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SiteG
 }
 
 /// Replaces the settings of a group of sites. An offline site gets them when it returns.
-#[route(put, "/site-groups/{name}", description = "The settings were stored.")]
+#[route(put, "/site-groups/{name}", AnsweredBy::Home, description = "The settings were stored.")]
 async fn put_group(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -107,7 +107,7 @@ async fn put_group(
 }
 
 /// Deletes a group. Its sites get the settings of another matching group, or those of their own files.
-#[route(delete, "/site-groups/{name}")]
+#[route(delete, "/site-groups/{name}", AnsweredBy::Home)]
 async fn delete_group(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     change_group(&cx, name, None).await
 }
@@ -126,7 +126,7 @@ async fn change_group(
     let audited = cx.begin_audit(format!("{verb} site group {name}")).with_details(details);
     let (tenant, own) = (cx.broker().tenant().clone(), name.clone());
     let change = tokio::spawn(async move { hub.change_group(&tenant, &own, group).await });
-    let result = change.await.map_err(|_| HttpError::unexpected_reply())?;
+    let result = change.await.map_err(|_| HttpError::internal())?;
     audited.end(result.is_err());
     result.map(|()| StatusCode::NO_CONTENT).map_err(|error| match error {
         GroupError::NotFound => HttpError::not_found("site group", &name),

@@ -6,11 +6,12 @@ use storage::Health;
 
 use super::prelude::*;
 use node::monitor::damage_owners;
+use node::registry::ServerState;
 
 define_routes!(show, list_damage, clear_damage, accept_clock);
 
 /// Returns the health and statistics of the storage engine.
-#[route(get, "/storage")]
+#[route(get, "/storage", AnsweredBy::Meta)]
 async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     let services = cx.require_describe("storage")?;
     let stats = services.storage.stats();
@@ -20,7 +21,7 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     Ok(Json(Storage {
         health: health_name(&stats.health).to_owned(),
         disk_bytes: stats.disk_bytes,
-        tier: tier(),
+        tier: tier(&services.state),
         pending_bytes: stats.pending_bytes,
         written_bytes: stats.written_bytes,
         commits: stats.commits,
@@ -32,20 +33,20 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
 
 /// Returns the status of the object tier, if one is configured.
 #[cfg(feature = "standard")]
-pub(super) fn tier() -> Option<admin_api::ObjectTier> {
-    let (tier, store) = node::registry::object_storage::configured()?.tier.as_ref()?;
-    let all = node::registry::object_storage::all_tiers();
+fn tier(state: &ServerState) -> Option<admin_api::ObjectTier> {
+    let (tier, store) = state.object_storage.tier.as_ref()?;
+    let all = state.object_storage.all_tiers();
     Some(admin_api::ObjectTier {
         url: store.url().to_owned(),
         key_id: store.keys().current_id().map(|id| format!("{id:08x}")),
         backlog_bytes: all.iter().map(|tier| tier.backlog_bytes()).sum(),
         cache_bytes: all.iter().map(|tier| tier.cached_bytes()).sum(),
-        fault: node::registry::object_storage::with_shard_faults(tier.fault()),
+        fault: state.object_storage.with_shard_faults(tier.fault()),
     })
 }
 
 #[cfg(not(feature = "standard"))]
-pub(super) fn tier() -> Option<admin_api::ObjectTier> {
+fn tier(_: &ServerState) -> Option<admin_api::ObjectTier> {
     None
 }
 
@@ -59,12 +60,13 @@ pub(super) fn health_name(health: &Health) -> &'static str {
 }
 
 /// Lists the damage that has been found and not cleared, oldest first. `match` applies to the file.
-#[route(get, "/storage/damage")]
+#[route(get, "/storage/damage", AnsweredBy::Home)]
 async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Damage>>> {
     let services = cx.require_describe("storage")?;
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;
-    let (all, owners) = (services.engine.damage(), damage_owners(&services.tenants));
+    let all = services.tenants.damage();
+    let owners = damage_owners(&services.tenants);
     let matching = (1_u64..)
         .zip(all)
         .filter(|(number, damage)| *number > after && paginator.matches(&damage.file));
@@ -89,10 +91,10 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
 
 /// Empties the list of damage, which clears the `storage_damage` alarm, and deletes the quarantined
 /// files.
-#[route(delete, "/storage/damage", description = "The list is empty.")]
+#[route(delete, "/storage/damage", AnsweredBy::Home, description = "The list is empty.")]
 async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
-    let engine = cx.require_alter("storage")?.engine.clone();
-    let cleared = tokio::task::spawn_blocking(move || engine.clear_damage()).await?;
+    let tenants = cx.require_alter("storage")?.tenants.clone();
+    let cleared = tokio::task::spawn_blocking(move || tenants.clear_damage()).await?;
     cleared.map_err(|reason| {
         HttpError::new(Code::Unavailable, format!("failed to clear the damage: {reason}"))
             .hint("check the disk and the permissions of the data directory")
@@ -103,9 +105,14 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
 
 /// Accepts an implausible system clock before its grace period ends, which clears the `clock`
 /// alarm. Messages and committed offsets that have expired by that clock are then deleted.
-#[route(post, "/storage/clock/accept", description = "The server uses the system clock.")]
+#[route(
+    post,
+    "/storage/clock/accept",
+    AnsweredBy::Meta,
+    description = "The server uses the system clock."
+)]
 async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
-    cx.require_alter("storage")?.engine.accept_clock();
+    cx.require_alter("storage")?.tenants.accept_clock();
     cx.audit_server("accept the system clock".to_owned())?;
     #[cfg(feature = "standard")]
     if let Some(front) = cx.cluster() {

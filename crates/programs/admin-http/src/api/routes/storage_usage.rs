@@ -32,7 +32,7 @@ fn replicas(cx: &ApiContext, totals: &Totals) -> f64 {
 }
 
 /// Divides the size of the storage files by their contents.
-#[route(get, "/storage/usage")]
+#[route(get, "/storage/usage", AnsweredBy::Meta)]
 async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
     let totals = totals::current(cx.status(), cx.require_describe("storage")?).await;
     let (mut streams, mut queues, mut pinned) = (0, 0, 0);
@@ -80,7 +80,7 @@ fn ranges(partitions: &[Bounds]) -> Vec<(u32, (u64, u64))> {
 
 /// Returns the largest subjects of a stream, from evenly spaced samples of its records. It requires the
 /// permission to consume the stream.
-#[route(get, "/streams/{name}/subjects", tag = "streams")]
+#[route(get, "/streams/{name}/subjects", AnsweredBy::Home, tag = "streams")]
 async fn subjects(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<LargestSubjects>> {
     let request = Search { limit: Some(SAMPLE_RECORDS), ..Search::default() };
     authorize(&cx, &name, &request)?;

@@ -1,17 +1,16 @@
 //! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
 
-use std::ops::RangeInclusive;
-
 use admin_api::{
-    Cleanup, Discard, Durability, Partition, Purged, Retention, RetentionPolicy, SortQuery,
-    SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
+    Durability, Partition, Purged, SortQuery, SortedPage, Stream, StreamPurge, StreamSettings,
+    StreamSpec, ViewSpec,
 };
 use broker::{Fields, LogOwner, Page as BrokerPage, StreamSummary};
 use broker_api::{
-    Alter, Compaction, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules, Reply, Request,
-    StreamDeclaration, StreamRef, StreamRequest, ViewDeclaration, WriteRequest,
+    Alter, Call, PurgeSelector, PurgeStream, Request, StreamDeclaration, StreamRef, StreamRequest,
+    ViewDeclaration,
 };
 use bytes::Bytes;
+use config::stream_settings::{self, InvalidSetting};
 use model::limits::PARTITIONS_MAX;
 use serde_json::{Map, Value};
 
@@ -26,7 +25,7 @@ pub(super) fn named(name: &str) -> StreamRef {
 }
 
 /// Lists the streams and views that the caller can see, ordered by name.
-#[route(get, "/streams")]
+#[route(get, "/streams", AnsweredBy::Home)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
@@ -60,7 +59,7 @@ const FIELDS: Fields<Stream> = Fields {
 };
 
 /// Returns a stream or view with its partitions.
-#[route(get, "/streams/{name}")]
+#[route(get, "/streams/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stream>> {
     find(&cx, &name).map(|stream| Json(view(&stream, true)))
 }
@@ -91,35 +90,8 @@ pub(super) fn partition_error(
     error.for_resource("stream", name)
 }
 
-/// Checks a numeric setting of a stream. The broker checks it too, but does not name the field.
-fn check_range(
-    name: &str,
-    field: &str,
-    value: Option<u32>,
-    range: RangeInclusive<u32>,
-) -> ApiResult<()> {
-    let Some(value) = value.filter(|value| !range.contains(value)) else { return Ok(()) };
-    let (min, max) = range.into_inner();
-    let message = format!("{field} must be between {min} and {max}, found {value}");
-    Err(HttpError::invalid(message).for_resource("stream", name))
-}
-
-fn check_retention(name: &str, retention: &Retention) -> ApiResult<()> {
-    check_range(name, "max_per_subject", retention.max_per_subject, 1..=PER_SUBJECT_MAX)?;
-    check_range(name, "min_dirty_percent", retention.min_dirty_percent.map(u32::from), 0..=100)?;
-    if retention
-        .max_compaction_lag_ms
-        .is_some_and(|max| Some(max) < retention.min_compaction_lag_ms)
-    {
-        let message = "max_compaction_lag_ms must not be less than min_compaction_lag_ms";
-        return Err(HttpError::invalid(message).for_resource("stream", name));
-    }
-    let is_bounded = retention.max_bytes.is_some() || retention.max_records.is_some();
-    if retention.discard == Discard::New && !is_bounded {
-        let message = "discard \"new\" requires max_bytes or max_records";
-        return Err(HttpError::invalid(message).for_resource("stream", name));
-    }
-    Ok(())
+fn invalid_setting(name: &str, error: &InvalidSetting) -> HttpError {
+    HttpError::invalid(error.to_string()).for_resource("stream", name)
 }
 
 /// Refuses a maximum message size that the server's own limit would override.
@@ -132,29 +104,34 @@ pub(super) fn check_message_size(cx: &ApiContext, bytes: Option<u64>) -> ApiResu
 }
 
 /// Creates a stream.
-#[route(put, "/streams/{name}", status = 201)]
+#[route(put, "/streams/{name}", AnsweredBy::Home, status = 201)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
     Body(to): Body<StreamSpec>,
 ) -> ApiResult<(StatusCode, Json<Stream>)> {
-    check_range(&name, "partitions", Some(to.partitions), 0..=PARTITIONS_MAX)?;
-    check_retention(&name, &to.retention)?;
-    check_message_size(&cx, to.retention.max_message_bytes.map(u64::from))?;
+    // The broker checks this too, but does not name the field.
+    if to.partitions > PARTITIONS_MAX {
+        let problem = format!("must be between 0 and {PARTITIONS_MAX}, found {}", to.partitions);
+        return Err(invalid_setting(&name, &InvalidSetting { field: "partitions", problem }));
+    }
+    check_message_size(&cx, to.settings.max_message_bytes)?;
+
     let filters = to.filters.iter().map(|text| filter(text)).collect::<ApiResult<Vec<_>>>()?;
-    let declaration = StreamDeclaration {
+    let mut declaration = StreamDeclaration {
         name: Bytes::copy_from_slice(name.as_bytes()),
         filters,
         partitions: to.partitions,
-        retention: to_broker_retention(&to.retention, None),
         durability: match to.durability {
             Durability::Durable => broker_api::Durability::Durable,
             Durability::Async => broker_api::Durability::Async,
             Durability::Memory => broker_api::Durability::Memory,
         },
-        options: broker_api::StreamOptions::default(),
-        dry_run: false,
+        ..StreamDeclaration::default()
     };
+    stream_settings::apply(&to.settings, &mut declaration)
+        .map_err(|error| invalid_setting(&name, &error))?;
+
     let created = cx.request(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await;
     created.map_err(|error| error.for_resource("stream", &name))?;
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
@@ -162,7 +139,7 @@ async fn put(
 
 /// Creates a view that presents the stored records of the subjects of a filter as a stream. It is
 /// listed, read and deleted like a stream.
-#[route(put, "/views/{name}", status = 201)]
+#[route(put, "/views/{name}", AnsweredBy::Home, status = 201)]
 async fn put_view(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -174,31 +151,41 @@ async fn put_view(
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
 
-/// Changes the retention settings of a stream. Omitted fields are unchanged, and `null` removes a
-/// limit.
-#[route(patch, "/streams/{name}", request_body = Retention)]
+/// Changes the settings of a stream. Omitted fields are unchanged, and `null` removes a limit.
+#[route(patch, "/streams/{name}", AnsweredBy::Home, request_body = StreamSettings)]
 async fn patch(
     cx: ApiContext,
     Path(name): Path<String>,
     Body(change): Body<Map<String, Value>>,
 ) -> ApiResult<Json<Stream>> {
-    let stored = find(&cx, &name)?.retention;
-    let current = retention(&stored);
-    let Ok(Value::Object(mut fields)) = serde_json::to_value(current) else {
-        return Err(HttpError::unexpected_reply());
-    };
-    fields.extend(change);
-    let changed: Retention = serde_json::from_value(Value::Object(fields))
-        .map_err(|error| HttpError::invalid(format!("invalid request body: {error}")))?;
-    check_retention(&name, &changed)?;
-    if changed.max_message_bytes != stored.max_message_bytes {
-        check_message_size(&cx, changed.max_message_bytes.map(u64::from))?;
+    let stored = find(&cx, &name)?;
+    let current = stream_settings::of(&stored.retention, &stored.options);
+    let mut fields = serde_json::json!(current);
+    for (field, value) in change {
+        fields[field] = value;
     }
+    let changed: StreamSettings = serde_json::from_value(fields)
+        .map_err(|error| HttpError::invalid(format!("invalid request body: {error}")))?;
+
+    if changed.max_message_bytes != current.max_message_bytes {
+        check_message_size(&cx, changed.max_message_bytes)?;
+    }
+    let mut stream = StreamDeclaration {
+        filters: stored.filters,
+        retention: stored.retention,
+        options: (*stored.options).clone(),
+        ..StreamDeclaration::default()
+    };
+    let invalid = |error| invalid_setting(&name, &error);
+    stream_settings::check_change(&current, &changed).map_err(invalid)?;
+    stream_settings::apply(&changed, &mut stream).map_err(invalid)?;
+
     let alter = Alter {
         stream: named(&name),
-        retention: to_broker_retention(&changed, stored.rules.as_deref()),
+        retention: stream.retention,
         filters: None,
-        options: None,
+        // The default stream accepts only a request without options.
+        options: (stream.options != *stored.options).then_some(stream.options),
         dry_run: false,
     };
     let done = cx.request(Request::Stream(StreamRequest::Alter(Box::new(alter)))).await;
@@ -207,7 +194,7 @@ async fn patch(
 }
 
 /// Deletes a stream and its records.
-#[route(delete, "/streams/{name}")]
+#[route(delete, "/streams/{name}", AnsweredBy::Home)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let deleted = cx.request(Request::Stream(StreamRequest::Delete(named(&name)))).await;
     deleted.map_err(|error| error.for_resource("stream", &name))?;
@@ -216,7 +203,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 
 /// Permanently deletes records of a stream. Without `filter`, queues and sessions also give up the
 /// records in lost objects, if the caller has the grant `allow alter admin storage`.
-#[route(post, "/streams/{name}/purge")]
+#[route(post, "/streams/{name}/purge", AnsweredBy::Home)]
 async fn purge(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -241,7 +228,7 @@ async fn purge(
     }
     let (below, found) = (selector.below, find(&cx, &name));
     let includes_lost =
-        selector.lost || (selector.filter.is_none() && has_tier() && cx.can_alter("storage"));
+        selector.lost || (selector.filter.is_none() && has_tier(&cx) && cx.can_alter("storage"));
     if includes_lost
         && found.as_ref().map_or(true, |stream| stream.internal && selector.lost)
         && cx.with_handle(|handle, conn| handle.can_purge_internal(conn, name.as_bytes()))
@@ -262,9 +249,8 @@ async fn purge(
     for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
         for selector in selectors.iter().cloned() {
             let purge = PurgeStream { stream: named(&name), partition, selector };
-            removed += match cx.request(Request::Write(WriteRequest::Purge(purge))).await {
-                Ok(Reply::StreamPurged(purged)) => purged.records,
-                Ok(_) => return Err(HttpError::unexpected_reply()),
+            removed += match cx.request(Call::purge_stream(purge)).await {
+                Ok(purged) => purged.records,
                 Err(error) => return Err(partition_error(&cx, &name, partition, error)),
             };
         }
@@ -272,8 +258,8 @@ async fn purge(
     Ok(Json(Purged { removed }))
 }
 
-fn has_tier() -> bool {
-    super::storage::tier().is_some()
+fn has_tier(cx: &ApiContext) -> bool {
+    cx.status().state.tier().is_some()
 }
 
 /// Purges the lost records of the server's own logs, which no request to the broker can name.
@@ -283,7 +269,7 @@ async fn purge_lost_internal(
     name: &str,
     selector: &StreamPurge,
 ) -> ApiResult<Option<u64>> {
-    let engine = cx.services()?.engine.clone();
+    let tenants = cx.services()?.tenants.clone();
     let mut logs = cx.broker().lost_logs();
     logs.retain(|(_, owner)| {
         matches!(owner, LogOwner::Stream(stream, partition) if stream == name
@@ -294,7 +280,7 @@ async fn purge_lost_internal(
     }
     cx.audit(broker::AuditKind::Change, format!("purge the lost records of stream {name}"));
     let below = selector.below.unwrap_or(u64::MAX);
-    let purge = move || logs.iter().map(|(log, _)| engine.purge_lost(*log, below)).sum();
+    let purge = move || logs.iter().map(|(log, _)| tenants.purge_lost(*log, below)).sum();
     let purged: Result<u64, storage::SubmitError> = tokio::task::spawn_blocking(purge).await?;
     purged.map(Some).map_err(|error| {
         HttpError::new(Code::Unavailable, format!("failed to purge stream {name:?}: {error}"))
@@ -336,75 +322,11 @@ fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
             broker_api::Durability::Async => Durability::Async,
             broker_api::Durability::Memory => Durability::Memory,
         },
-        retention: retention(&stream.retention),
+        settings: stream_settings::of(&stream.retention, &stream.options),
         partitions: u32::try_from(stream.partitions.len()).unwrap_or(u32::MAX),
         records: sum(|log| log.records),
         bytes: sum(|log| log.bytes),
         pinned_bytes: sum(|log| log.pinned_bytes),
         partition_details: logs.collect(),
-    }
-}
-
-fn retention(retention: &broker_api::Retention) -> Retention {
-    Retention {
-        max_age_ms: retention.max_age_ms,
-        max_bytes: retention.max_bytes,
-        max_records: retention.max_records,
-        max_per_subject: retention.max_per_subject,
-        discard: if retention.discard_new { Discard::New } else { Discard::Old },
-        retention_policy: if retention.interest_based {
-            RetentionPolicy::Interest
-        } else {
-            RetentionPolicy::Limits
-        },
-        cleanup: match retention.cleanup {
-            broker_api::Cleanup::Delete => Cleanup::Delete,
-            broker_api::Cleanup::Compact => Cleanup::Compact,
-            broker_api::Cleanup::Both => Cleanup::Both,
-        },
-        delete_retention_ms: retention.compaction.delete_retention_ms,
-        min_compaction_lag_ms: retention.compaction.min_lag_ms,
-        max_compaction_lag_ms: retention.compaction.max_lag_ms,
-        min_dirty_percent: retention.compaction.min_dirty_percent,
-        max_message_bytes: retention.max_message_bytes,
-        max_pinned_bytes: retention.max_pinned_bytes,
-        max_pinned_age_ms: retention.max_pinned_age_ms,
-        local_max_age_ms: retention.local_max_age_ms,
-        local_max_bytes: retention.local_max_bytes,
-        schema: retention.rules.as_ref().and_then(|rules| rules.schema.clone()),
-    }
-}
-
-/// Converts the settings. `rules` are the stream's current rules, of which only the schema changes.
-fn to_broker_retention(
-    retention: &Retention,
-    rules: Option<&RecordRules>,
-) -> broker_api::Retention {
-    let schema = retention.schema.clone();
-    let rules = rules.cloned().or_else(|| schema.as_ref().map(|_| RecordRules::default()));
-    broker_api::Retention {
-        max_age_ms: retention.max_age_ms,
-        max_bytes: retention.max_bytes,
-        max_records: retention.max_records,
-        max_per_subject: retention.max_per_subject,
-        discard_new: retention.discard == Discard::New,
-        interest_based: retention.retention_policy == RetentionPolicy::Interest,
-        cleanup: match retention.cleanup {
-            Cleanup::Delete => broker_api::Cleanup::Delete,
-            Cleanup::Compact => broker_api::Cleanup::Compact,
-            Cleanup::Both => broker_api::Cleanup::Both,
-        },
-        compaction: Compaction {
-            delete_retention_ms: retention.delete_retention_ms,
-            min_lag_ms: retention.min_compaction_lag_ms,
-            max_lag_ms: retention.max_compaction_lag_ms,
-            min_dirty_percent: retention.min_dirty_percent,
-        },
-        max_message_bytes: retention.max_message_bytes,
-        max_pinned_bytes: retention.max_pinned_bytes,
-        max_pinned_age_ms: retention.max_pinned_age_ms,
-        local_max_age_ms: retention.local_max_age_ms,
-        local_max_bytes: retention.local_max_bytes,
-        rules: rules.map(|rules| RecordRules { schema, ..rules }.into()),
     }
 }

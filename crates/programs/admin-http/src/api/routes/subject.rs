@@ -53,7 +53,7 @@ fn names(services: &Services, subject: &Subject) -> Vec<SubjectName> {
 
 /// Returns the name of a subject in each protocol, and where its messages are stored. The subject
 /// need not have any messages.
-#[route(get, "/subject")]
+#[route(get, "/subject", AnsweredBy::Home)]
 async fn show(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubjectQuery>,
@@ -80,7 +80,7 @@ async fn show(
 }
 
 /// Reads the records of one subject from one partition, by offset, by time or from the end.
-#[route(get, "/subject/records", body = SubjectRecords)]
+#[route(get, "/subject/records", AnsweredBy::Home, body = SubjectRecords)]
 async fn records(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubjectRecordQuery>,

@@ -35,7 +35,7 @@ define_routes!(children);
 /// Lists the children of a node in the tree of the subjects that have stored records or a retained
 /// message. Subjects that the caller cannot subscribe to are left out. `match` applies to the
 /// level, and a page has at most 1,000 nodes.
-#[route(get, "/subject-tree")]
+#[route(get, "/subject-tree", AnsweredBy::Home)]
 async fn children(
     cx: ApiContext,
     request: ListQuery<SubjectTreeFilter>,

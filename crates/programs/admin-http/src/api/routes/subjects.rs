@@ -85,7 +85,7 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
 }
 
 /// Lists the subjects that have visible records, in order, with one item per partition.
-#[route(get, "/subjects")]
+#[route(get, "/subjects", AnsweredBy::Home)]
 async fn subjects(
     cx: ApiContext,
     request: ListQuery<SubjectFilter>,
@@ -96,7 +96,7 @@ async fn subjects(
 }
 
 /// Lists the retained messages, ordered by subject.
-#[route(get, "/retained", tag = "messages", body = Page<Message>)]
+#[route(get, "/retained", AnsweredBy::Home, tag = "messages", body = Page<Message>)]
 async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResult<Response> {
     let mut paginator = Paginator::of(request.page)?;
     let filter = requested_filter(&request.filter)?;

@@ -119,7 +119,7 @@ impl PageBuilder<'_> {
 }
 
 /// Lists the subscriptions. `match` applies to the text of the filter.
-#[route(get, "/subscriptions")]
+#[route(get, "/subscriptions", AnsweredBy::HomeWithConnectionId)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<SubscriptionFilter>,
@@ -175,7 +175,12 @@ async fn list(
 
 /// Deletes a durable subscription and its pending messages. Other subscriptions end only with their
 /// connection.
-#[route(delete, "/subscriptions/{id}", id = "The subscription's id, its `/` written as `%2F`.")]
+#[route(
+    delete,
+    "/subscriptions/{id}",
+    AnsweredBy::Home,
+    id = "The subscription's id, its `/` written as `%2F`."
+)]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let none = || HttpError::not_found("subscription", &id);

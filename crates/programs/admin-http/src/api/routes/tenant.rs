@@ -43,7 +43,7 @@ pub(super) fn unroutable_keys(cx: &ApiContext) -> Vec<UnroutableKey> {
 }
 
 /// Returns the settings of the selected tenant.
-#[route(get, "/tenant/settings")]
+#[route(get, "/tenant/settings", AnsweredBy::Home)]
 async fn settings(cx: ApiContext) -> Json<TenantSettings> {
     let broker_api::TenantSettings { description, tags, default_queue_type } =
         cx.broker().settings();
@@ -56,7 +56,7 @@ async fn settings(cx: ApiContext) -> Json<TenantSettings> {
 }
 
 /// Replaces the settings of the selected tenant. Existing queues keep their types.
-#[route(put, "/tenant/settings")]
+#[route(put, "/tenant/settings", AnsweredBy::Home)]
 async fn put_settings(
     cx: ApiContext,
     Body(to): Body<TenantSettings>,
@@ -85,7 +85,7 @@ async fn put_settings(
 
 /// Returns the number of messages in the queues of the selected tenant, and the counts of their
 /// publishes and deliveries.
-#[route(get, "/tenant/traffic", tag = "queues")]
+#[route(get, "/tenant/traffic", AnsweredBy::Home, tag = "queues")]
 async fn traffic(cx: ApiContext) -> ApiResult<Json<TenantTraffic>> {
     cx.require_describe("metrics")?;
     let (depths, meters) = (cx.broker().queue_depths(0), cx.broker().meters());

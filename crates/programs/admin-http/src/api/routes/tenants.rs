@@ -23,7 +23,7 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 define_routes!(list, put, remove);
 
 /// Lists the tenants, ordered by name.
-#[route(get, "/tenants")]
+#[route(get, "/tenants", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Tenant>>> {
     let tenants = &cx.require_describe(AREA)?.tenants;
     let paginator = Paginator::of(request.page)?;
@@ -98,7 +98,7 @@ async fn change(
 }
 
 /// Creates a tenant if it does not exist.
-#[route(put, "/tenants/{name}")]
+#[route(put, "/tenants/{name}", AnsweredBy::Meta)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -121,7 +121,7 @@ async fn put(
         }
     })
     .await?;
-    imports::on_tenant_created();
+    cx.status().state.imports.on_tenant_created();
     // A rule of the configuration can be waiting for this tenant, and must get its first messages.
     running.rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
     #[cfg(feature = "standard")]
@@ -134,7 +134,7 @@ async fn put(
 }
 
 /// Deletes a tenant that has no users, with all its data, and closes its connections.
-#[route(delete, "/tenants/{name}")]
+#[route(delete, "/tenants/{name}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (grantee, removed) = (Grantee::Tenant(name.clone()), name.clone());
     let rules = cx.services()?.running.rules.clone();

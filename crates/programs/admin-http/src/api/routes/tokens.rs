@@ -32,7 +32,7 @@ fn view(user: &str, credential: &Credential) -> Option<Token> {
 }
 
 /// Lists the caller's tokens, or all tokens by user if the caller can describe users.
-#[route(get, "/tokens")]
+#[route(get, "/tokens", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Token>>> {
     let policy = cx.services()?.broker.policy();
     let paginator = Paginator::of(request.page)?;
@@ -57,7 +57,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Token>>
 }
 
 /// Creates a token for the caller. The request must be authenticated with a password.
-#[route(post, "/tokens", status = 201)]
+#[route(post, "/tokens", AnsweredBy::Meta, status = 201)]
 async fn create(
     cx: ApiContext,
     Body(request): Body<NewToken>,
@@ -89,19 +89,19 @@ async fn create(
     let now = node::auth::unix_ms();
     let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let expires_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
-    let token = node::auth::generate_secret().map_err(|_| HttpError::unexpected_reply())?;
+    let token = node::auth::generate_secret().map_err(|_| HttpError::internal())?;
     let mut credential = Credential::token(&request.name, token.as_bytes(), expires_ms);
     if let Credential::Token { roles, .. } = &mut credential {
         *roles = request.roles;
     }
-    let id = view(&user.name, &credential).ok_or_else(HttpError::unexpected_reply)?.id;
+    let id = view(&user.name, &credential).ok_or_else(HttpError::internal)?.id;
     change(&cx, Change::Edit(user.name.clone(), Edit::AddToken(credential, read_clocks().unix_ms)))
         .await?;
     Ok((StatusCode::CREATED, Json(CreatedToken { id, token })))
 }
 
 /// Deletes a token. Deleting another user's token requires the permission to alter users.
-#[route(delete, "/tokens/{id}")]
+#[route(delete, "/tokens/{id}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let policy = cx.services()?.broker.policy();
     let find = |user: &Arc<security::User>| {

@@ -22,7 +22,13 @@ define_routes!(trace);
 
 /// Traces a client or a filter. Streams one line of JSON per request, error and delivery until the
 /// time is over or the caller disconnects. Empty lines are heartbeats. Payloads are omitted.
-#[route(get, "/trace", body = TraceEvent, content_type = "application/x-ndjson")]
+#[route(
+    get,
+    "/trace",
+    AnsweredBy::HomeWithClientId,
+    body = TraceEvent,
+    content_type = "application/x-ndjson"
+)]
 async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> ApiResult<Response> {
     let services = cx.require_describe(AREA)?;
     cx.reserve_events()?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::{Transaction, TransactionPartition};
-use broker_api::{CoordinatorCommand, Reply, Request, ServiceRequest, TransactionStatus};
+use broker_api::{CoordinatorCommand, TransactionStatus};
 
 use super::groups::group_admin;
 use super::prelude::*;
@@ -17,13 +17,7 @@ async fn call_coordinator(
     command: CoordinatorCommand,
 ) -> ApiResult<Vec<TransactionStatus>> {
     let admin = group_admin()?;
-    let read = |reply| {
-        let Reply::Coordinator(response) = reply else { return Ok(None) };
-        admin.decode_transactions(response).map(Some)
-    };
-    let found =
-        cx.request_with(Request::Service(ServiceRequest::Coordinator(command)), read).await?;
-    found.ok_or_else(HttpError::unexpected_reply)
+    cx.call_coordinator(command, |response| admin.decode_transactions(response)).await
 }
 
 /// Sends a command about one transactional id. The result omits streams that the caller cannot see.
@@ -31,7 +25,7 @@ async fn call_for_one(cx: &ApiContext, command: CoordinatorCommand) -> ApiResult
     let id = text(&command.key);
     match call_coordinator(cx, command).await {
         Ok(mut found) => {
-            let mut status = found.pop().ok_or_else(HttpError::unexpected_reply)?;
+            let mut status = found.pop().ok_or_else(HttpError::internal)?;
             let mut visible = BTreeMap::new();
             status.partitions.retain(|(stream, _)| {
                 *visible.entry(stream.clone()).or_insert_with(|| {
@@ -68,7 +62,7 @@ fn view(status: TransactionStatus) -> Transaction {
 }
 
 /// Lists the transactional ids and their latest transactions, ordered by id.
-#[route(get, "/transactions")]
+#[route(get, "/transactions", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Transaction>>> {
     let paginator = Paginator::of(request.page)?;
     let all = call_coordinator(&cx, group_admin()?.describe_transactions("")).await?;
@@ -76,13 +70,13 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Transac
 }
 
 /// Returns a transactional id, its latest transaction and the partitions of that transaction.
-#[route(get, "/transactions/{id}", id = "The transactional id.")]
+#[route(get, "/transactions/{id}", AnsweredBy::Home, id = "The transactional id.")]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Transaction>> {
     call_for_one(&cx, group_admin()?.describe_transactions(&id)).await.map(Json)
 }
 
 /// Aborts an open transaction. Its producer cannot commit it afterwards.
-#[route(post, "/transactions/{id}/abort", id = "The transactional id.")]
+#[route(post, "/transactions/{id}/abort", AnsweredBy::Home, id = "The transactional id.")]
 async fn abort(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Transaction>> {
     call_for_one(&cx, group_admin()?.abort_transaction(&id)).await.map(Json)
 }

@@ -11,7 +11,7 @@ define_routes!(list);
 
 /// Lists the traffic and the stored bytes of each tenant, ordered by name. The default tenant has
 /// an empty name. With a `Tenant` header, only that tenant is listed.
-#[route(get, "/usage")]
+#[route(get, "/usage", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantUsage>>> {
     cx.require_describe("usage")?;
     let (paginator, all) = (Paginator::of(request.page)?, of_all_tenants(&cx).await?);

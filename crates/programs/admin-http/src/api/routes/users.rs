@@ -56,7 +56,7 @@ fn access_key_of(credential: &Credential) -> Option<String> {
 }
 
 /// Lists the users, ordered by name.
-#[route(get, "/users")]
+#[route(get, "/users", AnsweredBy::Meta)]
 async fn list(
     cx: ApiContext,
     request: ListQuery<UserFilter, SortQuery>,
@@ -80,7 +80,7 @@ async fn list(
 }
 
 /// Returns a user.
-#[route(get, "/users/{name}")]
+#[route(get, "/users/{name}", AnsweredBy::Meta)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>> {
     let policy = cx.describe_policy(AREA)?;
     let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
@@ -89,7 +89,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>>
 
 /// Creates or replaces a user, keeping its password and tokens. The change also applies to
 /// connected clients.
-#[route(put, "/users/{name}")]
+#[route(put, "/users/{name}", AnsweredBy::Meta)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -137,7 +137,7 @@ fn check_membership(
 }
 
 /// Creates many users in one write. Existing users are skipped, so the request can be repeated.
-#[route(post, "/users")]
+#[route(post, "/users", AnsweredBy::Meta)]
 async fn create_many(
     cx: ApiContext,
     Body(NewUsers { tenant, roles, mut users }): Body<NewUsers>,
@@ -207,11 +207,11 @@ fn imported_hash(hash: &str) -> ApiResult<Credential> {
 }
 
 fn new_secret() -> ApiResult<String> {
-    auth::generate_secret().map_err(|_| HttpError::unexpected_reply())
+    auth::generate_secret().map_err(|_| HttpError::internal())
 }
 
 /// Deletes a user and closes its connections.
-#[route(delete, "/users/{name}")]
+#[route(delete, "/users/{name}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     change(&cx, Change::RemoveUser(name)).await?;
@@ -219,7 +219,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Replaces a user's password for all protocols.
-#[route(put, "/users/{name}/password", description = "The password was set.")]
+#[route(put, "/users/{name}/password", AnsweredBy::Meta, description = "The password was set.")]
 async fn set_password(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -237,7 +237,7 @@ async fn set_password(
 
 /// Replaces a user's password with a generated secret, which is verified quickly and is never
 /// throttled. Only this response contains the secret.
-#[route(post, "/users/{name}/secret", status = 201)]
+#[route(post, "/users/{name}/secret", AnsweredBy::Meta, status = 201)]
 async fn generate_secret(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -249,7 +249,12 @@ async fn generate_secret(
 
 /// Replaces a user's password with a hash from another system, which the server replaces after the
 /// first login. SCRAM works from then on. An empty hash removes the password.
-#[route(put, "/users/{name}/password-hash", description = "The password was set.")]
+#[route(
+    put,
+    "/users/{name}/password-hash",
+    AnsweredBy::Meta,
+    description = "The password was set."
+)]
 async fn set_password_hash(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -265,7 +270,7 @@ async fn set_password_hash(
 }
 
 /// Removes and adds grants of a user in one step. The other grants are kept.
-#[route(post, "/users/{name}/grants", description = "The grants were changed.")]
+#[route(post, "/users/{name}/grants", AnsweredBy::Meta, description = "The grants were changed.")]
 async fn change_grants(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -278,25 +283,30 @@ async fn change_grants(
 }
 
 /// Creates an access key for a user. Only this response contains the secret.
-#[route(post, "/users/{name}/access-keys", status = 201)]
+#[route(post, "/users/{name}/access-keys", AnsweredBy::Meta, status = 201)]
 async fn create_access_key(
     cx: ApiContext,
     Path(name): Path<String>,
 ) -> ApiResult<(StatusCode, Json<CreatedAccessKey>)> {
     cx.require_alter(AREA)?;
     let mut random = [0; 42];
-    getrandom::fill(&mut random).map_err(|_| HttpError::unexpected_reply())?;
+    getrandom::fill(&mut random).map_err(|_| HttpError::internal())?;
     let (key, secret) = (format!("ak{}", hex::encode(&random[..10])), hex::encode(&random[10..]));
     let created = CreatedAccessKey { access_key: key.clone(), secret_key: secret.clone() };
-    let secret = node::registry::secrets::encrypt(&key, secret)
-        .map_err(|_| HttpError::unexpected_reply())?;
+    let keys = &cx.status().state.secrets;
+    let secret = keys.encrypt(&key, secret).map_err(|_| HttpError::internal())?;
     let edit = Edit::AddAccessKey(Credential::AccessKey { key, secret });
     change(&cx, Change::Edit(name, edit)).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// Deletes an access key and closes the connections that have used it.
-#[route(delete, "/users/{name}/access-keys/{key}", key = "The name of the access key.")]
+#[route(
+    delete,
+    "/users/{name}/access-keys/{key}",
+    AnsweredBy::Meta,
+    key = "The name of the access key."
+)]
 async fn remove_access_key(
     cx: ApiContext,
     Path((name, key)): Path<(String, String)>,

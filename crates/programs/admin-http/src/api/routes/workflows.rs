@@ -24,7 +24,7 @@ define_routes!(
 );
 
 /// Lists the workflows that the caller can describe, ordered by name.
-#[route(get, "/agent-workflows")]
+#[route(get, "/agent-workflows", AnsweredBy::Home)]
 async fn list_workflows(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Workflow>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
@@ -32,21 +32,21 @@ async fn list_workflows(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Pa
 }
 
 /// Creates or replaces a workflow.
-#[route(post, "/agent-workflows")]
+#[route(post, "/agent-workflows", AnsweredBy::Home)]
 async fn put_workflow(cx: ApiContext, Body(new): Body<Workflow>) -> ApiResult<Json<Workflow>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.put_workflow(&caller, new).await)
 }
 
 /// Returns a workflow.
-#[route(get, "/agent-workflows/{name}")]
+#[route(get, "/agent-workflows/{name}", AnsweredBy::Home)]
 async fn show_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Workflow>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.workflow(&caller, &name))
 }
 
 /// Deletes a workflow. Its runs continue.
-#[route(delete, "/agent-workflows/{name}")]
+#[route(delete, "/agent-workflows/{name}", AnsweredBy::Home)]
 async fn delete_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.delete_workflow(&caller, &name);
@@ -55,7 +55,7 @@ async fn delete_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<
 
 /// Starts a run, whose steps have the caller's permissions. The headers `Idempotency-Key` and
 /// `traceparent` can replace those fields.
-#[route(post, "/agent-workflows/{name}/runs")]
+#[route(post, "/agent-workflows/{name}/runs", AnsweredBy::Home)]
 async fn start_run(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -69,7 +69,7 @@ async fn start_run(
 }
 
 /// Lists the runs that the caller can read, newest first. `match` applies to the workflow's name.
-#[route(get, "/agent-runs")]
+#[route(get, "/agent-runs", AnsweredBy::Home)]
 async fn list_runs(
     cx: ApiContext,
     request: ListQuery<RunFilter>,
@@ -85,7 +85,7 @@ async fn list_runs(
 }
 
 /// Returns a run with its steps, its input and its output.
-#[route(get, "/agent-runs/{id}")]
+#[route(get, "/agent-runs/{id}", AnsweredBy::Home)]
 async fn show_run(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -96,14 +96,14 @@ async fn show_run(
 }
 
 /// Cancels a run and its current tasks.
-#[route(post, "/agent-runs/{id}/cancel")]
+#[route(post, "/agent-runs/{id}/cancel", AnsweredBy::Home)]
 async fn cancel_run(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<WorkflowRun>> {
     let (agents, caller) = open(&cx).await?;
     audited(&cx, format!("cancel run {id}"), agents.cancel_run(&caller, &id)).await
 }
 
 /// Returns the input and the output of a step.
-#[route(get, "/agent-runs/{id}/steps/{step}")]
+#[route(get, "/agent-runs/{id}/steps/{step}", AnsweredBy::Home)]
 async fn show_step(
     cx: ApiContext,
     Path((id, step)): Path<(String, String)>,
@@ -113,7 +113,7 @@ async fn show_step(
 }
 
 /// Answers the question of a step, or of the step's agent.
-#[route(post, "/agent-runs/{id}/input")]
+#[route(post, "/agent-runs/{id}/input", AnsweredBy::Home)]
 async fn answer_run(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -125,7 +125,7 @@ async fn answer_run(
 }
 
 /// Starts a new run that keeps the completed steps of an unsuccessful one.
-#[route(post, "/agent-runs/{id}/retry")]
+#[route(post, "/agent-runs/{id}/retry", AnsweredBy::Home)]
 async fn retry_run(
     cx: ApiContext,
     Path(id): Path<String>,

@@ -9,12 +9,17 @@ use broker::{BrokerStats, ConsumerLags, QueueSummary, TenantStats};
 use driver::{OutcomeLabel, ProtocolTotals};
 use node::monitor::AlarmKind;
 use node::os::process;
-use node::registry::protocols::AMQP_TOTALS as AMQP;
 
 use super::{MetricsSnapshot, NO_RUNTIME, Row, absent, counter, gauge, read, samples};
 use crate::ServerStatus;
 use crate::metrics::encoder::Family;
 use crate::metrics::{TOP_COUNT, merge};
+
+impl MetricsSnapshot<'_> {
+    fn channels(&self) -> Arc<broker_api::ChannelTotals> {
+        self.services.config.node().channel_totals.clone()
+    }
+}
 
 /// Collects the figures of this node. Returns `None` while it starts.
 pub(super) fn snapshot(status: &Arc<ServerStatus>) -> Option<MetricsSnapshot<'_>> {
@@ -72,7 +77,9 @@ pub(super) const ROWS: &[Row] = &[
         each_queue(&f.all, out, |queue| queue.status.consumers.into())
     }),
     gauge("rabbitmq_queues", "queues that this node leads", |f| f.all.stats.queues),
-    counter("rabbitmq_queues_declared_total", "declarations", |_| AMQP.queues_declared.get()),
+    counter("rabbitmq_queues_declared_total", "declarations", |f| {
+        f.channels().queues_declared.get()
+    }),
     counter("rabbitmq_queues_created_total", "queues created", |f| f.all.stats.queues_created),
     counter("rabbitmq_queues_deleted_total", "queues deleted", |f| f.all.stats.queues_deleted),
     gauge("rabbitmq_connections", "open AMQP connections", |f| f.totals.open()),
@@ -80,13 +87,17 @@ pub(super) const ROWS: &[Row] = &[
         read(&f.totals.connections_accepted)
     }),
     counter("rabbitmq_connections_closed_total", "AMQP connections closed", |f| f.closed()),
-    gauge("rabbitmq_channels", "open channels", |_| {
-        AMQP.channels_opened.get().saturating_sub(AMQP.channels_closed.get())
+    gauge("rabbitmq_channels", "open channels", |f| {
+        f.channels().channels_opened.get().saturating_sub(f.channels().channels_closed.get())
     }),
-    counter("rabbitmq_channels_opened_total", "channels opened", |_| AMQP.channels_opened.get()),
-    counter("rabbitmq_channels_closed_total", "channels closed", |_| AMQP.channels_closed.get()),
-    gauge("rabbitmq_global_publishers", "open channels that have published", |_| {
-        AMQP.publishers_opened.get().saturating_sub(AMQP.publishers_closed.get())
+    counter("rabbitmq_channels_opened_total", "channels opened", |f| {
+        f.channels().channels_opened.get()
+    }),
+    counter("rabbitmq_channels_closed_total", "channels closed", |f| {
+        f.channels().channels_closed.get()
+    }),
+    gauge("rabbitmq_global_publishers", "open channels that have published", |f| {
+        f.channels().publishers_opened.get().saturating_sub(f.channels().publishers_closed.get())
     }),
     gauge(
         "rabbitmq_global_consumers \
@@ -101,13 +112,13 @@ pub(super) const ROWS: &[Row] = &[
         "messages published over AMQP",
         |f| f.published(),
     ),
-    counter("rabbitmq_global_messages_received_confirm_total", "publishes in confirm mode", |_| {
-        AMQP.confirms_requested.get()
+    counter("rabbitmq_global_messages_received_confirm_total", "publishes in confirm mode", |f| {
+        f.channels().confirms_requested.get()
     }),
     counter(
         "rabbitmq_global_messages_confirmed_total rabbitmq_channel_messages_confirmed_total",
         "publishes confirmed",
-        |_| AMQP.confirmed.get(),
+        |f| f.channels().confirmed.get(),
     ),
     absent("rabbitmq_channel_messages_unconfirmed", "the management API has it for each channel"),
     absent("rabbitmq_message_size_bytes_*", "sizes are not measured per message"),

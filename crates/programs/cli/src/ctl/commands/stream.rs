@@ -1,11 +1,14 @@
 //! `robust-ctl stream`, also known as `robust-ctl topic`.
 
+use admin_api::{STREAM_SETTINGS, SettingKind, StreamSetting};
+use clap::builder::{BoolValueParser, PossibleValuesParser, TypedValueParser};
+use clap::{Arg, ArgMatches, FromArgMatches};
 use serde_json::Map;
 
 use super::prelude::*;
 use super::topic::{ConsumeArgs, ProduceArgs, RepublishArgs};
 use crate::ctl::output::table::{Column, bytes, count, span, text};
-use crate::ctl::units::{count_limit, size_limit, time_limit};
+use crate::ctl::units::{count_limit, size_limit, text_or_none, time_limit};
 
 /// Subcommands of `stream`.
 #[derive(Clone, Debug, Subcommand)]
@@ -39,7 +42,7 @@ pub(crate) enum StreamCommand {
         #[arg(long, value_parser = ["durable", "async", "memory"], default_value = "durable")]
         durability: String,
         #[command(flatten)]
-        limits: RetentionArgs,
+        settings: SettingArgs,
     },
     /// Create a view, which presents the stored messages of a filter as one topic without copying
     /// them. It is listed, read and deleted like a stream.
@@ -56,13 +59,12 @@ pub(crate) enum StreamCommand {
     Consume(ConsumeArgs),
     /// Send dead letters of RocketMQ groups, pipelines and connectors to their origin again.
     Republish(RepublishArgs),
-    /// Change a stream's retention settings. Omitted settings are unchanged, and `none` removes a
-    /// limit.
+    /// Change a stream's settings. Omitted settings are unchanged, and `none` removes a limit.
     Alter {
         /// The stream name.
         name: String,
         #[command(flatten)]
-        limits: RetentionArgs,
+        settings: SettingArgs,
     },
     /// Start to move a partition to another data shard, while its clients keep working.
     Move {
@@ -104,71 +106,56 @@ pub(crate) enum StreamCommand {
     },
 }
 
-/// The retention settings of a stream. `none` removes a limit.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct RetentionArgs {
-    /// Maximum age of a record, such as 7d.
-    #[arg(long, value_name = "TIME", value_parser = time_limit)]
-    max_age: Option<Value>,
-    /// Maximum size of a partition, such as 10GiB.
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    max_bytes: Option<Value>,
-    /// Maximum number of records per partition.
-    #[arg(long, value_name = "N", value_parser = count_limit)]
-    max_records: Option<Value>,
-    /// Maximum number of records per subject, at most 1,000,000.
-    #[arg(long, value_name = "N", value_parser = count_limit)]
-    max_per_subject: Option<Value>,
-    /// At the limit, drop the oldest records (old) or reject new ones (new).
-    #[arg(long, value_parser = ["old", "new"])]
-    discard: Option<String>,
-    /// Delete records only by the limits (limits), or also once all consumers have acknowledged
-    /// them (interest).
-    #[arg(long, value_parser = ["limits", "interest"])]
-    retention_policy: Option<String>,
-    /// Cleanup policy: apply the limits (delete), keep the newest record of each key (compact), or
-    /// both.
-    #[arg(long, value_parser = ["delete", "compact", "both"])]
-    cleanup: Option<String>,
-    /// Maximum size of a message.
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    max_message_bytes: Option<Value>,
-    /// Maximum size of the expired records that one session or queue can pin.
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    max_pinned_bytes: Option<Value>,
-    /// Maximum time for which a session or queue can pin an expired record.
-    #[arg(long, value_name = "TIME", value_parser = time_limit)]
-    max_pinned_age: Option<Value>,
-    /// Age from which records that are in the object tier leave the local disk.
-    #[arg(long, value_name = "TIME", value_parser = time_limit)]
-    local_max_age: Option<Value>,
-    /// Size of a partition that stays on the local disk once it is in the object tier.
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    local_max_bytes: Option<Value>,
-    /// The subject in the schema registry that every payload must conform to.
-    #[arg(long, value_name = "SUBJECT")]
-    schema: Option<String>,
+/// The stream settings that were given as flags, under their names in the API.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SettingArgs(Map<String, Value>);
+
+impl Args for SettingArgs {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command.args(STREAM_SETTINGS.iter().map(setting_flag))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
 }
 
-impl RetentionArgs {
-    /// Returns the given settings under their API field names.
-    fn to_json(&self) -> Map<String, Value> {
-        let given = [
-            ("max_age_ms", self.max_age.clone()),
-            ("max_bytes", self.max_bytes.clone()),
-            ("max_records", self.max_records.clone()),
-            ("max_per_subject", self.max_per_subject.clone()),
-            ("discard", self.discard.clone().map(Value::from)),
-            ("retention_policy", self.retention_policy.clone().map(Value::from)),
-            ("cleanup", self.cleanup.clone().map(Value::from)),
-            ("max_message_bytes", self.max_message_bytes.clone()),
-            ("max_pinned_bytes", self.max_pinned_bytes.clone()),
-            ("max_pinned_age_ms", self.max_pinned_age.clone()),
-            ("local_max_age_ms", self.local_max_age.clone()),
-            ("local_max_bytes", self.local_max_bytes.clone()),
-            ("schema", self.schema.as_deref().map(|name| json!((name != "none").then_some(name)))),
-        ];
-        given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+impl FromArgMatches for SettingArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut given = Self::default();
+        given.update_from_arg_matches(matches)?;
+        Ok(given)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for setting in STREAM_SETTINGS {
+            if let Some(value) = matches.get_one::<Value>(setting.field) {
+                self.0.insert(setting.field.to_owned(), value.clone());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn setting_flag(setting: &StreamSetting) -> Arg {
+    // clap takes only static names.
+    let name: &'static str = setting.key().replace('_', "-").leak();
+    let flag = Arg::new(setting.field).long(name).help(setting.description.trim_end_matches('.'));
+
+    match setting.kind {
+        SettingKind::Duration => flag.value_name("TIME").value_parser(time_limit),
+        SettingKind::Size => flag.value_name("SIZE").value_parser(size_limit),
+        SettingKind::Count => flag.value_name("N").value_parser(count_limit),
+        SettingKind::Text => flag.value_name("TEXT").value_parser(text_or_none),
+        SettingKind::Flag => flag
+            .value_name("BOOL")
+            .value_parser(BoolValueParser::new().map(Value::Bool))
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true"),
+        SettingKind::Choice { words, .. } => flag
+            .value_name("POLICY")
+            .value_parser(PossibleValuesParser::new(words.iter().copied()).map(Value::String)),
     }
 }
 
@@ -180,8 +167,8 @@ const COLUMNS: &[Column] = &[
     text("filters"),
     bytes("pinned_bytes").wide(),
     text("durability").wide(),
-    span("retention.max_age_ms").wide(),
-    bytes("retention.max_bytes").wide(),
+    span("settings.max_age_ms").wide(),
+    bytes("settings.max_bytes").wide(),
     text("view").wide(),
     text("rocketmq_topic").wide(),
 ];
@@ -217,12 +204,12 @@ impl StreamCommand {
             Self::Subjects { name } => {
                 cx.show_with(&Resource::new(["streams", name, "subjects"]), &[("items", SUBJECTS)])
             }
-            Self::Create { name, filters, partitions, durability, limits } => {
+            Self::Create { name, filters, partitions, durability, settings } => {
                 let body = json!({
                     "filters": filters,
                     "partitions": partitions,
                     "durability": durability,
-                    "retention": limits.to_json(),
+                    "settings": settings.0,
                 });
                 cx.change(Method::PUT, &at(name), Some(&body), &format!("created stream {name}"))
             }
@@ -233,14 +220,13 @@ impl StreamCommand {
             Self::Produce(args) => args.run(cx),
             Self::Consume(args) => args.run(cx),
             Self::Republish(args) => args.run(cx),
-            Self::Alter { name, limits } => {
-                let changes = limits.to_json();
-                if changes.is_empty() {
+            Self::Alter { name, settings } => {
+                if settings.0.is_empty() {
                     return Err(CliError::usage(format!("no settings given for stream {name}"))
                         .hint("pass at least one setting, such as --max-age 7d"));
                 }
                 let done = format!("updated stream {name}");
-                cx.change(Method::PATCH, &at(name), Some(&changes), &done)
+                cx.change(Method::PATCH, &at(name), Some(&settings.0), &done)
             }
             Self::Move { name, partition, to } => {
                 let body = json!({ "partition": partition, "shard": to });

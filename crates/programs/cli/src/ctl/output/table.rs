@@ -149,7 +149,7 @@ fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
         return found.push((name.to_owned(), text));
     };
     for (field, value) in fields {
-        // `retention.retention_policy` is shown as `retention.policy`.
+        // A field does not repeat the name of its object: `a.a_b` is shown as `a.b`.
         let field = field.strip_prefix(&format!("{name}_")).unwrap_or(field);
         let name = if name.is_empty() { field.to_owned() } else { format!("{name}.{field}") };
         flatten(&name, value, found);

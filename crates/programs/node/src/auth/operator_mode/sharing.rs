@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use imports::{Export, Import, Kind, ResponseType, Rules, Source};
+use imports::{Export, Import, Kind, Registry, ResponseType, Rules, Source};
 
 use super::account::Account;
 use super::claims::{ActivationClaims, ExportClaims, ExportKind, ImportClaims, Jwt, Validity};
@@ -11,7 +11,7 @@ use super::trust::Trust;
 
 /// Declares the rules of the accounts that are valid now. Returns the next time at which an account
 /// or an activation token starts or ends, in Unix milliseconds.
-pub(super) fn declare(trust: &Trust, unix_ms: i64) -> Option<i64> {
+pub(super) fn declare(registry: &Registry, trust: &Trust, unix_ms: i64) -> Option<i64> {
     let (mut rules, mut validities) = (Rules::default(), Vec::new());
     for account in trust.accounts.values() {
         let claims = &account.claims;
@@ -44,7 +44,7 @@ pub(super) fn declare(trust: &Trust, unix_ms: i64) -> Option<i64> {
             rules.imports.push(import);
         }
     }
-    imports::declare(Source::AccountJwts, rules);
+    registry.declare(Source::AccountJwts, rules);
     validities.into_iter().filter_map(|validity| validity.next_change(unix_ms)).min()
 }
 

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use storage_journal::JournalEngine;
-use storage_object::backup::{BackupError, PinnedShard, Repository, ShardSource, UploadOptions};
+use storage_object::backup::{BackupError, Backups, PinnedShard, ShardSource, UploadOptions};
 use tokio::time::timeout;
 
 use super::{Answer, Channel, PAUSE_MAX, Step, new_runtime};
 use crate::cluster::shards::Shards;
-use crate::registry::object_storage;
+use crate::registry::object_storage::{self, ObjectStorage};
 
 /// The time between two reports of an upload.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,10 +20,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Starts the thread that follows the steps of a coordinator.
 pub(super) fn start(shards: &Shards, shard: u16, mut channel: Channel) -> io::Result<()> {
     let journal = shards.engine(shard).and_then(|engine| object_storage::journal(&engine));
+    let stores = shards.stores.clone();
     let serve = move || {
         let served = new_runtime().and_then(|runtime| {
             runtime.block_on(async {
-                let answer = follow(shard, journal, &mut channel).await;
+                let answer = follow(&stores, shard, journal, &mut channel).await;
                 channel
                     .send(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string())))
                     .await
@@ -38,27 +39,26 @@ pub(super) fn start(shards: &Shards, shard: u16, mut channel: Channel) -> io::Re
 
 /// Executes the steps, and returns the answer to the last one.
 async fn follow(
+    stores: &ObjectStorage,
     shard: u16,
     journal: Option<Arc<JournalEngine>>,
     channel: &mut Channel,
 ) -> io::Result<Answer> {
     let out_of_order = || io::Error::other("the steps of the backup are out of order");
     let Step::Prepare { url } = channel.receive().await? else { return Err(out_of_order()) };
-    let backups = object_storage::configured().and_then(|stores| stores.backups.as_ref());
-    let repository = backups.map(|it| it.repository()).filter(|it| it.store().url() == url);
-    let repository = repository.ok_or_else(|| {
+    let backups = stores.backups.clone().filter(|it| it.repository().store().url() == url);
+    let backups = backups.ok_or_else(|| {
         io::Error::other(format!("its backup.url is not {url}; set the same value on all nodes"))
     })?;
     let journal = journal.ok_or_else(|| io::Error::other("the node does not lead the shard"))?;
-    let tier =
-        if shard == 0 { object_storage::tier() } else { object_storage::opened_shard_tier(shard) };
+    let tier = if shard == 0 { stores.tier() } else { stores.opened_shard_tier(shard) };
     let source = ShardSource::new(shard, journal, tier).map_err(io::Error::other)?;
     let Step::Pause = next_step(channel).await? else { return Err(out_of_order()) };
     let paused = source.pause(PAUSE_MAX).map_err(io::Error::other)?;
     let Step::Resume = next_step(channel).await? else { return Err(out_of_order()) };
     let pinned = paused.resume().map_err(io::Error::other)?;
     let Step::Upload(options) = next_step(channel).await? else { return Err(out_of_order()) };
-    upload(repository, pinned, options, channel).await
+    upload(backups, pinned, options, channel).await
 }
 
 /// Confirms a step, and returns the next one.
@@ -69,7 +69,7 @@ async fn next_step(channel: &mut Channel) -> io::Result<Step> {
 
 /// Uploads the shard and reports the progress. The upload ends early if the coordinator is gone.
 async fn upload(
-    repository: &'static Repository,
+    backups: Arc<Backups>,
     pinned: PinnedShard,
     options: UploadOptions,
     channel: &mut Channel,
@@ -78,7 +78,7 @@ async fn upload(
     let shared = state.clone();
     let mut task = tokio::task::spawn_blocking(move || {
         let (unreported, is_abandoned) = &*shared;
-        repository.upload(&pinned, &options, &|bytes| {
+        backups.repository().upload(&pinned, &options, &|bytes| {
             unreported.fetch_add(bytes, Ordering::Relaxed);
             match is_abandoned.load(Ordering::Relaxed) {
                 true => Err(BackupError::Refused("the coordinator has given up".to_owned())),

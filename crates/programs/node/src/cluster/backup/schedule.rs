@@ -14,7 +14,7 @@ use storage_object::backup::{
 };
 
 use crate::monitor::{AlarmKind, AlarmSample, HealthMonitor};
-use crate::registry::object_storage;
+use crate::registry::object_storage::ObjectStorage;
 
 /// The time after a start or a failover before the first backup, unless the interval is shorter.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ impl FailureAlarm {
     }
 
     /// Reports the outcome of each backup that starts from now on.
-    async fn follow(self, backups: &Backups) {
+    async fn follow(self, backups: Arc<Backups>) {
         let since_ms = driver::read_clocks().unix_ms;
         let mut known_success_ms = backups.last_success_ms();
         loop {
@@ -82,24 +82,26 @@ impl Drop for FailureAlarm {
 /// Starts the schedule, if one is configured. It ends with the tasks of the kernel.
 pub fn start_schedule(
     config: &Config,
+    stores: &ObjectStorage,
     source: Arc<dyn BackupSource>,
     cluster_id: String,
     monitor: Arc<HealthMonitor>,
     context: &ServiceContext,
 ) {
-    let backups = object_storage::configured().and_then(|stores| stores.backups.as_ref());
+    let backups = stores.backups.clone();
     let Some((backups, interval)) = backups.zip(config.backup.interval.0) else { return };
     let interval = Duration::from_millis(interval.0);
     let kind = BackupKind::Scheduled { keep: config.backup.keep as usize };
-    context.spawn(FailureAlarm(monitor).follow(backups));
+    context.spawn(FailureAlarm(monitor).follow(backups.clone()));
     context.spawn(async move {
         let (running, mut delay) = (Arc::new(()), FIRST_DELAY);
         loop {
             tokio::time::sleep(delay.min(interval)).await;
             // A closing kernel would wait for a blocking task of its runtime, and so for the store.
             let (sender, loaded) = tokio::sync::oneshot::channel();
+            let loading = backups.clone();
             let _ = std::thread::Builder::new().name("backup".to_owned()).spawn(move || {
-                backups.load_last_success();
+                loading.load_last_success();
                 sender.send(())
             });
             let _ = loaded.await;

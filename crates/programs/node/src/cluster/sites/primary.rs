@@ -22,15 +22,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which new replicas are told to keep their entries. An election takes longer.
 const RETAIN_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Debug)]
 struct LocalNode {
     node: Node,
     directories: ShardDirectories,
     replaced: Option<String>,
     is_stopped: AtomicBool,
-    /// Set if this process serves clients. The function begins its shutdown.
-    shut_down: OnceLock<fn()>,
+    /// Set if this node serves clients. The function begins its shutdown.
+    shut_down: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
+
+model::opaque_debug!(LocalNode, node);
 
 impl PrimaryNode for LocalNode {
     fn name(&self) -> String {
@@ -96,7 +97,11 @@ impl PrimarySite {
     /// # Errors
     ///
     /// Fails if the threads cannot be started.
-    pub fn start(config: &Config, node: &Node, shut_down: fn()) -> io::Result<Self> {
+    pub fn start(
+        config: &Config,
+        node: &Node,
+        shut_down: Box<dyn Fn() + Send + Sync>,
+    ) -> io::Result<Self> {
         let (directories, runtime) = (ShardDirectories::new(config), new_runtime()?);
         let read = |name| String::from_utf8(directories.read(name)?.into()).ok();
         let is_stopped = read(STOPPED_FILE).is_some_and(|id| Some(id) == node.view().borrow().id);

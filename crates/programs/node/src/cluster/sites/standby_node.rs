@@ -10,20 +10,20 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::UNIX_EPOCH;
 
 use broker_api::ShardId;
-use cluster::{Node, PeerStream, Purpose, ShardStorage};
+use cluster::{Node, PeerStream, Purpose};
 use config::Config;
 use standby::{BoxFuture, MovedLogs, Promotion, Standby, StandbyNode, StandbyOptions};
 use storage::Engine;
 use storage::replica::Replica;
 use storage_journal::vfs::{Lock, RealFs, Vfs};
-use storage_journal::{JournalEngine, JournalReplica, Options};
+use storage_journal::{JournalEngine, JournalReplica};
 use storage_object::backup::LOCK_FILE;
 use tokio::runtime::Runtime;
 
 use super::{REPLACED_FILE, network, new_runtime, site_addresses};
 use crate::cluster::view::LEADER_EPOCH;
 use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
-use crate::registry::{conversion, engines, object_storage, protocols, secrets};
+use crate::registry::{ServerState, conversion, engines, object_storage, protocols};
 
 /// The number of leader epochs that the old site can have used after the last point.
 const SKIPPED_LEADER_EPOCHS: u64 = 1 << 16;
@@ -78,6 +78,7 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
 #[derive(Clone, Debug)]
 struct Replicas {
     config: Arc<Config>,
+    state: Arc<ServerState>,
     directories: Arc<ShardDirectories>,
     opened: Arc<Mutex<BTreeMap<u16, Weak<JournalReplica>>>>,
     is_promoted: Arc<AtomicBool>,
@@ -107,11 +108,10 @@ impl Replicas {
     fn promote_shard(&self, shard: u16, promotion: &Promotion) -> Result<(), Box<dyn Error>> {
         let Promotion { cluster, is_forced, moved } = promotion;
         let files = Arc::new(RealFs::open(self.path(shard)?)?);
-        let without_tier = |options| Options { tier: None, ..options };
-        let options = || engines::journal_options(&self.config.storage).map(without_tier);
+        let options = || engines::journal_options(&self.config.storage);
         storage_journal::detach_without_downtime(files.clone(), options()?)?;
         let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open(files, options()?)?);
-        if let Some(tier) = object_storage::tier() {
+        if let Some(tier) = self.state.tier() {
             storage_journal::take_over_objects(&**tier.store(), &*engine)?;
         }
         broker::promote_shard(&engine, ShardId(shard), &cluster.shards, *is_forced, moved)?;
@@ -134,7 +134,7 @@ impl Replicas {
 impl StandbyNode for Replicas {
     fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
         self.blocking(move |own| {
-            let replica = engines::open_replica(&own.config, shard, &own.path(shard)?)
+            let replica = engines::open_replica(&own.config, &own.state, shard, &own.path(shard)?)
                 .map_err(io::Error::other)?;
             let mut opened = own.opened.lock().unwrap_or_else(PoisonError::into_inner);
             opened.insert(shard, Arc::downgrade(&replica));
@@ -147,8 +147,8 @@ impl StandbyNode for Replicas {
             for shard in shards {
                 let engine = own.reader(shard)?;
                 if shard == 0 {
-                    secrets::check_replica(&*engine).map_err(io::Error::other)?;
-                } else if object_storage::tier().is_none() {
+                    own.state.secrets.check_replica(&*engine).map_err(io::Error::other)?;
+                } else if own.state.tier().is_none() {
                     object_storage::check_no_objects(&*engine).map_err(io::Error::other)?;
                 }
             }
@@ -205,7 +205,7 @@ impl StandbySite {
     /// # Errors
     ///
     /// Fails if the settings are incomplete, or if the state of the node is unreadable or in use.
-    pub fn start(config: &Config, node: &Node) -> io::Result<Self> {
+    pub fn start(config: &Config, state: Arc<ServerState>, node: &Node) -> io::Result<Self> {
         check_settings(config)?;
         let (files, runtime) = (Arc::new(RealFs::open(directory(config))?), new_runtime()?);
         let (lock, is_promoted) = (files.lock(LOCK_FILE)?, Arc::<AtomicBool>::default());
@@ -216,6 +216,7 @@ impl StandbySite {
             files,
             node: Arc::new(Replicas {
                 config: Arc::new(config.clone()),
+                state,
                 directories: Arc::new(ShardDirectories::new(config)),
                 opened: Arc::default(),
                 is_promoted: is_promoted.clone(),

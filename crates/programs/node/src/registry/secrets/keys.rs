@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::process::{Command, Stdio};
-use std::sync::{LazyLock, OnceLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,34 +18,11 @@ use super::{PREFIX, SecretError};
 /// table has a secret.
 const KEY_CHECK: &str = "key-check";
 
-static LOADED: OnceLock<SecretKeys> = OnceLock::new();
-
 /// The keys of the stored secrets. The default encrypts nothing.
 #[derive(Debug, Default)]
-pub(crate) struct SecretKeys {
+pub struct SecretKeys {
     keys: Keys,
     ignores_unreadable: bool,
-}
-
-/// Returns the keys of this process.
-pub(crate) fn keys() -> &'static SecretKeys {
-    static NONE: LazyLock<SecretKeys> = LazyLock::new(SecretKeys::default);
-    LOADED.get().unwrap_or(&NONE)
-}
-
-/// Reads the keys of this process, before the storage is opened.
-///
-/// # Errors
-///
-/// Fails if a key cannot be read or is invalid.
-pub fn load(config: &SecurityConfig) -> Result<(), SecretError> {
-    let keys = read_keys(config).map_err(SecretError)?;
-    if let Some(id) = keys.current_id() {
-        tracing::info!("stored secrets are encrypted with the key {id:08x}");
-    }
-    LOADED
-        .get_or_init(|| SecretKeys { keys, ignores_unreadable: config.ignore_unreadable_secrets });
-    Ok(())
 }
 
 fn read_keys(config: &SecurityConfig) -> Result<Keys, String> {
@@ -93,43 +69,6 @@ fn run(program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {
     Ok(output.stdout)
 }
 
-/// Fails if a starting server could not lead shard 0 with its keys. Other commands need none.
-pub(crate) fn check_replica(engine: &dyn Engine) -> Result<(), SecretError> {
-    LOADED.get().map_or(Ok(()), |keys| keys.check(engine, ShardId::META))
-}
-
-/// Returns a text that only a node with the current key of this one can decrypt.
-pub fn key_check() -> String {
-    keys().seal(KEY_CHECK, KEY_CHECK.to_owned()).unwrap_or_default()
-}
-
-/// Logs an error if this node cannot decrypt the [`key_check`] of its leader.
-pub fn report_wrong_key(of_leader: &str) {
-    if let Err(reason) = keys().open(KEY_CHECK, of_leader) {
-        tracing::error!("this node lacks the cluster's key, so it cannot lead a shard: {reason}");
-    }
-}
-
-/// Moves the secrets in the tables of a shard to the current key, before its kernel opens. Blocks.
-///
-/// # Errors
-///
-/// Fails if the key of a secret is missing. Nothing changes then.
-pub fn prepare(engine: &dyn Engine, shard: ShardId) -> Result<(), SecretError> {
-    let keys = keys();
-    keys.check(engine, shard)?;
-    match keys.rewrite(engine, shard) {
-        Ok(0) => {}
-        Ok(count) => tracing::info!(%shard, count, "moved stored secrets to the current key"),
-        // The server must start on a full disk, so that an operator can delete data.
-        Err(error) => tracing::error!(
-            "failed to move the stored secrets to the current key: {error}; keep the previous keys \
-             until the next start"
-        ),
-    }
-    Ok(())
-}
-
 /// Visits the secrets in the tables. A data shard gets the changed users from shard 0.
 fn each_secret(
     engine: &dyn Engine,
@@ -148,6 +87,67 @@ fn stored_check(engine: &dyn Engine) -> String {
 }
 
 impl SecretKeys {
+    /// Reads the keys of a server. Fails if a key cannot be read or is invalid.
+    pub(crate) fn load(config: &SecurityConfig) -> Result<Self, SecretError> {
+        let keys = read_keys(config).map_err(SecretError)?;
+        if let Some(id) = keys.current_id() {
+            tracing::info!("stored secrets are encrypted with the key {id:08x}");
+        }
+        Ok(Self { keys, ignores_unreadable: config.ignore_unreadable_secrets })
+    }
+
+    /// Returns the text to store for a secret of `owner`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system provides no random numbers.
+    pub fn encrypt(&self, owner: &str, secret: String) -> Result<String, SecretError> {
+        self.seal(owner, secret).map_err(SecretError)
+    }
+
+    /// Reverses [`Self::encrypt`]. Returns `None` if the key is lost, which the server has logged at its start.
+    pub(crate) fn decrypt(&self, owner: &str, stored: &str) -> Option<String> {
+        self.open(owner, stored).ok().map(|opened| opened.secret)
+    }
+
+    /// Fails if a starting server could not lead shard 0 with its keys.
+    pub(crate) fn check_replica(&self, engine: &dyn Engine) -> Result<(), SecretError> {
+        self.check(engine, ShardId::META)
+    }
+
+    /// Returns a text that only a node with the current key of this one can decrypt.
+    pub fn key_check(&self) -> String {
+        self.seal(KEY_CHECK, KEY_CHECK.to_owned()).unwrap_or_default()
+    }
+
+    /// Logs an error if this node cannot decrypt the [`Self::key_check`] of its leader.
+    pub fn report_wrong_key(&self, of_leader: &str) {
+        if let Err(reason) = self.open(KEY_CHECK, of_leader) {
+            tracing::error!(
+                "this node lacks the cluster's key, so it cannot lead a shard: {reason}"
+            );
+        }
+    }
+
+    /// Moves the secrets in the tables of a shard to the current key, before its kernel opens. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key of a secret is missing. Nothing changes then.
+    pub fn prepare(&self, engine: &dyn Engine, shard: ShardId) -> Result<(), SecretError> {
+        self.check(engine, shard)?;
+        match self.rewrite(engine, shard) {
+            Ok(0) => {}
+            Ok(count) => tracing::info!(%shard, count, "moved stored secrets to the current key"),
+            // The server must start on a full disk, so that an operator can delete data.
+            Err(error) => tracing::error!(
+                "failed to move the stored secrets to the current key: {error}; keep the previous keys \
+                 until the next start"
+            ),
+        }
+        Ok(())
+    }
+
     /// Returns `true` if the tables can have an encrypted secret, or are to get one. Otherwise they are
     /// not searched, because that delays a failover.
     fn is_in_use(&self, engine: &dyn Engine) -> bool {

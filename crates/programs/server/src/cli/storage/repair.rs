@@ -115,7 +115,7 @@ fn detach_data_shards(config: &config::Config) -> Result<Vec<String>, String> {
     let directories = node::registry::shard_directories::ShardDirectories::new(config);
     // The listing completes interrupted deletions, so it needs the lock that this engine holds.
     let meta = open(&config.data_dir)?;
-    let present = cluster::ShardStorage::list(&directories).map_err(one_line)?;
+    let present = directories.list().map_err(one_line)?;
     let used = cluster::used_data_shards(&*meta).map_err(one_line)?;
     if let Some(shard) = used.into_iter().find(|shard| !present.contains(shard)) {
         meta.close();

@@ -2,8 +2,8 @@
 //! formed.
 
 use broker_api::{
-    AccessRequest, Appended, Authenticated, Close, Declared, Located, ReadOutcome, ReadRequest,
-    Reply, Request, RequestError, Retention, ServiceRequest, StreamPurged, StreamRef,
+    AccessRequest, Appended, Authenticated, Close, Declared, Limit, Located, ReadOutcome,
+    ReadRequest, Reply, Request, RequestError, Retention, ServiceRequest, StreamPurged, StreamRef,
     StreamRequest, StreamStatus, WriteRequest,
 };
 use bytes::Bytes;
@@ -26,7 +26,7 @@ fn sample_error(bits: u64) -> RequestError {
         4 => RequestError::Overlap(Bytes::from_static(b"other")),
         5 => RequestError::TooLarge(7),
         6 => RequestError::InvalidNumber,
-        _ => RequestError::Limit("streams"),
+        _ => RequestError::Limit(Limit::StreamsPerUser),
     }
 }
 

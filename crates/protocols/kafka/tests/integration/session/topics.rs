@@ -1,8 +1,8 @@
 //! Metadata, DescribeCluster, CreateTopics, DeleteTopics, DescribeConfigs, DescribeTopicPartitions.
 
 use broker_api::{
-    Cleanup, Declared, Node, Reply, Request, RequestError, Retention, StreamDeclaration, StreamRef,
-    StreamRequest, StreamStatus,
+    Cleanup, Declared, Limit, Node, Reply, Request, RequestError, Retention, StreamDeclaration,
+    StreamRef, StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use kafka_codec::messages::create_topics_request::{
@@ -220,7 +220,7 @@ fn create_topic_uses_the_requested_partitions_and_one_replica() {
 #[test]
 fn create_topic_over_the_limit_reports_the_remedy() {
     let request = CreateTopicsRequest { topics: vec![topic("t")], ..Default::default() };
-    let rejected = Reply::Error(RequestError::Limit("streams per user"));
+    let rejected = Reply::Error(RequestError::Limit(Limit::StreamsPerUser));
     let (_, response) = TestClient::new().exchange(request, 7, rejected);
     let AnyResponse::CreateTopics(response) = response else { panic!() };
     let topic = &response.topics[0];

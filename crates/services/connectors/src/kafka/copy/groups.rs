@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 
 use broker_api::{
-    CoordinatorCommand, GroupAdmin as _, GroupPosition, Read, ReadOutcome, ReadRequest, Reply,
-    Request, RequestError, ServiceRequest, StreamRef,
+    Call, CoordinatorCommand, GroupAdmin as _, GroupPosition, Read, ReadOutcome, RequestError,
+    StreamRef,
 };
 use bytes::Bytes;
 use kafka::KafkaGroupAdmin;
@@ -81,10 +81,8 @@ async fn local_ends(
     let mut ends = Offsets::new();
     for LocalTopic { status, .. } in topics {
         let stream = StreamRef::Id(status.id);
-        let read = ReadRequest::Batches(Read::permission_check([stream.clone()]));
-        let Reply::Read(outcomes) = client.send(Request::Read(read)).await? else {
-            return Err(RequestError::UnknownOutcome);
-        };
+        let read = Call::read(Read::permission_check([stream.clone()]));
+        let outcomes = client.send(read).await?;
         outcomes.into_iter().try_for_each(ReadOutcome::authorization)?;
         for partition in 0..status.partitions {
             let details = calls::inspect_partition(client, stream.clone(), partition).await?;
@@ -155,6 +153,5 @@ async fn commit(
 }
 
 async fn execute(client: &LocalClient, command: CoordinatorCommand) -> Result<Bytes, RequestError> {
-    let reply = client.send(Request::Service(ServiceRequest::Coordinator(command))).await?;
-    if let Reply::Coordinator(body) = reply { Ok(body) } else { Err(RequestError::UnknownOutcome) }
+    client.send(Call::coordinator(command)).await
 }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use broker_api::{
-    AddPartitions, Alter, Declared, RecordRules, Reply, Request, RequestError, Retention,
-    StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
+    AddPartitions, Alter, Call, RecordRules, RequestError, Retention, StreamDeclaration, StreamRef,
+    StreamStatus,
 };
 use kafka_codec::ApiKey;
 use kafka_codec::messages::DescribeConfigsRequest;
@@ -72,7 +72,7 @@ pub(super) async fn copy_settings<'a>(
         let rules = Some(Arc::new(RecordRules { is_copy: true, ..RecordRules::inherited() }));
         let empty = Retention { rules, ..Retention::default() };
         let (declaration, unknown) = describe(origin, connection, name, &empty).await?;
-        let status = change(client, name, StreamRequest::Declare(Box::new(declaration))).await?;
+        let status = change(client, name, Call::declare_stream(declaration)).await?;
         if !unknown.is_empty() {
             let (label, unknown) = (origin.monitor.label(), unknown.join(", "));
             tracing::warn!(
@@ -92,7 +92,7 @@ pub(super) async fn copy_settings<'a>(
         if wanted.partitions > status.partitions {
             let (stream, total) = (StreamRef::Id(status.id), wanted.partitions);
             let add = AddPartitions { stream, total, dry_run: false };
-            *status = change(client, name, StreamRequest::AddPartitions(add)).await?;
+            *status = change(client, name, Call::add_partitions(add)).await?;
         }
         let mut config =
             AppliedConfig { requested: wanted.retention, stored: status.retention.clone() };
@@ -146,25 +146,16 @@ pub(super) async fn promote_topic(
     change(client, name, alter(status, retention, dry_run)).await.map(drop)
 }
 
-fn alter(status: &StreamStatus, retention: Retention, dry_run: bool) -> StreamRequest {
+fn alter(status: &StreamStatus, retention: Retention, dry_run: bool) -> Call<StreamStatus> {
     let stream = StreamRef::Id(status.id);
-    StreamRequest::Alter(Box::new(Alter {
-        stream,
-        retention,
-        filters: None,
-        options: None,
-        dry_run,
-    }))
+    Call::alter_stream(Alter { stream, retention, filters: None, options: None, dry_run })
 }
 
 async fn change(
     client: &LocalClient,
     name: &str,
-    request: StreamRequest,
+    call: Call<StreamStatus>,
 ) -> Result<StreamStatus, TaskError> {
-    match client.send(Request::Stream(request)).await {
-        Ok(Reply::Declared(Declared::Stream(status))) => Ok(*status),
-        Ok(_) => Err(TaskError::unexpected_reply()),
-        Err(error) => Err(TaskError::failed(format!("create or alter topic {name}"), error)),
-    }
+    let changed = client.send(call).await;
+    changed.map_err(|error| TaskError::failed(format!("create or alter topic {name}"), error))
 }

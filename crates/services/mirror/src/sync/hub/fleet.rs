@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use admin_api::{PutSiteGroup, Site, SiteGroup, SiteState};
 use broker_api::{
-    AckLevel, GetRecords, Publish, RecordBound, RecordSelector, Request, SYNC_SERVICE, StreamRef,
-    WriteRequest,
+    AckLevel, Call, GetRecords, Publish, RecordBound, RecordSelector, Request, SYNC_SERVICE,
+    StreamRef, WriteRequest,
 };
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -18,7 +18,7 @@ use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::default_partition;
-use service::{Caller, LocalClient, ServiceContext, calls, now_ms};
+use service::{Caller, LocalClient, ServiceContext, now_ms};
 use tokio::time::Instant;
 
 use super::{Directory, Hub, PREFIX, SITE_BYTES, Tenant, WARNINGS, describe};
@@ -69,7 +69,7 @@ impl Cursor {
             let (stream, batch) = (StreamRef::Id(id), Some(1));
             let get =
                 GetRecords { stream, partition, selector, batch, max_bytes: 1, direct: false };
-            let found = calls::get_records(client, get).await.ok()?;
+            let found = client.send(Call::get_records(get)).await.ok()?;
             if let Some(first) = found.records.first() {
                 lag.records += 1 + found.remaining;
                 lag.oldest_ms = lag.oldest_ms.min(first.record.timestamp_ms);

@@ -214,7 +214,7 @@ async fn download_settings(
     });
     let (_, records) = uplink.request(uplink.encode(request, []), Duration::MAX).await?;
     let entry = records.decode().map_err(CopyError::other)?.pop();
-    let (_, record) = entry.ok_or_else(CopyError::unexpected_reply)?;
+    let (_, record) = entry.ok_or_else(CopyError::unexpected_response)?;
     serde_json::from_slice(&record.payload()).map_err(CopyError::other)
 }
 

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, DetachSession, Message, RequestError};
+use broker_api::{ConnId, DetachSession, Limit, Message, RequestError};
 use model::budget::MemoryClass;
 use model::filter::Filter;
 use model::record::Exchange;
@@ -174,7 +174,7 @@ impl Admission<'_> {
             return Ok(());
         }
         add(&cx.shared.counters.state_requests_rejected, 1);
-        Err(RequestError::Limit("wildcard patterns and bindings that one message can match"))
+        Err(RequestError::Limit(Limit::MatchesPerMessage))
     }
 
     /// Returns `true` if there is memory for `bytes` of a session's state whose request cannot be
@@ -225,7 +225,7 @@ impl SessionHandler<'_> {
             return Ok(());
         }
         add(&cx.shared.counters.state_requests_rejected, 1);
-        Err(RequestError::Limit("subscriptions of a connection that can match one subject"))
+        Err(RequestError::Limit(Limit::OverlappingSubscriptions))
     }
 }
 
@@ -263,9 +263,9 @@ impl BrokerHandle {
         let limit = if resources.are_subjects_full()
             && log.zip(message.subject()).is_some_and(needs_memory)
         {
-            "memory for the subjects of stored messages"
+            Limit::MemoryForSubjects
         } else if has_session_state && resources.is_session_state_full() {
-            "memory for session state"
+            Limit::MemoryForSessionState
         } else {
             return Ok(());
         };

@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
-use broker_api::{Authenticate, Authenticated, ConnId, Credentials, Notice, Reply, RequestError};
+use broker_api::{
+    Authenticate, Authenticated, ConnId, Credentials, Limit, Notice, Reply, RequestError,
+};
 use bytes::Bytes;
 use security::{BanTarget, Change, DEFAULT_TENANT, Identity, Quota, RateLimit};
 
@@ -89,7 +91,7 @@ impl BrokerHandle {
     ) {
         let conn = reply_to.conn;
         if cx.shared.authorizer.is_over_limit(conn) {
-            return cx.reject(reply_to, RequestError::Limit("connections per port"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::ConnectionsPerPort));
         }
         let policy = cx.shared.authorizer.policy();
         let known = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);

@@ -7,10 +7,9 @@
 use std::sync::Arc;
 
 use broker_api::{
-    ATOMIC_MESSAGES_MAX, AtomicPublish, AtomicPublished, ConnId, Message, Publish, RequestError,
-    Settlement, Unroutable, WRITE_BYTES_MAX,
+    ATOMIC_MESSAGES_MAX, AtomicPublish, AtomicPublished, ConnId, FoundQueue, Limit, Message,
+    Publish, RequestError, Settlement, Unroutable, WRITE_BYTES_MAX,
 };
-use bytes::Bytes;
 use hashbrown::HashMap;
 use model::limits::TRANSACTION_BYTES_MAX;
 use model::record::{Address, Record};
@@ -91,11 +90,11 @@ fn share_value(message: &mut Arc<Message>, append: Option<&Op>) -> Option<usize>
 
 fn check_request(publishes: &[Publish]) -> Result<(), RequestError> {
     if publishes.len() > ATOMIC_MESSAGES_MAX {
-        return Err(RequestError::Limit("messages per transaction"));
+        return Err(RequestError::Limit(Limit::MessagesPerTransaction));
     }
     let bytes: usize = publishes.iter().map(|publish| publish.record.size()).sum();
     if bytes > TRANSACTION_BYTES_MAX && publishes.len() > 1 {
-        return Err(RequestError::Limit("bytes per transaction"));
+        return Err(RequestError::Limit(Limit::BytesPerTransaction));
     }
     let is_plain = |publish: &Publish| {
         !(publish.record.retain || publish.mandatory || publish.block_when_full)
@@ -237,7 +236,7 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         publish: Publish,
-        found: Option<&[Bytes]>,
+        found: Option<&[FoundQueue]>,
     ) -> Result<Option<RoutedPublish>, RequestError> {
         let options = PublishOptions::of(PublishOrigin::Transaction);
         let route = self.route_of(cx, &publish);
@@ -252,7 +251,7 @@ impl BrokerHandle {
                 dead_letter: None,
             })),
             RouteOutcome::Persist(routed, _) if routed.targets.rejected => {
-                Err(RequestError::Limit("messages per queue"))
+                Err(RequestError::Limit(Limit::MessagesPerQueue))
             }
             RouteOutcome::Persist(mut routed, options) => {
                 if !routed.is_persistent() && routed.targets.accepted.is_empty() {
@@ -331,7 +330,7 @@ impl BrokerHandle {
             *stored_bytes += publish.message.record.memory();
         }
         if write.stored > 1 && *stored_bytes > *stored_bytes_max {
-            return Err(RequestError::Limit("bytes per write"));
+            return Err(RequestError::Limit(Limit::BytesPerWrite));
         }
         write.push_publish(publish);
         Ok(())

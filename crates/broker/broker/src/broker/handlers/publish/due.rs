@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{Message, Publish, RequestError};
+use broker_api::{Limit, Message, Publish, RequestError};
 use model::record::Address;
 use security::CheckCost;
 
@@ -134,7 +134,7 @@ impl BrokerHandle {
                     let rejection = match (routed.targets.rejected, routed.targets.can_fit_later) {
                         (false, _) => RequestError::Unmatched,
                         (true, true) => {
-                            shortage.unwrap_or(RequestError::Limit("messages per queue"))
+                            shortage.unwrap_or(RequestError::Limit(Limit::MessagesPerQueue))
                         }
                         (true, false) => {
                             let reason = "it alone exceeds the length limits of its queues";

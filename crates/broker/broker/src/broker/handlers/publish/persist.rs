@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, Message, RequestError, Rollup, StreamViolation, StreamWrite};
+use broker_api::{ConnId, Limit, Message, RequestError, Rollup, StreamViolation, StreamWrite};
 use bytes::Bytes;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
@@ -60,7 +60,7 @@ impl BrokerHandle {
         options: PublishOptions,
     ) -> Option<PlannedWrite> {
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
-            let rejection = RequestError::Limit("retained messages");
+            let rejection = RequestError::Limit(Limit::RetainedMessages);
             reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
             return None;
         };
@@ -333,7 +333,7 @@ impl BrokerHandle {
         }
         let queues = routed.targets.accepted.len();
         if !write.records.is_empty() && write.references + queues > references_max(cx) {
-            return Err(RequestError::Limit("queue references per write"));
+            return Err(RequestError::Limit(Limit::QueueReferencesPerWrite));
         }
         let is_captured = stream.is_some() && log.is_some();
         let ack = options.ack_kind(is_captured);

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use broker_api::{Append, ConnId, Durability, RecordRules, Reply, RequestError, StreamDeclaration};
+use broker_api::{
+    Append, ConnId, Durability, Limit, RecordRules, Reply, RequestError, StreamDeclaration,
+};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
@@ -221,7 +223,7 @@ impl BrokerHandle {
             queues => self.broker.lock().queues.durable_targets(queues),
         };
         if durable.len() * checked.count as usize > references_max(cx) {
-            let rejection = RequestError::Limit("queue references per write");
+            let rejection = RequestError::Limit(Limit::QueueReferencesPerWrite);
             let to = Address::shared(subject);
             return reject_batch(cx, reply_to, DropSite::Address(&to), rejection);
         }

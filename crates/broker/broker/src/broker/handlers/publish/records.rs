@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use broker_api::{
     BoxedExtras, CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, ConnId, FindPartition,
-    Message, NewRecord, PartitionRef, Publish, ReadCheckpoint, Reply, RequestError, Rollup,
+    Limit, Message, NewRecord, PartitionRef, Publish, ReadCheckpoint, Reply, RequestError, Rollup,
     StreamViolation, StreamWrite, TargetPartition, WRITE_BYTES_MAX, WRITE_RECORDS_MAX,
     WriteRecords, WriteTarget, Written, WrittenRecord,
 };
@@ -458,7 +458,7 @@ impl BrokerHandle {
             && route.stream.is_none()
             && count_receivers(&route, &chained_routes, targets.accepted.len()) == 0
         {
-            return Err(RequestError::Limit("messages per queue"));
+            return Err(RequestError::Limit(Limit::MessagesPerQueue));
         }
         self.admit_record(cx, to, &mut message)?;
         if route.stores_sender {
@@ -584,7 +584,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         if let WriteTarget::Batches { batches, .. } = &write.target { batches } else { &[] };
     let count = write.records.len() + batches.len();
     if count > WRITE_RECORDS_MAX {
-        return Err(RequestError::Limit("records per write"));
+        return Err(RequestError::Limit(Limit::RecordsPerWrite));
     }
     if write.checkpoint.as_ref().is_some_and(|checkpoint| {
         let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
@@ -592,7 +592,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         checkpoint.key.len() > CHECKPOINT_KEY_BYTES_MAX
             || size(&checkpoint.value) + entries.sum::<usize>() > CHECKPOINT_BYTES_MAX
     }) {
-        return Err(RequestError::Limit("bytes per checkpoint"));
+        return Err(RequestError::Limit(Limit::BytesPerCheckpoint));
     }
     let limits = cx.shared.node.get().limits;
     let (mut bytes, mut ids) = (batches.iter().map(Bytes::len).sum::<usize>(), HashSet::new());
@@ -601,7 +601,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
             return Err(too_large(cx, limits.message_limit()));
         }
         if record.headers.len() > limits.max_headers + ADDED_HEADERS_MAX {
-            return Err(RequestError::Limit("headers per message"));
+            return Err(RequestError::Limit(Limit::HeadersPerMessage));
         }
         if let Some(StreamWrite { message_id: Some(id), reject_duplicate, .. }) = write.as_deref()
             && !ids.insert(id)
@@ -612,7 +612,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         bytes += record.size();
     }
     if bytes > WRITE_BYTES_MAX && count > 1 {
-        return Err(RequestError::Limit("bytes per write"));
+        return Err(RequestError::Limit(Limit::BytesPerWrite));
     }
     Ok(bytes)
 }

@@ -1,6 +1,6 @@
 //! Replies to publishers.
 
-use broker_api::{Published, Reply, RequestError, Stored, is_site_stream};
+use broker_api::{Limit, Published, Reply, RequestError, Stored, is_site_stream};
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
@@ -20,7 +20,7 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
         return cx.reply(reply_to, Reply::Stored(stored));
     }
     if pending.queues.as_ref().is_some_and(|queues| queues.rejected) {
-        let rejection = RequestError::Limit("messages per queue");
+        let rejection = RequestError::Limit(Limit::MessagesPerQueue);
         return reject_publish(cx, Some(reply_to), &pending.message.address, rejection);
     }
     if let Some(result) = pending.extras.as_ref().and_then(|extras| extras.atomic_reply.as_ref()) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    AckLevel, EXTRA_ADDRESSES_MAX, Message, MessageEvent, Publish, Reply, RequestError, Unroutable,
-    detach_record,
+    AckLevel, EXTRA_ADDRESSES_MAX, FoundQueue, Limit, Message, MessageEvent, Publish, Reply,
+    RequestError, Unroutable, detach_record,
 };
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -105,7 +105,7 @@ impl BrokerHandle {
         options: PublishOptions,
         publish: Publish,
         route: &Arc<Route>,
-        found: Option<&[Bytes]>,
+        found: Option<&[FoundQueue]>,
     ) -> RouteOutcome {
         let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
         let conn = reply_to.map(|to| to.conn);
@@ -119,8 +119,8 @@ impl BrokerHandle {
         }
         let (mut queues, chained_routes) =
             resolve_header_bindings(route, &extras.routing_headers, Some(&message.record));
-        if let Some(names) = found {
-            queues = Cow::Owned(self.with_found_queues(&queues, names));
+        if let Some(found) = found {
+            queues = Cow::Owned(self.with_found_queues(&queues, found));
         }
         let shared = shared_route(route, &chained_routes);
         if let Some(stream) = &shared.stream {
@@ -236,11 +236,11 @@ impl BrokerHandle {
         let (ids, _) =
             resolve_header_bindings(&route, &publish.extras.routing_headers, Some(&publish.record));
         let queues = &self.broker.lock().queues;
-        let names = ids.iter().filter_map(|id| {
+        let found = ids.iter().filter_map(|id| {
             let name = &queues.get(*id)?.declaration.name;
-            (!is_shared_queue(name)).then(|| [&name[..], &id.0.to_be_bytes()[..]].concat().into())
+            (!is_shared_queue(name)).then(|| FoundQueue { name: name.clone(), id: id.0 })
         });
-        cx.reply(reply_to, Reply::QueueNames(names.collect()));
+        cx.reply(reply_to, Reply::FoundQueues(found.collect()));
     }
 
     /// Handles `ReadRequest::CountReceivers`.
@@ -259,16 +259,18 @@ impl BrokerHandle {
     }
 
     /// Returns the found queues that still exist, and the queues of shared subscriptions in `routed`.
-    pub(crate) fn with_found_queues(&self, routed: &[QueueId], names: &[Bytes]) -> Vec<QueueId> {
+    pub(crate) fn with_found_queues(
+        &self,
+        routed: &[QueueId],
+        found: &[FoundQueue],
+    ) -> Vec<QueueId> {
         let queues = &self.broker.lock().queues;
         let is_shared = |id: &QueueId| {
             queues.get(*id).is_some_and(|queue| is_shared_queue(&queue.declaration.name))
         };
         // A new queue can reuse a name, and a new leader reuses the ids of transient queues.
-        let named = names.iter().filter_map(|found| {
-            let (name, id) = found.split_last_chunk()?;
-            queues.id(name).filter(|current| current.0 == u64::from_be_bytes(*id))
-        });
+        let named =
+            found.iter().filter_map(|queue| queues.id(&queue.name).filter(|id| id.0 == queue.id));
         routed.iter().copied().filter(is_shared).chain(named).collect()
     }
 
@@ -553,10 +555,10 @@ pub(super) fn admit(
         return Err(too_large(cx, limits.payload));
     }
     if publish.record.headers.len() > limits.max_headers {
-        return Err(RequestError::Limit("headers per message"));
+        return Err(RequestError::Limit(Limit::HeadersPerMessage));
     }
     if publish.extras.extra_addresses.len() > EXTRA_ADDRESSES_MAX {
-        return Err(RequestError::Limit("addresses per message"));
+        return Err(RequestError::Limit(Limit::AddressesPerMessage));
     }
     cx.traffic.add_publish(publish.record.size());
     if publish.record.timestamp_ms == 0 && publish.extras.delay_ms == 0 {

@@ -358,7 +358,6 @@ fn supports_transactions(stream: &Stream) -> bool {
         && stream.retention.max_per_subject.is_none()
         && stream.retention.max_records.is_none()
         && !stream.retention.discard_new
-        && !stream.retention.interest_based
 }
 
 /// Describes the producers of a log.

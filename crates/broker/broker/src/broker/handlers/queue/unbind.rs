@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{BindTarget, Binding, Reply, RequestError};
+use broker_api::{BindTarget, Binding, Limit, Reply, RequestError};
 use bytes::Bytes;
 use model::record::Exchange;
 use model::subject::Subject;
@@ -71,7 +71,7 @@ impl TopologyHandler<'_> {
         for binding in self.catalog.binding(first).into_iter().chain(later) {
             bytes += catalog::memory::binding_memory(binding);
             if bytes > LISTED_BYTES_MAX {
-                return Reply::Error(RequestError::Limit("bytes per list of bindings"));
+                return Reply::Error(RequestError::Limit(Limit::BytesPerListOfBindings));
             }
             identities.push(binding.identity.clone());
         }

@@ -1,7 +1,7 @@
 //! Opens and closes links, adds their subscriptions, and tells them of the interest (ADR 57).
 
 use broker_api::{
-    ConnId, LeafLinkRequest, LeafLinkSubscribe, Notice, OpenLeafLink, Reply, RequestError,
+    ConnId, LeafLinkRequest, LeafLinkSubscribe, Limit, Notice, OpenLeafLink, Reply, RequestError,
     Subscribe, SubscriptionGroup,
 };
 use model::filter::Filter;
@@ -67,7 +67,7 @@ impl SessionHandler<'_> {
             return Err(RequestError::PermissionDenied);
         }
         if open.name.len() > NAME_MAX {
-            return Err(RequestError::Limit("bytes per link name"));
+            return Err(RequestError::Limit(Limit::BytesPerLinkName));
         }
         let has_subscriptions =
             self.connections.get(conn).is_some_and(|state| !state.subscriptions().is_empty());

@@ -1,8 +1,8 @@
 //! Adds, replaces and removes live and durable subscriptions.
 
 use broker_api::{
-    ClientEventKind, ConnId, Reply, RequestError, SendRetained, Subscribe, SubscriptionDetails,
-    SubscriptionGroup,
+    ClientEventKind, ConnId, Limit, Reply, RequestError, SendRetained, Subscribe,
+    SubscriptionDetails, SubscriptionGroup,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -87,7 +87,7 @@ impl SessionHandler<'_> {
         let count = state.map_or(0, |state| state.subscriptions().len())
             + owned.map_or(0, |id| self.sessions.subscriptions(id));
         if is_new && count >= limit {
-            return Err(RequestError::Limit("subscriptions per connection"));
+            return Err(RequestError::Limit(Limit::SubscriptionsPerConnection));
         }
         let present = match session {
             Some(id) => {
@@ -109,7 +109,7 @@ impl SessionHandler<'_> {
             };
             if logs > PARTITIONS_MAX {
                 add(&cx.counters().state_requests_rejected, 1);
-                return Err(RequestError::Limit("partitions that a durable subscription reaches"));
+                return Err(RequestError::Limit(Limit::PartitionsPerDurableSubscription));
             }
             // Each log can need a new cursor, and the subscription and the cursors have rows.
             let own = subscription_memory(filter, group.as_ref(), options_blob.len(), logs);

@@ -4,7 +4,7 @@
 //! write loses no record and needs no rollback. Data shards serve the partitions of any stored row, so
 //! the row of a spread stream is stored only when the home has accepted the change.
 
-use broker_api::{AddPartitions, Declared, Reply, RequestError, StreamRef, StreamViolation};
+use broker_api::{AddPartitions, Declared, Limit, Reply, RequestError, StreamRef, StreamViolation};
 use catalog::Stream;
 use catalog::memory::stream_memory;
 use storage::{LogId, Op, WriteMode};
@@ -83,7 +83,7 @@ impl StreamHandler<'_> {
             || options.transform.is_some()
             || !options.metadata.is_empty()
             // A new partition would remove its records before their consumers have found it.
-            || stream.retention.interest_based
+            || options.consumption == broker_api::Consumption::Interest
             || security::is_service_stream(&stream.name)
             || !self.catalog.views_within(&stream.filters).is_empty()
         {
@@ -141,7 +141,7 @@ fn declared(cx: &RequestContext<'_>, stream: Stream) -> Reply {
 /// Checks the number of partitions that a request asks for.
 pub(super) fn check_partitions(cx: &RequestContext<'_>, total: u32) -> Result<(), RequestError> {
     match total as usize > cx.shared.node.get().limits.max_partitions {
-        true => Err(RequestError::Limit("partitions per stream")),
+        true => Err(RequestError::Limit(Limit::PartitionsPerStream)),
         false => Ok(()),
     }
 }

@@ -1,7 +1,9 @@
 //! Validates and applies the changes of a stream's options and filters, and checks the options
 //! that protect its records.
 
-use broker_api::{Alter, Consumption, PurgeSelector, RequestError, StreamOptions, StreamViolation};
+use broker_api::{
+    Alter, Consumption, Limit, PurgeSelector, RequestError, StreamOptions, StreamViolation,
+};
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use storage::{LogId, Op};
@@ -25,7 +27,7 @@ const CURSORS_MAX: usize = 10_000;
 
 impl StreamHandler<'_> {
     /// Returns the stream that results from a change, without applying it.
-    pub(super) fn altered(
+    pub(crate) fn altered(
         &self,
         cx: &RequestContext<'_>,
         old: &Stream,
@@ -63,6 +65,8 @@ impl StreamHandler<'_> {
             })?;
             new.options = options.into();
         }
+        // A protocol that lacks this setting passes the old value, even if it changes the policy.
+        new.retention.keep_unread &= new.options.consumption == Consumption::Interest;
         if let Some(reason) = home_setting(&new).filter(|_| !new.shards.is_empty()) {
             return Err(RequestError::InvalidRecord(reason));
         }
@@ -99,7 +103,7 @@ impl StreamHandler<'_> {
         new.former_filters.sort_unstable();
         new.former_filters.dedup();
         if new.former_filters.len() > FORMER_FILTERS_MAX {
-            return Err(RequestError::Limit("removed subjects per stream"));
+            return Err(RequestError::Limit(Limit::RemovedSubjectsPerStream));
         }
         let routes: usize = added.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
         let cursors = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);

@@ -1,6 +1,6 @@
 //! Admits and counts the calls of a stream API, and applies the limits on a tenant's streams.
 
-use broker_api::{ApiAccount, ApiCall, Durability, Notice, Reply, RequestError};
+use broker_api::{ApiAccount, ApiCall, Durability, Limit, Notice, Reply, RequestError};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
@@ -91,7 +91,7 @@ impl StreamHandler<'_> {
         };
         let limit = cx.shared.node.get().stream_limits.of_tenant(&cx.shared.tenant).streams;
         match is_reached(limit.unwrap_or(DEFAULT_STREAMS)) {
-            true => Err(RequestError::Limit("streams per tenant")),
+            true => Err(RequestError::Limit(Limit::StreamsPerTenant)),
             false => Ok(()),
         }
     }

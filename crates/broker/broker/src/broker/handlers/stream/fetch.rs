@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use broker_api::{
-    ConnId, Isolation, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId, StreamRef,
+    ConnId, Isolation, Limit, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId,
+    StreamRef,
 };
 use bytes::Bytes;
 use catalog::Catalog;
@@ -111,7 +112,7 @@ impl ReadHandler<'_> {
         let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
         if read.items.len() > ITEMS_MAX {
-            return cx.reject(reply_to, RequestError::Limit("partitions per fetch"));
+            return cx.reject(reply_to, RequestError::Limit(Limit::PartitionsPerFetch));
         }
         if let Err(error) = cx.check_matching_cost(|| self.matched_bytes(&read.items)) {
             return cx.reject(reply_to, error);

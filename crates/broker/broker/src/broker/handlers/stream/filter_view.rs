@@ -1,8 +1,8 @@
 //! Creates and deletes filter views, and addresses the records that are produced to them (ADR 74).
 
 use broker_api::{
-    AckLevel, ConnId, Declared, FoundRecord, FoundRecords, Publish, Reply, Request, RequestError,
-    StreamRef, StreamStatus, ViewDeclaration, WRITE_RECORDS_MAX,
+    AckLevel, ConnId, Declared, FoundRecord, FoundRecords, Limit, Publish, Reply, Request,
+    RequestError, StreamRef, StreamStatus, ViewDeclaration, WRITE_RECORDS_MAX,
 };
 use bytes::Bytes;
 use catalog::Stream;
@@ -28,7 +28,7 @@ use crate::routing::router::index_memory;
 use crate::streams::filter_views::SUBJECT_HEADER;
 use crate::streams::registry::{StreamOrView, max_age_of_view};
 
-const TOO_MANY_PARTITIONS: RequestError = RequestError::Limit("partitions per view");
+const TOO_MANY_PARTITIONS: RequestError = RequestError::Limit(Limit::PartitionsPerView);
 pub(super) const NO_OWN_SETTINGS: RequestError = RequestError::InvalidRecord(
     "a view has no settings of its own; change the stream that stores its records",
 );
@@ -77,7 +77,7 @@ impl StreamHandler<'_> {
         } else if self.catalog.filter_views().count()
             >= cx.shared.node.get().limits.max_filter_views
         {
-            return Err(RequestError::Limit("views over filters"));
+            return Err(RequestError::Limit(Limit::ViewsOverFilters));
         } else if let Some(error) = cx.shared.resources.storage_error() {
             return Err(error);
         }

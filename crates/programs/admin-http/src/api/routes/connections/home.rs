@@ -86,7 +86,7 @@ async fn send(
     ShardId(home): ShardId,
     request: &AdminRequest,
 ) -> ApiResult<Vec<Connection>> {
-    let front = cx.status().cluster.get().ok_or_else(HttpError::unexpected_reply)?;
+    let front = cx.status().cluster.get().ok_or_else(HttpError::internal)?;
     front.ask(home, request).await.map_err(|error| {
         let text = format!("failed to read the connections of shard {home}: {error}");
         HttpError::new(Code::Unavailable, text).hint("`robust-ctl cluster status` shows its state")

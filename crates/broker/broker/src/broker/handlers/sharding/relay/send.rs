@@ -1,6 +1,6 @@
 //! Sends the committed records of a log to the other end of its relay, one step at a time.
 
-use broker_api::{Reply, RequestError};
+use broker_api::{Limit, Reply, RequestError};
 use storage::{LogId, ReadError};
 
 use super::schedule_send;
@@ -16,7 +16,7 @@ use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::{RelayAck, RelayEntry, RelayMessage, RelayStep};
 
 /// The error of a publish to a partition that rejects new records, as on a single node.
-pub(super) const PARTITION_FULL: RequestError = RequestError::Limit("records per stream");
+pub(super) const PARTITION_FULL: RequestError = RequestError::Limit(Limit::RecordsPerStream);
 
 impl ReadHandler<'_> {
     /// Sends the next step of a log, unless it has none or one is in progress.

@@ -1,0 +1,125 @@
+//! The alarms of edge sync, mirrors, pipelines and connectors, over all kernels of a server.
+
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use mirror::{Hub, Site, SyncAlarms};
+use service::task::{GapAlarm, TaskAlarm};
+
+use super::{AlarmKind, AlarmSample};
+use crate::registry::rules::Rules;
+use crate::registry::services::RunningServices;
+
+/// Number of sites that an alarm names.
+const SITES_NAMED: usize = 10;
+
+/// The services of one kernel. The references are weak, because a closed kernel must be freed.
+#[derive(Clone, Debug)]
+pub(super) struct WatchedServices {
+    hub: Weak<Hub>,
+    site: Weak<Site>,
+    rules: Weak<Rules>,
+    gap_alarm: Weak<GapAlarm>,
+}
+
+impl WatchedServices {
+    pub(super) fn new(running: &RunningServices) -> Self {
+        Self {
+            hub: Arc::downgrade(&running.replication.hub),
+            site: running.replication.site.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            rules: Arc::downgrade(&running.rules),
+            gap_alarm: Arc::downgrade(running.context.gap_alarm()),
+        }
+    }
+}
+
+/// Samples the alarms. A recent power loss counts as a gap of unknown size.
+pub(super) fn samples(
+    kernels: &[WatchedServices],
+    power_loss: Option<Instant>,
+) -> Vec<AlarmSample> {
+    let mut samples = Vec::from(sync_samples(kernels));
+    samples.extend(rule_samples(kernels));
+    samples.push(gaps_sample(kernels, power_loss));
+    samples
+}
+
+fn sync_alarms(kernels: &[WatchedServices]) -> SyncAlarms {
+    let mut all = SyncAlarms::default();
+    for kernel in kernels {
+        // A kernel stays in the list after it has closed.
+        let Some(alarms) = kernel.hub.upgrade().map(|hub| hub.alarms()) else { continue };
+        all.dropping.extend(kernel.site.upgrade().and_then(|site| site.dropping()));
+        all.dropping.extend(alarms.dropping);
+        all.silent.extend(alarms.silent);
+        all.duplicated.extend(alarms.duplicated);
+    }
+    all
+}
+
+fn sync_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
+    let sample = |kind, sites: Vec<String>, problem: &str, remedy: &str| {
+        let names = sites[..sites.len().min(SITES_NAMED)].join(", ");
+        let (load, message) = match sites.len() {
+            0 => (0.0, format!("no sites {problem}")),
+            count => (2.0, format!("{count} of the sites {problem} ({names}); {remedy}")),
+        };
+        AlarmSample { kind, load, message }
+    };
+    let alarms = sync_alarms(kernels);
+    [
+        sample(
+            AlarmKind::SyncDrops,
+            alarms.dropping,
+            "dropped records recently",
+            "see `robust-ctl site list`, and restore the link or raise sync.buffer_bytes",
+        ),
+        sample(
+            AlarmKind::DuplicateSite,
+            alarms.duplicated,
+            "connected from several servers in turn",
+            "give each server its own sync.site",
+        ),
+        sample(
+            AlarmKind::SiteSilent,
+            alarms.silent,
+            "stayed offline for longer than sync.silent_after",
+            "check their power and their links, or remove them with `robust-ctl site delete`",
+        ),
+    ]
+}
+
+fn gaps_sample(kernels: &[WatchedServices], power_loss: Option<Instant>) -> AlarmSample {
+    let alarms = kernels.iter().filter_map(|kernel| kernel.gap_alarm.upgrade());
+    let mut affected: Vec<String> = alarms.flat_map(|alarm| alarm.copiers()).collect();
+    if service::task::is_recent(power_loss.map(Into::into)) {
+        affected.push("the streams with the durability async".to_owned());
+    }
+    let (load, message) = match affected.join(", ") {
+        names if names.is_empty() => (0.0, "no stream or copier has a recent gap".to_owned()),
+        names => (2.0, format!("an unknown number of records can be lost ({names}); see the log")),
+    };
+    AlarmSample { kind: AlarmKind::UnknownGaps, load, message }
+}
+
+fn rule_samples(kernels: &[WatchedServices]) -> [AlarmSample; 3] {
+    /// The number of rules that one alarm names.
+    const NAMES_MAX: usize = 16;
+    let running = kernels.iter().filter_map(|kernel| kernel.rules.upgrade());
+    let raised: Vec<_> = running.flat_map(|rules| rules.alarms()).collect();
+
+    let sample = |kind, alarm, problem: &str| {
+        let rules = raised.iter().filter(|(own, _)| *own == alarm).take(NAMES_MAX);
+        let (load, message) = match Vec::from_iter(rules.map(|(_, name)| name.as_str())).join(", ")
+        {
+            names if names.is_empty() => (0.0, format!("no rule {problem}")),
+            names => (2.0, format!("a rule {problem} ({names}); see its status")),
+        };
+        AlarmSample { kind, load, message }
+    };
+    [
+        sample(AlarmKind::RuleFailing, TaskAlarm::Failing, "cannot deliver its records"),
+        sample(AlarmKind::RuleDeadLetters, TaskAlarm::DeadLetters, "has many dead letters"),
+        sample(AlarmKind::RuleBacklog, TaskAlarm::Backlog, "has a growing backlog"),
+    ]
+}

@@ -1,0 +1,75 @@
+//! The state that all kernels and listeners of one server share.
+
+use std::sync::Arc;
+
+use broker::Protocols;
+use config::Config;
+use leafnode::LeafLinks;
+use model::counter::Counter;
+use storage_journal::tier::ObjectTier;
+
+#[cfg(feature = "standard")]
+use super::object_storage::{ObjectStorage, ObjectStorageError};
+use super::secrets::{SecretError, SecretKeys};
+use super::{leaf_links, protocols};
+
+/// The reason why a server cannot use its keys or its object stores.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerStateError {
+    /// A key cannot be read or is invalid.
+    #[error(transparent)]
+    Secrets(#[from] SecretError),
+    /// An object store is misconfigured.
+    #[cfg(feature = "standard")]
+    #[error(transparent)]
+    ObjectStorage(#[from] ObjectStorageError),
+}
+
+/// The state of one server that exists before its storage opens, and outlives its kernels.
+#[derive(Debug)]
+pub struct ServerState {
+    /// The protocols, with the settings and the counters of this server.
+    pub protocols: Protocols,
+    /// The links to hubs and leaf nodes, which their sessions register.
+    pub leaf_links: Arc<LeafLinks>,
+    /// The keys of the stored secrets.
+    pub secrets: Arc<SecretKeys>,
+    /// The object tier and the backups.
+    #[cfg(feature = "standard")]
+    pub object_storage: Arc<ObjectStorage>,
+    /// The exports and imports between tenants.
+    pub imports: Arc<imports::Registry>,
+    /// The logins that were refused because of earlier failures.
+    pub throttled_logins: Arc<Counter>,
+    /// The records that searches have examined.
+    pub searched_records: Counter,
+}
+
+impl ServerState {
+    /// Reads the keys and tests the object stores. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ServerStateError`] if one of them cannot be used.
+    pub fn open(config: &Config) -> Result<Arc<Self>, ServerStateError> {
+        let leaf_links = leaf_links::configured(config);
+        Ok(Arc::new(Self {
+            protocols: Protocols(protocols::configured(config, leaf_links.clone()).into()),
+            leaf_links,
+            secrets: Arc::new(SecretKeys::load(&config.security)?),
+            #[cfg(feature = "standard")]
+            object_storage: Arc::new(ObjectStorage::open(config)?),
+            imports: Arc::default(),
+            throttled_logins: Arc::default(),
+            searched_records: Counter::default(),
+        }))
+    }
+
+    /// Returns the object tier of a single node or of shard 0, if the build and the configuration have one.
+    pub fn tier(&self) -> Option<&'static ObjectTier> {
+        #[cfg(feature = "standard")]
+        return self.object_storage.tier();
+        #[cfg(not(feature = "standard"))]
+        None
+    }
+}

@@ -1,0 +1,93 @@
+"""The admin API, the configuration, robust-ctl, the console and JetStream have one model of a stream."""
+
+import json
+import re
+from pathlib import Path
+
+from harness import mqtt
+from harness.api import Api
+from harness.ctl import Ctl
+from harness.server import run_cli
+from harness.waiting import wait_until
+from test_jetstream import JetStream
+from test_jetstream_consumers import Wire
+
+PROTOCOL = "nats"
+CONSOLE_FIELDS = Path(__file__).parents[4] / "console/src/i18n/streamSettings.en.ts"
+
+
+def settings_of(server, stream):
+    return Api(server).get(f"streams/{stream}")["settings"]
+
+
+def test_api_configuration_cli_and_console_have_the_same_settings(robustmq, tmp_path):
+    fields = set(settings_of(robustmq, "_default"))
+    keys = {field.removesuffix("_ms") for field in fields}
+
+    file = tmp_path / "robust.toml"
+    file.write_text('[[stream]]\nname = "s"\n')
+    table = run_cli("config", "show", "--config", file).stdout.split("[[stream]]")[1]
+    assert set(re.findall(r"^(\w+) = ", table, re.M)) == keys | {"name", "filters", "partitions", "durability"}
+
+    for command in ("create", "alter"):
+        flags = re.findall(r"^ +--([a-z-]+)", Ctl(tmp_path, robustmq).run("stream", command, "--help"), re.M)
+        assert keys <= {flag.replace("-", "_") for flag in flags}
+
+    assert set(re.findall(r"^  (\w+): \{", CONSOLE_FIELDS.read_text(), re.M)) == fields
+
+
+def test_configuration_and_cli_read_each_kind_of_value_alike(configured, tmp_path):
+    plain = {"retention_policy": "work_queue", "max_consumers": 3, "deny_purge": True, "republish_destination": "to.>"}
+    written = plain | {"dedup_window": "5s", "max_bytes": "1MiB"}
+    lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in written.items())
+    server = configured(f'[[stream]]\nname = "file"\n{lines}')
+    flags = [f"--{key.replace('_', '-')}" + ("" if value is True else f"={value}") for key, value in written.items()]
+    Ctl(tmp_path, server).run("stream", "create", "flags", *flags)
+
+    expected = plain | {"dedup_window_ms": 5_000, "max_bytes": 1 << 20}
+    assert expected.items() <= settings_of(server, "file").items()
+    assert settings_of(server, "flags") == settings_of(server, "file")
+
+
+def test_configured_settings_apply_at_each_start_unless_they_are_permanent(configured):
+    server = configured('[[stream]]\nname = "s"\nretention_policy = "interest"\nmax_records = 5\n')
+    original = settings_of(server, "s")
+    assert Api(server).request("PATCH", "streams/s", {"retention_policy": "limits", "allow_direct": True})[0] == 200
+    server.kill_and_restart()
+    assert settings_of(server, "s") == original
+
+    assert Api(server).request("PATCH", "streams/s", {"deny_purge": True, "max_records": 9})[0] == 200
+    server.kill_and_restart()
+    assert settings_of(server, "s") == original | {"deny_purge": True}
+
+
+def test_api_and_jetstream_see_the_changes_of_each_other(robustmq, token):
+    js = JetStream(robustmq)
+    created = js.create(token, retention="workqueue", description="kept")["config"]
+    assert settings_of(robustmq, token)["retention_policy"] == "work_queue"
+
+    api = Api(robustmq)
+    assert api.request("PATCH", f"streams/{token}", {"retention_policy": "limits"})[0] >= 400
+    assert api.request("PATCH", f"streams/{token}", {"deny_purge": True})[0] == 200
+    assert js.ok(f"STREAM.INFO.{token}")["config"] == created | {"deny_purge": True}
+
+
+def test_interest_stream_waits_for_a_consumer_and_a_durable_session(robustmq, token):
+    body = {"filters": [f"{token}/+"], "partitions": 1, "settings": {"retention_policy": "interest"}}
+    assert Api(robustmq).request("PUT", f"streams/{token}", body)[0] == 201
+    assert JetStream(robustmq).update(token, max_msgs=9)["config"]["retention"] == "interest"
+    session = {"client_id": token, "clean": False, "expiry": 600}
+    with mqtt.Client(robustmq.address("mqtt"), **session) as device:
+        device.subscribe(f"{token}/+", qos=1)
+
+    wire = Wire(robustmq)
+    for payload in (b"first", b"second"):
+        wire.request(f"{token}.a", payload)
+    wire.put(token)
+    wire.pull(token, batch=1)
+    wire.request(wire.next()[2], b"+ACK")
+    assert wire.count(token) == 2
+
+    with mqtt.Client(robustmq.address("mqtt"), **session) as device:
+        assert [message.payload for message in device.take(2)] == [b"first", b"second"]
+        wait_until(lambda: wire.count(token) == 1, "the record that both have acknowledged is removed")
