@@ -9,6 +9,7 @@ use broker_api::{
     Compaction, Consumption, PER_SUBJECT_MAX, Republish, Retention, StreamDeclaration,
     StreamOptions,
 };
+use model::filter::Filter;
 use model::transform::SubjectTransform;
 
 /// A setting that is out of range or contradicts another.
@@ -93,19 +94,13 @@ pub fn apply(
     let options = options(settings, &stream.options)?;
     check_limits(settings)?;
     check_options(settings, &stream.options)?;
+    check_new_options(&retention, &options, stream)?;
+    check_new_rules(&options, stream)?;
 
-    // A protocol has checked the existing rule, and can allow its own private subjects.
-    if let Some(rule) = &options.republish
-        && options.republish != stream.options.republish
-    {
-        let is_cycle = stream.filters.iter().any(|own| own.overlaps(rule.transform.destination()));
-        let is_private = rule.transform.destination_text().starts_with('$');
-        reject_any(&[
-            (is_cycle, "republish_destination", "must not overlap the subjects of the stream"),
-            (is_private, "republish_destination", "must not start with $"),
-        ])?;
+    // The node's default can be more than the one partition that schedules need.
+    if options.allow_schedules && stream.partitions == 0 {
+        stream.partitions = 1;
     }
-
     stream.retention = retention;
     stream.options = options;
     Ok(())
@@ -121,7 +116,15 @@ pub fn check_change(old: &StreamSettings, new: &StreamSettings) -> Result<(), In
     // Stored records can rely on their TTLs and schedules.
     let ends_ttl = old.message_ttl == MessageTtl::Remove && new.message_ttl != MessageTtl::Remove;
     let ends_schedules = old.allow_schedules && !new.allow_schedules;
+
+    let is_protected = old.deny_delete || old.deny_purge;
+    let has_interest = new.retention_policy == RetentionPolicy::Interest;
+    let starts_interest = has_interest && old.retention_policy != RetentionPolicy::Interest;
+    let starts_discarding = has_interest && new.discard_unread && !old.discard_unread;
+    let deletes = "would delete records that deny_delete or deny_purge protects";
     reject_any(&[
+        (is_protected && starts_interest, "retention_policy", deletes),
+        (is_protected && starts_discarding, "discard_unread", deletes),
         (moves_start, "first_offset", "cannot be changed once the stream exists"),
         (ends_ttl, "message_ttl", "cannot be changed once it is \"remove\""),
         (ends_schedules, "allow_schedules", "cannot be switched off"),
@@ -279,6 +282,72 @@ fn check_options(settings: &StreamSettings, old: &StreamOptions) -> Result<(), I
             "requires republish_destination",
         ),
     ])
+}
+
+/// Checks the options that change. A protocol can have allowed the existing ones.
+fn check_new_options(
+    retention: &Retention,
+    options: &StreamOptions,
+    old: &StreamDeclaration,
+) -> Result<(), InvalidSetting> {
+    let starts_schedules = options.allow_schedules && !old.options.allow_schedules;
+    let has_new_window = options.dedup_window_ms != old.options.dedup_window_ms;
+    let exceeds_age = retention.max_age_ms.is_some_and(|max| options.dedup_window_ms > max);
+    // Retention finds the readers by the stored subject, but they subscribe to the published one.
+    let hides_readers = retention.keep_unread && options.transform.is_some();
+    let hid_readers = old.retention.keep_unread && old.options.transform.is_some();
+
+    reject_any(&[
+        (starts_schedules && old.partitions > 1, "allow_schedules", "requires one partition"),
+        (has_new_window && exceeds_age, "dedup_window_ms", "must not exceed the maximum age"),
+        (
+            hides_readers && !hid_readers,
+            "transform_destination",
+            "requires discard_unread under interest retention",
+        ),
+    ])
+}
+
+/// Checks the subject mappings that change. A protocol has checked the existing ones, and can allow
+/// its own private subjects.
+fn check_new_rules(options: &StreamOptions, old: &StreamDeclaration) -> Result<(), InvalidSetting> {
+    const NO_MATCH: &str = "matches no subject of the stream; use NATS spelling, as in orders.>";
+
+    let mut filters = old.filters.clone();
+    if filters.is_empty() && !options.no_capture {
+        let subject = model::render::stream_name::parse(&old.name).ok();
+        filters.extend(subject.as_ref().map(Filter::literal));
+    }
+    let captures = |filter: &Filter| filters.iter().any(|own| own.overlaps(filter));
+    // Copied records can have any subject.
+    let has_copies = options.no_capture || options.sources.is_some();
+    let has_input = |rule: &SubjectTransform| {
+        has_copies || rule.source_text().is_empty() || captures(rule.source())
+    };
+
+    if let Some(rule) = &options.transform
+        && options.transform != old.options.transform
+    {
+        reject_any(&[(!has_input(rule), "transform_source", NO_MATCH)])?;
+    }
+
+    if let Some(republish) = &options.republish
+        && options.republish != old.options.republish
+    {
+        let rule = &republish.transform;
+        let follows_transform = options
+            .transform
+            .as_ref()
+            .is_some_and(|first| first.destination().overlaps(rule.source()));
+        let is_cycle = captures(rule.destination());
+        let is_private = rule.destination_text().starts_with('$');
+        reject_any(&[
+            (is_cycle, "republish_destination", "must not overlap the subjects of the stream"),
+            (is_private, "republish_destination", "must not start with $"),
+            (!has_input(rule) && !follows_transform, "republish_source", NO_MATCH),
+        ])?;
+    }
+    Ok(())
 }
 
 /// Fails with the field and the problem of the first condition that is true.

@@ -4,6 +4,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from harness import mqtt
 from harness.api import Api
 from harness.ctl import Ctl
@@ -91,3 +93,64 @@ def test_interest_stream_waits_for_a_consumer_and_a_durable_session(robustmq, to
     with mqtt.Client(robustmq.address("mqtt"), **session) as device:
         assert [message.payload for message in device.take(2)] == [b"first", b"second"]
         wait_until(lambda: wire.count(token) == 1, "the record that both have acknowledged is removed")
+
+
+def test_durable_queue_releases_only_the_records_that_it_has_received(configured):
+    server = configured('[[stream]]\nname = "s"\npartitions = 1\nretention_policy = "interest"\n')
+    js = JetStream(server)
+    js.publish("s", b"before")
+    with mqtt.Client(server.address("mqtt"), client_id="member", clean=False, expiry=600) as member:
+        member.subscribe("$share/g/s", qos=1)
+        js.publish("s", b"after")
+        assert member.take(1)[0].payload == b"after"
+        wait_until(lambda: js.span("s") == (1, 1, 2), "only the older record remains")
+
+
+def test_options_of_jetstream_stay_until_the_configuration_changes(configured):
+    options = 'retention_policy = "interest"\nrepublish_destination = "to.>"\n'
+    server = configured(f'[[stream]]\nname = "s"\npartitions = 1\n{options}')
+    assert "error" not in JetStream(server).update("s", allow_direct=True, allow_msg_ttl=True)
+    server.kill_and_restart()
+    assert settings_of(server, "s")["allow_direct"]
+
+    server.more = server.more.replace(options, "")
+    server.kill_and_restart()
+    expected = {"retention_policy": "limits", "republish_destination": None, "message_ttl": "remove"}
+    assert expected.items() <= settings_of(server, "s").items()
+    assert "allow_direct: true -> false" in server.log()
+    assert "cannot get these configured settings: message_ttl" in server.log()
+
+
+def test_pipeline_runs_only_while_its_stream_keeps_unread_records(configured):
+    stream = '[[stream]]\nname = "s"\npartitions = 1\nretention_policy = "interest"\n'
+    server = configured(f'{stream}[[pipeline]]\nname = "p"\nfrom = "s"\nto = "out"\n')
+    api = Api(server)
+    wait_until(lambda: api.get("pipelines/p")["state"] == "running", "the pipeline runs")
+
+    assert api.request("PATCH", "streams/s", {"discard_unread": True})[0] == 200
+    JetStream(server).publish("s", b"{}")
+    wait_until(lambda: "limits retention" in str(api.get("pipelines/p")["error"]), "the pipeline stops")
+
+
+@pytest.mark.parametrize(
+    ("field", "settings"),
+    [
+        ("republish_destination", {"republish_destination": ">"}),
+        ("republish_source", {"republish_source": "slash/#", "republish_destination": "to"}),
+        ("transform_source", {"transform_source": "slash/#", "transform_destination": "to"}),
+        ("transform_destination", {"transform_destination": "to.>", "retention_policy": "interest"}),
+        ("allow_schedules", {"allow_schedules": True, "allow_rollup": True}),
+        ("dedup_window_ms", {"dedup_window_ms": 2_000, "max_age_ms": 1_000}),
+    ],
+)
+def test_setting_that_cannot_work_is_refused(robustmq, token, field, settings):
+    status, body = Api(robustmq).request("PUT", f"streams/{token}", {"partitions": 2, "settings": settings})
+    assert status == 400 and field in str(body)
+
+
+@pytest.mark.parametrize("protection", ["deny_delete", "deny_purge"])
+def test_protected_stream_cannot_change_to_interest(robustmq, token, protection):
+    api = Api(robustmq)
+    assert api.request("PUT", f"streams/{token}", {"settings": {protection: True}})[0] == 201
+    status, body = api.request("PATCH", f"streams/{token}", {"retention_policy": "interest"})
+    assert status == 400 and protection in str(body)

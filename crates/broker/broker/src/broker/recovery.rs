@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    Alter, Declare, Durability, ExchangeDeclaration, Now, QueueOptions, Retention,
-    StreamDeclaration, StreamOptions, StreamRef,
+    Alter, Consumption, Declare, Durability, ExchangeDeclaration, MessageTtl, Now, QueueOptions,
+    Retention, StreamDeclaration, StreamOptions, StreamRef,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -14,7 +14,7 @@ use storage::{Engine, LogId, Op, WriteMode};
 use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::options::{BrokerOptions, DefaultStream};
 use super::state::BrokerState;
-use crate::auth::audit::AuditLog;
+use crate::auth::audit::{AuditLog, details};
 use crate::broker::handlers::publish::record_rules::complete_retention;
 use crate::broker::handlers::stream::register_capture;
 use crate::context::Context;
@@ -42,6 +42,8 @@ use crate::streams::retention::log_policy;
 
 /// The row of the node table with the limits that the configuration last gave the default stream.
 const DEFAULT_LIMITS_KEY: &[u8] = b"default_stream";
+/// The prefix of the rows of the node table with the options that the configuration last gave a stream.
+const CONFIGURED_OPTIONS_PREFIX: &[u8] = b"configured_options/";
 /// The first offset of a log that replaces a lost one. No log reaches it in practice, so offsets
 /// are not reused.
 const REPLACEMENT_OFFSET: u64 = 1 << 44;
@@ -232,6 +234,13 @@ impl BrokerState {
             name: String::from_utf8_lossy(&declaration.name).into_owned(),
             reason,
         };
+        let engine = &*cx.shared.engine;
+        let key = Bytes::from([CONFIGURED_OPTIONS_PREFIX, &declaration.name[..]].concat());
+        let previous: Option<StreamOptions> =
+            engine.get(table::NODE, &key).and_then(|row| catalog::row::decode(row).ok());
+        let has_new_options = previous.unwrap_or_default() != declaration.options;
+
+        let mut is_applied = true;
         let mut ops = Vec::new();
         if let Some(stream) = self.catalog.stream(&declaration.name).cloned() {
             let differs = !declaration.filters.is_empty() && stream.filters != declaration.filters;
@@ -252,61 +261,104 @@ impl BrokerState {
             complete_retention(&self.coordinators, &mut declaration.retention.clone())
                 .map_err(|reason| fail(reason.to_string()))?;
             check_durability(&stream, declaration.durability)?;
-            if !stream.options.sealed {
-                self.reconfigure_stream(cx, &stream, declaration, &mut ops);
-            }
+            let wanted = configured_stream(&stream, declaration, has_new_options);
+            is_applied = self.reconfigure_stream(cx, &stream, &wanted, &mut ops);
         } else {
             self.stream_handler()
                 .create_stream(cx, declaration, &mut ops)
                 .map_err(|reason| fail(reason.to_string()))?;
         }
-        if ops.is_empty() { Ok(()) } else { write_at_start(&*cx.shared.engine, ops) }
+        if !ops.is_empty() {
+            write_at_start(engine, ops)?;
+        }
+
+        if has_new_options && is_applied {
+            let value = catalog::row::encode(&declaration.options);
+            write_at_start(engine, vec![Op::Put { table: table::NODE, key, value }])?;
+        }
+        Ok(())
     }
 
-    /// Gives an existing stream its configured settings.
+    /// Gives an existing stream its configured settings, and returns `true` if it now has all of them.
+    /// A conflict is only logged, because a client's change must not prevent the next start.
     fn reconfigure_stream(
         &mut self,
         cx: &RequestContext<'_>,
         old: &Stream,
-        declaration: &StreamDeclaration,
+        wanted: &Stream,
         ops: &mut Vec<Op>,
-    ) {
-        let mut retention =
-            Retention { rules: old.retention.rules.clone(), ..declaration.retention.clone() };
-        if let Some(configured) = &declaration.retention.rules {
-            let rules = Arc::make_mut(retention.rules.get_or_insert_default());
-            rules.schema.clone_from(&configured.schema);
+    ) -> bool {
+        let name = String::from_utf8_lossy(&old.name);
+        let new = self.closest_allowed(cx, old, wanted);
+        let ignored = details::of_stream(Some(&new), wanted);
+        if !ignored.is_empty() {
+            tracing::warn!(
+                "stream {name:?} cannot get these configured settings: {ignored}; correct the \
+                 configuration, or delete the stream"
+            );
         }
-        let mut new = Stream { retention: retention.clone(), ..old.clone() };
-        // This setting changes only together with the retention policy.
-        new.retention.keep_unread = old.retention.keep_unread;
 
-        // The options that a protocol's client has chosen stay while the configuration has none.
-        let options = declaration.options.with_internal_of(&old.options);
-        let is_left_to_client =
-            !old.options.metadata.is_empty() && declaration.options == StreamOptions::default();
-        if retention != new.retention || (options != *old.options && !is_left_to_client) {
-            let stream = StreamRef::Name(old.name.clone());
-            let alter =
-                Alter { stream, retention, filters: None, options: Some(options), dry_run: false };
+        if new != *old {
+            let changed = details::of_stream(Some(old), &new);
+            tracing::warn!("the configuration replaces settings of stream {name:?}: {changed}");
+
+            store_stream(&mut self.catalog, &cx.shared.shards, &new, ops);
+            self.stream_handler().record_rule_creators(
+                cx,
+                &new.name,
+                &old.options,
+                &new.options,
+                ops,
+            );
+            register_capture(cx, &new);
+            self.consumers.configure_stream(cx, &mut self.timers, &new);
+        }
+        ignored.is_empty()
+    }
+
+    /// Returns a stream with those of the wanted settings that it can get.
+    fn closest_allowed(
+        &mut self,
+        cx: &RequestContext<'_>,
+        old: &Stream,
+        wanted: &Stream,
+    ) -> Stream {
+        if old.options.sealed {
+            return old.clone();
+        }
+
+        let mut options = with_permanent_of(&wanted.options, &old.options);
+        let mut retention = wanted.retention.clone();
+        if !can_change_policy(old, wanted) {
+            options.consumption = old.options.consumption;
+            retention.keep_unread = old.retention.keep_unread;
+        }
+        let only_policy =
+            StreamOptions { consumption: options.consumption, ..(*old.options).clone() };
+
+        for options in [options, only_policy] {
+            if options == *old.options && retention.keep_unread == old.retention.keep_unread {
+                break;
+            }
+            let alter = Alter {
+                stream: StreamRef::Name(old.name.clone()),
+                retention: retention.clone(),
+                filters: None,
+                options: Some(options),
+                dry_run: false,
+            };
             match self.stream_handler().altered(cx, old, &alter) {
-                Ok(altered) => new = altered,
-                // A client that sets a permanent option must not prevent the next start.
+                Ok(altered) => return altered,
                 Err(error) => tracing::warn!(
-                    "stream {:?} gets only the limits of its configuration: {error}; correct the \
-                     other settings in the configuration",
+                    "failed to reconfigure stream {:?}: {error}",
                     String::from_utf8_lossy(&old.name)
                 ),
             }
         }
-        if new == *old {
-            return;
-        }
 
-        store_stream(&mut self.catalog, &cx.shared.shards, &new, ops);
-        self.stream_handler().record_rule_creators(cx, &new.name, &old.options, &new.options, ops);
-        register_capture(cx, &new);
-        self.consumers.configure_stream(cx, &mut self.timers, &new);
+        // This setting changes only together with the retention policy.
+        retention.keep_unread = old.retention.keep_unread;
+        Stream { retention, ..old.clone() }
     }
 
     /// Adds the captures of streams and all bindings to the router.
@@ -368,6 +420,60 @@ fn reconcile_log_policies(
         let present = engine.retention(log).unwrap_or_default();
         if present != policy {
             ops.push(Op::SetRetention { log, policy: policy.clone() });
+        }
+    }
+}
+
+/// Returns an existing stream as the configuration wants it.
+fn configured_stream(
+    old: &Stream,
+    declaration: &StreamDeclaration,
+    has_new_options: bool,
+) -> Stream {
+    let mut retention =
+        Retention { rules: old.retention.rules.clone(), ..declaration.retention.clone() };
+    if let Some(configured) = &declaration.retention.rules {
+        let rules = Arc::make_mut(retention.rules.get_or_insert_default());
+        rules.schema.clone_from(&configured.schema);
+    }
+
+    // The options that a protocol's client has chosen stay until the configured ones change.
+    let options = if has_new_options || old.options.metadata.is_empty() {
+        declaration.options.with_internal_of(&old.options)
+    } else {
+        StreamOptions { consumption: declaration.options.consumption, ..(*old.options).clone() }
+    };
+    Stream { retention, options: Arc::new(options), ..old.clone() }
+}
+
+/// Returns the wanted options with those of `old` that cannot be undone.
+fn with_permanent_of(wanted: &StreamOptions, old: &StreamOptions) -> StreamOptions {
+    let mut options = wanted.clone();
+    options.first_offset = old.first_offset;
+    options.counter = old.counter;
+    options.deny_delete |= old.deny_delete;
+    if old.message_ttl == MessageTtl::Remove || old.counter {
+        options.message_ttl = old.message_ttl;
+    }
+
+    // Schedules need rollups, which `deny_purge` excludes, so either option fixes all three.
+    if old.allow_schedules || old.deny_purge {
+        options.allow_schedules = old.allow_schedules;
+        options.allow_rollup = old.allow_rollup;
+        options.deny_purge = old.deny_purge;
+    }
+    options.with_internal_of(old)
+}
+
+/// Returns `false` if a permanent option of a stream excludes the wanted retention policy.
+fn can_change_policy(old: &Stream, wanted: &Stream) -> bool {
+    let is_protected = old.options.deny_delete || old.options.deny_purge || old.options.counter;
+    match (old.options.consumption, wanted.options.consumption) {
+        (Consumption::WorkQueue, _) | (_, Consumption::WorkQueue) => false,
+        (_, Consumption::Limits) => true,
+        (Consumption::Limits, Consumption::Interest) => !is_protected,
+        (Consumption::Interest, Consumption::Interest) => {
+            !is_protected || wanted.retention.keep_unread
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
+use crate::routing::shared_router::SharedRouter;
 
 /// Delay before an unreadable log is read again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -372,6 +373,7 @@ impl SharedConsumers {
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
+        router: &SharedRouter,
         log: LogId,
         ranges: Vec<Range<u64>>,
         scanned: Result<ScannedSubjects, ReadError>,
@@ -401,8 +403,11 @@ impl SharedConsumers {
                 consumer.awaits_records = false;
             }
             if partition.has_interest_retention() {
-                partition.release_unneeded(&self.map, run, &subject);
+                partition.release_unneeded(&self.map, router, run, &subject);
             }
+        }
+        if !partition.queued.is_empty() {
+            partition.prune_queued(cx.engine().bounds(log).map_or(0, |bounds| bounds.first));
         }
         rest.into_iter().for_each(|range| partition.queue_scan(range));
         partition.is_scanning = false;

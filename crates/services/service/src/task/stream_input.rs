@@ -124,15 +124,7 @@ impl StreamInput {
             has_removals: false,
         };
         for partition in 0..stream.partitions as usize {
-            let StreamDetails { declaration, contents, .. } = own.inspect(partition).await?;
-            if declaration.options.consumption != Consumption::Limits {
-                return Err(TaskError(format!(
-                    "stream {} has interest or work-queue retention, which can remove records \
-                     before they are read; use a stream with limits retention",
-                    own.name
-                )));
-            }
-            let history = History::from(contents);
+            let history = History::from(own.inspect(partition).await?.contents);
             own.has_removals |= history.first > history.start();
             let creation = CopyPosition::at(history.start());
             let mut passed = match origin {
@@ -347,10 +339,21 @@ impl StreamInput {
         Ok(has_more)
     }
 
+    /// Describes a partition, and checks the retention policy, which can change while the task runs.
     async fn inspect(&self, partition: usize) -> Result<StreamDetails, TaskError> {
         let found =
             calls::inspect_partition(&self.cx.client, StreamRef::Id(self.id), partition as u32);
-        found.await.map_err(|error| self.failed(error))
+        let details = found.await.map_err(|error| self.failed(error))?;
+
+        let stream = &details.declaration;
+        if stream.options.consumption != Consumption::Limits && !stream.retention.keep_unread {
+            return Err(TaskError(format!(
+                "stream {} has interest or work-queue retention, which can remove records \
+                 before they are read; use a stream with limits retention",
+                self.name
+            )));
+        }
+        Ok(details)
     }
 
     fn failed(&self, error: RequestError) -> TaskError {

@@ -93,7 +93,7 @@ pub(crate) fn of_stream(old: Option<&Stream>, new: &Stream) -> String {
     found.add_set("sources", &sources_of(&options), &sources_of(&new.options));
     compare!(found, options, new.options;
         consumption max_consumers dedup_window_ms discard_new_per_subject allow_rollup allow_schedules
-        allow_direct sealed deny_delete deny_purge no_ack message_ttl counter compress);
+        allow_direct sealed deny_delete deny_purge no_ack message_ttl counter compress first_offset);
     found.add_set("rules", &rules_of(&options), &rules_of(&new.options));
     found.finish()
 }

@@ -146,7 +146,7 @@ impl BrokerHandle {
             }
             ConsumerEvent::Scan(log) => scan = consumers.begin_scan(cx, log),
             ConsumerEvent::Scanned(log, ranges, read) => {
-                consumers.finish_scan(cx, timers, log, ranges, read);
+                consumers.finish_scan(cx, timers, &cx.shared.router, log, ranges, read);
             }
             ConsumerEvent::Counted(description, read) => {
                 let reply_to = description.reply_to;

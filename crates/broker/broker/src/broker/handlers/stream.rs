@@ -383,7 +383,14 @@ impl StreamHandler<'_> {
         self.admission().admit(cx, Lifetime::Shared, bytes + routes + cursors + rules)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let inherited = predecessor.map(|promoted| promoted.log);
-        check_uploaded(self.catalog, &declaration.name, &filters, &options, inherited)?;
+        check_uploaded(
+            self.catalog,
+            &declaration.name,
+            &filters,
+            &options,
+            &declaration.retention,
+            inherited,
+        )?;
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
         let (mut logs, mut create_ops) = (Vec::new(), Vec::new());

@@ -136,6 +136,17 @@ fn interest_stream_keeps_unread_records_for_their_first_stored_consumer() {
 }
 
 #[test]
+fn session_does_not_release_the_records_of_other_subjects() {
+    let mut jobs = keeping_unread();
+    jobs.publish("a b");
+    jobs.broker.attach(conn(3), "one", false, 10);
+    jobs.broker.subscribe(conn(3), 1, "jobs/a", true);
+    jobs.advance(1_000);
+    jobs.advance(1_000);
+    assert_eq!(stored(&mut jobs), [1]);
+}
+
+#[test]
 fn interest_stream_waits_for_an_offline_session_until_it_ends() {
     let mut jobs = keeping_unread();
     add_session(&mut jobs, conn(3), "away");

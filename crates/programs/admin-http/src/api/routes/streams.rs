@@ -171,6 +171,7 @@ async fn patch(
         check_message_size(&cx, changed.max_message_bytes)?;
     }
     let mut stream = StreamDeclaration {
+        partitions: u32::try_from(stored.partitions.len()).unwrap_or(u32::MAX),
         filters: stored.filters,
         retention: stored.retention,
         options: (*stored.options).clone(),

@@ -81,6 +81,7 @@ impl StreamHandler<'_> {
             return Err(RequestError::Stream(StreamViolation::Sealed));
         } else if stream.single_subject().is_none()
             || options.transform.is_some()
+            || options.allow_schedules
             || !options.metadata.is_empty()
             // A new partition would remove its records before their consumers have found it.
             || options.consumption == broker_api::Consumption::Interest

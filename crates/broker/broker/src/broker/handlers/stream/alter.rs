@@ -2,7 +2,8 @@
 //! that protect its records.
 
 use broker_api::{
-    Alter, Consumption, Limit, PurgeSelector, RequestError, StreamOptions, StreamViolation,
+    Alter, Consumption, Limit, PurgeSelector, RequestError, Retention, StreamOptions,
+    StreamViolation,
 };
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
@@ -83,7 +84,7 @@ impl StreamHandler<'_> {
         if old.options.sealed && new != *old {
             return Err(RequestError::Stream(StreamViolation::Sealed));
         }
-        check_uploaded(self.catalog, &new.name, &new.filters, &new.options, None)?;
+        check_uploaded(self.catalog, &new.name, &new.filters, &new.options, &new.retention, None)?;
         let added = added_filters(old, &new);
         if new.filters != old.filters {
             if old.logs.len() > 1
@@ -137,9 +138,11 @@ pub(super) fn check_uploaded(
     name: &[u8],
     filters: &[Filter],
     options: &StreamOptions,
+    retention: &Retention,
     predecessor: Option<u64>,
 ) -> Result<(), RequestError> {
-    let keeps_records = options.consumption == Consumption::Limits && options.transform.is_none();
+    let keeps_unread = options.consumption == Consumption::Limits || retention.keep_unread;
+    let keeps_records = keeps_unread && options.transform.is_none();
     let buffers = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM].into_iter();
     for buffer in buffers.filter_map(|buffer| catalog.stream(buffer.as_bytes())) {
         let overlaps = |filter: &Filter| buffer.filters.iter().any(|own| own.overlaps(filter));
