@@ -48,15 +48,3 @@ pub(crate) fn text_files(root: &Path) -> std::io::Result<Vec<(String, String)>> 
     let text = |path: &str| Some((path.to_owned(), std::fs::read_to_string(root.join(path)).ok()?));
     Ok(paths.filter_map(text).collect())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Makes `cargo test` alone report a broken rule.
-    #[test]
-    fn repository_passes_static_checks() {
-        let found = findings(&crate::root());
-        assert!(found.is_empty(), "\n{}", found.join("\n"));
-    }
-}
