@@ -432,7 +432,26 @@ VALUES = {
     "roles": ["admin"],
     "schema": "a",
     "tenant": "other",
+    "republish_destination": "stored.>",
+    "republish_source": ">",
+    "transform_destination": "archive.>",
+    "transform_source": ">",
 }
+# The stream settings that are valid only together with others.
+PREREQUISITES = {
+    "allow_schedules": {"allow_rollup": True},
+    "discard_new_per_subject": {"max_per_subject": 7, "discard": "new"},
+    "discard_unread": {"retention_policy": "interest"},
+    "republish_headers_only": {"republish_destination": "stored.>"},
+    "republish_source": {"republish_destination": "stored.>"},
+    "transform_source": {"transform_destination": "archive.>"},
+}
+
+
+def with_prerequisites(declared):
+    for name in declared.keys() & PREREQUISITES:
+        declared = PREREQUISITES[name] | declared
+    return declared
 
 
 def put(api, path, body=None):
@@ -453,7 +472,7 @@ def values_of(schema, base):
         fields = {
             name: known[name] if name in known else values_of(one, {}) for name, one in schema["properties"].items()
         }
-        return tuple(declared for _, declared in each(fields, base))
+        return tuple(with_prerequisites(declared) for _, declared in each(fields, base))
     assert "integer" in schema["type"] or "boolean" in schema["type"], f"add an example to VALUES for {schema}"
     return 100_000_001 if "integer" in schema["type"] else (True, False)
 

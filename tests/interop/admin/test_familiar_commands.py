@@ -266,4 +266,4 @@ def test_connection_session_and_tenant_can_be_shown(admin):
 def test_stream_show_formats_sizes_and_nested_names(ctl, token):
     ctl.run("stream", "create", token, "--partitions", 1)
     lines = [line.split() for line in ctl.run("stream", "show", token).splitlines()]
-    assert ["bytes", "0", "B"] in lines and ["settings.retention_policy", "limits"] in lines
+    assert ["bytes", "0", "B"] in lines and ["settings.retention", "policy", "limits"] in lines

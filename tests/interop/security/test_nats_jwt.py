@@ -728,4 +728,6 @@ def test_store_and_creds_of_the_nats_cli(tmp_path):
         assert "Permissions Violation" in cli("pub secret 21", *login).stderr
         cli("auth user rm pump fleet --revoke --force")
         server.process.send_signal(signal.SIGHUP)
+        # A CLI that logs in just before the reload is disconnected, and then waits to reconnect.
+        wait_until(lambda: "configuration reloaded" in server.log(), "the accounts are read again")
         wait_until(lambda: "Authorization Violation" in cli("pub data 22", *login).stderr, "the user is revoked")

@@ -20,7 +20,7 @@ mod registry;
 mod storage;
 mod subscriptions;
 mod tasks;
-mod tools;
+mod tool_calls;
 mod webhooks;
 mod workers;
 mod workflows;
