@@ -9,7 +9,7 @@ use model::filter::{Filter, FilterToken};
 use model::record::{Address, Exchange};
 use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 
-use super::denies::check_queue;
+use super::denies::{check_queue, check_subscription};
 use crate::routing::bindings::EXCHANGE_PREFIX;
 use crate::routing::groups::{queue_label, shared_queue_filter};
 
@@ -141,10 +141,14 @@ pub(crate) fn describe_permission((action, kind, name): RequiredPermission<'_>) 
 /// Returns `true` if a queue can be consumed. For the queue of a shared subscription, permission
 /// for all subjects of its filter is enough.
 pub(crate) fn can_consume(permissions: &Permissions, queue: &Bytes) -> bool {
-    let can_subscribe = |filter| permissions.can_subscribe(&Exchange::SHARED, &filter, true);
-    check_queue(permissions, Action::Consume, queue).is_ok()
-        && (permissions.allows(Action::Consume, ResourceKind::Queue, &queue_label(queue))
-            || shared_queue_filter(queue).is_some_and(can_subscribe))
+    if check_queue(permissions, Action::Consume, queue).is_err() {
+        return false;
+    }
+
+    let has_grant = permissions.allows(Action::Consume, ResourceKind::Queue, &queue_label(queue));
+    let Some(filter) = shared_queue_filter(queue) else { return has_grant };
+    check_subscription(permissions, &filter, Some(queue)).is_ok()
+        && (has_grant || permissions.can_subscribe(&Exchange::SHARED, &filter, true))
 }
 
 /// Returns `true` for a subject to which only the server publishes, whatever the grants allow.

@@ -3,19 +3,24 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AtomicPublish, Delivery, DetachSession, PutSessionState, QueueOptions, QueueRequest, Reply,
-    RequestError, SessionRequest, Settle, Settlement, Subscribe, SubscriptionGroup, WriteRequest,
+    AtomicPublish, Delivery, DetachSession, PutSessionState, QueueDeclaration, QueueOptions,
+    QueueRequest, Reply, RequestError, SessionRequest, Settle, Settlement, Subscribe,
+    SubscriptionGroup, WriteRequest,
 };
 use model::record::DeliveryGuarantee;
 
 use crate::authorization::{self, put_user, setup_on};
-use crate::harness::queues::{consume, create_queue, drain, pull, ready, send, settle, take};
+use crate::harness::queues::{
+    consume, create_queue, declare, drain, pull, ready, send, settle, take, with,
+};
 use crate::harness::{TestBroker, conn, memory, subscription};
 use crate::renewal::{log_in, setup};
 
 const CLIENT: u32 = 3;
 const OTHER: u32 = 4;
 const NO_RIGHTS: &str = "eve||";
+const ALL_SUBJECTS: &str = "eve||allow consume subject **";
+const DENIED_SUBJECT: &str = "eve||deny consume subject a/x";
 
 /// Returns a broker whose queue `q` has one message, which the client can consume.
 fn with_message(options: QueueOptions) -> TestBroker {
@@ -167,19 +172,58 @@ fn shared_subscription_continues_when_its_permission_returns() {
     assert_eq!(broker.take(conn(CLIENT)), ["job"]);
 }
 
-#[test]
-fn backlog_is_counted_when_a_deny_ends_the_last_member_of_a_share() {
+/// Returns a broker where the client is the only member of a share, with one unsettled message and
+/// one that waits.
+fn with_backlog_of_share() -> TestBroker {
     let mut broker = setup();
-    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow consume subject a"));
+    assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
     broker.attach(conn(CLIENT), "device", false, 1);
     let group = Some(SubscriptionGroup::Share("g".into()));
-    let subscribe = Subscribe { group, ..subscription(1, "a", true) };
+    let subscribe = Subscribe { group, ..subscription(1, "a/+", true) };
     broker.request(conn(CLIENT), SessionRequest::Subscribe(subscribe));
-    for payload in ["delivered", "waits", "waits too"] {
-        broker.publish(conn(8), "a", payload, DeliveryGuarantee::AtLeastOnce);
+
+    for payload in ["delivered", "waits"] {
+        broker.publish(conn(8), "a/x", payload, DeliveryGuarantee::AtLeastOnce);
     }
+    assert_eq!(broker.take_deliveries(conn(CLIENT)).len(), 1);
+    broker
+}
 
-    assert!(log_in(&mut broker, conn(CLIENT), "eve||deny consume subject a"));
+#[test]
+fn backlog_of_a_share_outlasts_a_deny_for_its_last_member() {
+    let mut broker = with_backlog_of_share();
 
-    assert_eq!(broker.stats().queue_discarded, 2);
+    assert!(log_in(&mut broker, conn(CLIENT), DENIED_SUBJECT));
+    assert!(broker.take(conn(CLIENT)).is_empty());
+
+    assert!(log_in(&mut broker, conn(CLIENT), ALL_SUBJECTS));
+    assert_eq!(broker.take(conn(CLIENT)), ["delivered"]);
+    assert_eq!(broker.stats().queue_discarded, 0);
+}
+
+#[test]
+fn backlog_of_a_share_outlasts_a_denied_resumption() {
+    let mut broker = with_backlog_of_share();
+    broker.request(conn(CLIENT), SessionRequest::Detach(DetachSession::default()));
+
+    assert!(log_in(&mut broker, conn(OTHER), DENIED_SUBJECT));
+    broker.attach(conn(OTHER), "device", false, 10);
+    assert!(broker.take(conn(OTHER)).is_empty());
+
+    assert!(log_in(&mut broker, conn(OTHER), ALL_SUBJECTS));
+    assert_eq!(broker.take(conn(OTHER)), ["delivered", "waits"]);
+}
+
+#[test]
+fn auto_delete_queue_counts_the_deliveries_of_its_revoked_consumer() {
+    let mut broker = setup();
+    let declaration = QueueDeclaration { auto_delete: true, ..with("q", QueueOptions::default()) };
+    declare(&mut broker, 1, declaration);
+    send(&mut broker, "q", "job", DeliveryGuarantee::AtLeastOnce);
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow all queue **"));
+    consumed(&mut broker);
+
+    assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+
+    assert_eq!(broker.stats().queue_discarded, 1);
 }

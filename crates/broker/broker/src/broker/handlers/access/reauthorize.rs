@@ -9,6 +9,7 @@
 //! sessions                        drop their buffered messages and read them again from the log
 //! protocol send queues            are filtered by the protocol session, which gets a notice
 //! subscriptions                   end if they are denied; others are left out of denied routes
+//! durable shared subscriptions    keep their queues, and continue when the permission returns
 //! bindings of temporary queues    are deleted if their connection could not create them again
 //! bindings, rules of streams      are deleted if their creator is denied
 //! options of exchanges            are suspended while their creator is denied
@@ -100,8 +101,14 @@ impl BrokerHandle {
         let mut ended = state.session_handler().end_denied_subscriptions(cx, conn, &permissions);
         let temporary = state.temporary_queues(cx, conn);
         // The consumers come first, because their check needs the bindings.
-        ended.extend(state.cancel_denied_consumers(cx, conn, &permissions, &temporary));
+        let cancelled = state.cancel_denied_consumers(cx, conn, &permissions, &temporary);
         state.requeue_denied_deliveries(cx, conn, &permissions);
+        // This follows the requeue, so that an auto-delete queue counts all messages that end with it.
+        for (number, queue) in cancelled {
+            state.queue_handler().on_consumer_left(cx, queue);
+            state.queues.schedule_dispatch(cx, queue);
+            ended.push(number);
+        }
         state.unbind_temporary_queues(cx, conn, &permissions, temporary);
         state.session_handler().rejoin_shares(cx, conn, &permissions);
         drop(state);
@@ -163,23 +170,25 @@ impl BrokerState {
         consumed.filter(is_temporary).chain(self.queues.exclusive_to(conn)).collect()
     }
 
-    /// Cancels the queue consumers that a connection could not start again, and returns their numbers.
+    /// Cancels the queue consumers that a connection could not start again, and returns their numbers
+    /// and queues.
     fn cancel_denied_consumers(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         permissions: &Permissions,
         temporary: &BTreeSet<Bytes>,
-    ) -> Vec<u32> {
+    ) -> Vec<(u32, QueueId)> {
         let mut cancelled = Vec::new();
         for (number, queue) in self.queues.consumed_by(conn) {
             let is_subscription = temporary.contains(&queue)
                 || self.declaration_of(&queue).is_some_and(|it| it.options().is_subscription);
             let checked = check_consumer(&self.catalog, permissions, &queue, is_subscription);
-            if let Err(denied_action) = checked {
-                self.queue_handler().cancel(cx, conn, number);
+            if let Err(denied_action) = checked
+                && let Some(id) = self.queues.remove_consumer(cx, conn, number)
+            {
                 cx.deny(conn, denied_action);
-                cancelled.push(number);
+                cancelled.push((number, id));
             }
         }
         cancelled
@@ -345,7 +354,11 @@ impl SessionHandler<'_> {
         }
         let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
         for (number, durable) in session.iter().flat_map(|session| session.subscriptions.iter()) {
-            check(*number, &durable.filter, durable.queue().as_ref());
+            // A shared subscription only loses its consumer, because its queue and all waiting
+            // messages would be deleted with the last member.
+            if durable.queue().is_none() {
+                check(*number, &durable.filter, None);
+            }
         }
         let end = |(number, denied_action)| {
             self.unsubscribe(cx, ReplyTo::silent(conn), number);
