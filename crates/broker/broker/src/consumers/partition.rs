@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use broker_api::Consumption;
+use broker_api::{AckPolicy, ConsumerConfig, ConsumerStart, Consumption};
 use catalog::Stream;
 use hashbrown::HashMap;
 use model::subject::Subject;
@@ -199,14 +199,14 @@ impl PartitionConsumers {
 
         let mut passed = run;
         let mut held = Vec::new();
-        let mut has_stored_consumer = false;
+        let mut has_durable_reader = false;
         self.interested.read().matches(subject, |id| {
             if !passed.is_empty()
                 && let Some(consumer) = consumers.get(&id)
             {
                 passed.end = passed.end.min(consumer.position.next).max(passed.start);
                 held.extend(consumer.acks.held(passed.clone()));
-                has_stored_consumer |= consumer.config.is_stored;
+                has_durable_reader |= is_durable_reader(&consumer.config);
             }
         });
         if passed.is_empty() {
@@ -223,12 +223,22 @@ impl PartitionConsumers {
         // The cursor of a session also passes the subjects that it does not read.
         let has_session =
             || self.acked_by_sessions.is_some() && router.read().has_durable_session(subject);
-        if self.rules.keeps_unread && !has_stored_consumer && !has_session() {
+        if self.rules.keeps_unread && !has_durable_reader && !has_session() {
             // The references of a queue pin its records. The others wait for a durable reader.
             unneeded = ranges::intersect(&unneeded, &self.queued);
         }
         self.removable.extend(unneeded);
     }
+}
+
+/// Returns `true` if the records that a consumer has passed no longer wait for their first reader.
+///
+/// JetStream's ephemeral consumers are stored too, but they expire. Clients use them to watch a
+/// stream, which must not delete records that nobody has acknowledged.
+fn is_durable_reader(config: &ConsumerConfig) -> bool {
+    let acknowledges_every_record =
+        config.start == ConsumerStart::First && config.ack_policy != AckPolicy::None;
+    config.is_stored && (config.inactive_ms.is_none() || acknowledges_every_record)
 }
 
 /// Sorts ranges, and merges those that overlap or touch.

@@ -88,6 +88,11 @@ fn keeping_unread() -> Jobs {
     Jobs::on(TestBroker::new(), retention, Consumption::Interest)
 }
 
+/// Returns the configuration of an ephemeral JetStream consumer, which is stored but expires.
+fn expiring() -> ConsumerConfig {
+    ConsumerConfig { inactive_ms: Some(5_000), ..config() }
+}
+
 /// Starts a durable session that reads the whole stream.
 fn add_session(jobs: &mut Jobs, conn: ConnId, name: &str) {
     jobs.broker.attach(conn, name, false, 10);
@@ -133,6 +138,39 @@ fn interest_stream_keeps_unread_records_for_their_first_stored_consumer() {
     assert_eq!(jobs.pull("a", 2), [0, 2]);
     jobs.ack("a", [2]);
     assert_eq!(stored(&mut jobs), [0, 1]);
+}
+
+#[test]
+fn expiring_consumer_does_not_release_the_records_that_it_skips() {
+    use ConsumerStart::{Last, LastPerSubject, New, Offset};
+
+    for start in [New, Last, LastPerSubject, Offset(2)] {
+        let mut jobs = keeping_unread();
+        jobs.publish_many(3);
+        jobs.put("c", ConsumerConfig { start, ..expiring() }).unwrap();
+        jobs.fetch("c", 3);
+        assert_eq!(stored(&mut jobs), [0, 1, 2], "{start:?}");
+        assert_eq!(stored(&mut jobs.restarted()), [0, 1, 2], "{start:?}");
+    }
+}
+
+#[test]
+fn expiring_consumer_without_acknowledgements_does_not_release_records() {
+    let mut jobs = keeping_unread();
+    jobs.publish_many(2);
+    jobs.put("c", ConsumerConfig { ack_policy: AckPolicy::None, ..expiring() }).unwrap();
+    assert_eq!(jobs.pull("c", 2), [0, 1]);
+    assert_eq!(stored(&mut jobs), [0, 1]);
+}
+
+#[test]
+fn expiring_consumer_releases_the_records_that_it_acknowledges() {
+    let mut jobs = keeping_unread();
+    jobs.publish_many(2);
+    jobs.put("c", expiring()).unwrap();
+    jobs.pull("c", 2);
+    jobs.ack("c", [0]);
+    assert_eq!(stored(&mut jobs), [1]);
 }
 
 #[test]
