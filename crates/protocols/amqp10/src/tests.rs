@@ -10,9 +10,9 @@ use amqp10_codec::types::messaging::DeliveryState;
 use amqp10_codec::value::Value::{self, Binary, Bool, Null, Symbol, U32};
 use amqp10_codec::value::{Writer, put_descriptor, put_list, take};
 use broker_api::{
-    Close, ConnId, CreditChange, Delivery, DeliveryTag, Input, Matched, Message, Notice, Now,
-    Outbox, Peer, Protocol, Published, QueueDeclaration, QueueRequest, QueueStatus, Reply, Request,
-    RequestError, RequestId, Seed, Session, SessionRequest, Settlement,
+    Authenticated, Close, ConnId, CreditChange, Delivery, DeliveryTag, Input, Matched, Message,
+    Notice, Now, Outbox, Peer, Protocol, Published, QueueDeclaration, QueueRequest, QueueStatus,
+    Reply, Request, RequestError, RequestId, Seed, Session, SessionRequest, Settlement,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::record::{Address, Record};
@@ -55,6 +55,10 @@ fn framed(code: u8, fields: &[Value<'_>], payload: &[u8]) -> BytesMut {
     frame
 }
 
+fn authenticated(user: &str) -> Reply {
+    Reply::Authenticated(Authenticated { user: user.to_owned().into(), ..Default::default() })
+}
+
 struct Script {
     session: Box<dyn Session>,
     out: Outbox,
@@ -64,6 +68,11 @@ struct Script {
 impl Script {
     /// Opens a connection with the smallest frame size, and a session on channel 0.
     fn new() -> Self {
+        Self::with_user("")
+    }
+
+    /// Opens such a connection, which the broker authenticates as `user`.
+    fn with_user(user: &str) -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1 };
         let peer = Peer {
             remote: ([127, 0, 0, 1], 50_000).into(),
@@ -77,7 +86,7 @@ impl Script {
         let mut script = Self { session: crate::Amqp10.open(now, peer), out: Outbox::new(), now };
         script.input(Input::Bytes(&mut SASL_HEADER.into()));
         script.send(SASL_INIT, &[Symbol(b"ANONYMOUS")]);
-        script.reply(Reply::Authenticated(Default::default()));
+        script.reply(authenticated(user));
         script.input(Input::Bytes(&mut AMQP_HEADER.into()));
         script.out.take_bytes();
         script.send(OPEN, &[Value::String(b"client"), Null, U32(FRAME_MIN as u32)]);
@@ -207,6 +216,31 @@ impl Script {
             return None;
         };
         Some(*count)
+    }
+}
+
+#[test]
+fn valid_token_of_another_user_closes_the_connection() {
+    for (owner, is_refused) in [("ada", false), ("eve", true)] {
+        let mut script = Script::with_user("ada");
+        let node = [Value::String(b"/management")];
+        let source = described(SOURCE, &node);
+        script.send(ATTACH, &[Value::String(b"link"), U32(0), Bool(true), Null, Null, source]);
+        script.flow(100, 1, false);
+        script.attach(1, false, described(TARGET, &node));
+
+        let properties = [Null, Null, Value::String(b"/auth/tokens"), Value::String(b"PUT")];
+        let mut request = encoded(0x73, &properties);
+        request.put_slice(b"\x00\x53\x77\xa0\x05token");
+        script.transfer(1, 0, Null, &request);
+        let reply = Input::Reply(script.request(), authenticated(owner));
+        let result = script.session.handle(script.now, reply, &mut script.out);
+
+        assert_eq!(
+            matches!(script.frames().pop(), Some(Frame::Close)),
+            is_refused,
+            "{owner}: {result:?}"
+        );
     }
 }
 

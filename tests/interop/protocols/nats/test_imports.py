@@ -129,6 +129,18 @@ def accounts(request, tmp_path_factory):
     server.stop()
 
 
+def unsubscribe(client, sids):
+    """Waits until the server has removed subscriptions, and discards unread messages.
+
+    Closing the socket is not enough: until the server notices that, they receive the requests of the next test.
+    """
+    # A test with its own server has already stopped it.
+    with contextlib.suppress(ConnectionError):
+        client.send("".join(f"UNSUB {sid}\r\n" for sid in sids) + "PING\r\n")
+        while client.line() not in (b"PONG", None):
+            pass
+
+
 @pytest.fixture
 def connect():
     """A function that connects a user and subscribes it to subjects."""
@@ -137,6 +149,7 @@ def connect():
         def connect(server, user, *subjects, **options):
             client = RawClient(server.address("nats"), user=user, **{"pass": PASSWORD}, **options)
             stack.enter_context(client)
+            stack.callback(unsubscribe, client, range(len(subjects)))
             return client.send("".join(f"SUB {subject} {sid}\r\n" for sid, subject in enumerate(subjects))).ping()
 
         yield connect

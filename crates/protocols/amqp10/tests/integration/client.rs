@@ -50,6 +50,8 @@ pub struct Delivery {
     /// The last transfer.
     pub transfer: String,
     pub message: String,
+    /// The size of the encoded message.
+    pub bytes: usize,
 }
 
 pub struct Client {
@@ -169,8 +171,9 @@ impl Client {
 
         let link = between(&transfer, "handle=", " ").parse().unwrap();
         let id = between(&transfer, "id=", " ").parse().unwrap();
+        let bytes = self.unfinished.borrow().len();
         let message = decode(&self.unfinished.take());
-        self.deliveries.borrow_mut().push((link, Delivery { id, transfer, message }));
+        self.deliveries.borrow_mut().push((link, Delivery { id, transfer, message, bytes }));
     }
 
     /// Returns the handle of a new link and the server's answer.

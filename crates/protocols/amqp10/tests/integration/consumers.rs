@@ -199,6 +199,16 @@ fn message_above_the_size_limit_of_the_link_stays_in_its_queue() {
 }
 
 #[test]
+fn message_at_the_size_limit_of_the_link_is_delivered() {
+    let (_server, client) = start();
+    client.fill("q", "ab");
+    let bytes = client.take_one(client.receiver("q", 1)).bytes;
+
+    let link = client.receiver_with(&format!("source=source(address='q') max-size={bytes}u64"), 1);
+    assert_eq!(client.take_one(link).bytes, bytes);
+}
+
+#[test]
 fn consumer_with_a_higher_priority_is_served_first() {
     let (_server, client) = start();
     let low = client.receiver("q", 10);

@@ -130,6 +130,24 @@ mod tests {
     }
 
     #[test]
+    fn named_schedule_fires_at_the_start_of_its_period() {
+        // This is a Wednesday, and a week starts on Sunday.
+        let after = Timestamp::parse("2026-03-04T10:30:00Z").unwrap().0;
+        for (name, expected) in [
+            ("@hourly", "2026-03-04T11:00:00Z"),
+            ("@daily", "2026-03-05T00:00:00Z"),
+            ("@midnight", "2026-03-05T00:00:00Z"),
+            ("@weekly", "2026-03-08T00:00:00Z"),
+            ("@monthly", "2026-04-01T00:00:00Z"),
+            ("@yearly", "2027-01-01T00:00:00Z"),
+            ("@annually", "2027-01-01T00:00:00Z"),
+        ] {
+            let next = CronTimes::parse(name, None).unwrap().next_after(after).unwrap();
+            assert_eq!(Timestamp(next).to_string(), expected, "{name}");
+        }
+    }
+
+    #[test]
     fn cron_follows_daylight_saving_time() {
         let times = CronTimes::parse("0 0 9 * * *", Some(b"America/New_York")).unwrap();
         let next = |after| {

@@ -4,12 +4,15 @@ use admin_api::StreamTaskState;
 use broker_api::{GroupAdmin as _, Reply, Request, ServiceRequest};
 use futures_util::FutureExt as _;
 use kafka::KafkaGroupAdmin;
-use kafka_codec::{ApiKey, ErrorCode};
+use kafka_codec::messages::JoinGroupRequest;
+use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_codec::wire::Writer;
+use kafka_codec::{ApiKey, ErrorCode, Message as _, RequestHeader};
 use service::task::TaskError;
-use testkit::{advance, block_on, jump};
+use testkit::{Connection, advance, block_on, jump};
 
 use super::kafka_cluster::{ABORTED, Cluster, TOPIC};
-use super::local::{Local, SECOND, assert_fails, definition, sent, stop};
+use super::local::{Local, SECOND, assert_fails, assert_mentions, definition, sent, stop};
 use crate::{Connector, CopyCommand, CopyError, Definition, Kind};
 
 pub(super) fn copy() -> Definition {
@@ -26,6 +29,28 @@ fn committed(local: &Local, group: &str) -> Option<u64> {
         panic!("expected offsets")
     };
     KafkaGroupAdmin.decode_fetch_offsets(body).unwrap().pop().map(|position| position.offset)
+}
+
+/// Adds a member to a local group. In version 3 of `JoinGroup`, that takes only one request.
+fn join(local: &Local, group: &str) -> Connection {
+    let version = 3;
+    let request = JoinGroupRequest {
+        group_id: group.into(),
+        session_timeout_ms: 60_000,
+        rebalance_timeout_ms: 60_000,
+        protocol_type: "consumer".into(),
+        protocols: vec![JoinGroupRequestProtocol { name: "range".into(), metadata: "".into() }],
+        ..Default::default()
+    };
+    let mut writer = Writer::new(version, false);
+    RequestHeader { key: ApiKey::JoinGroup.number(), version, correlation_id: 1, client_id: None }
+        .write(ApiKey::JoinGroup, &mut writer);
+    writer.put_slice(&request.encode(version));
+    let frame = writer.into_bytes();
+
+    let connection = local.server.connect("kafka");
+    connection.send([&(frame.len() as u32).to_be_bytes()[..], &frame].concat());
+    connection
 }
 
 fn is_copy(local: &Local) -> bool {
@@ -124,6 +149,23 @@ fn failure_of_groups_or_settings_stops_the_promotion_but_not_the_records() {
         assert_eq!(offsets(&local, 0), [0]);
         assert!(matches!(promote(&local, &connector), Err(CopyError::Failed(_))));
     }
+}
+
+#[test]
+fn group_with_a_local_member_stops_the_promotion_but_not_the_copy() {
+    let cluster = Cluster::start(&[&["0"]]);
+    let local = Local::new(&[]);
+    let connector = local.start(copy());
+    let _member = join(&local, "g");
+    cluster.state().groups.push(("g", "consumer", 1));
+    jump(6 * SECOND);
+    assert_eq!(committed(&local, "g"), None);
+    assert_eq!(connector.monitor.status().failures, 0);
+
+    let result = promote(&local, &connector);
+    let Err(CopyError::Failed(error)) = &result else { panic!("{result:?}") };
+    assert_mentions(&error.0, "it has members on this server");
+    assert!(is_copy(&local));
 }
 
 #[test]

@@ -147,6 +147,22 @@ fn wildcard_applies_the_current_defaults_to_implied_columns() {
 }
 
 #[test]
+fn upsert_marks_a_replayed_dead_letter_and_keeps_its_version() {
+    let database = Database::start(&[Type::TEXT]);
+    database.state().refusal = "23505";
+    let local = Local::new(&["1", "bad", "3"]);
+    // The scripted database refuses rows only in `COPY`, which an upsert does not use.
+    stop(&local.start(sink()));
+
+    let target = Target::Postgres { upsert: vec!["v".to_owned()] };
+    local.replay(&local.start(table_sink(target, &["v payload"])));
+
+    let timestamp_ms = local.records("out", 0)[1].record.timestamp_ms;
+    let replayed = format!(r#"[["bad","{{{timestamp_ms},1}}","true"]]"#);
+    assert_eq!(database.rows(), ["1", "3", replayed.as_str()]);
+}
+
+#[test]
 fn upsert_keeps_the_last_row_of_each_key() {
     let database = Database::start(&[Type::TEXT, Type::TEXT]);
     let target = Target::Postgres { upsert: vec!["k".to_owned()] };

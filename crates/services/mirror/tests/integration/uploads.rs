@@ -242,7 +242,7 @@ fn upload_drops_a_record_that_exceeds_the_frame_of_the_hub() {
 }
 
 /// Uploads the first batch of a backlog of 42 records, then a live record, and then the rest.
-fn overtake_backlog() -> Server {
+fn overtake_backlog(live_record: fn(&str) -> Record) -> Server {
     let hub = Server::new("hub");
     hub.capture("sites", r#""max_msgs":10,"discard":"new""#);
     let site = Server::site(SiteSettings { live_first: true, ..settings() });
@@ -251,7 +251,7 @@ fn overtake_backlog() -> Server {
     site.publish_record("store.light", retained("41"));
     drop(site.link_as(&hub, None));
 
-    site.publish_record("store.door", retained("live"));
+    site.publish_record("store.door", live_record("live"));
     hub.update("sites", r#""subjects":["sites.>"]"#);
     site.sync(&hub);
     assert_counts(&hub, &site, 43, 0);
@@ -260,7 +260,7 @@ fn overtake_backlog() -> Server {
 
 #[test]
 fn live_record_overtakes_a_marked_backlog() {
-    let mut records = overtake_backlog().records("sites");
+    let mut records = overtake_backlog(retained).records("sites");
 
     let live = records.iter().position(|found| text(&found.record) == "live").unwrap();
     assert!(live <= 10);
@@ -273,10 +273,17 @@ fn live_record_overtakes_a_marked_backlog() {
 
 #[test]
 fn backlog_does_not_replace_a_newer_retained_message() {
-    let hub = overtake_backlog();
+    let hub = overtake_backlog(retained);
 
     assert_eq!(hub.retained("sites/s1/store/door"), ["live"]);
     assert_eq!(hub.retained("sites/s1/store/light"), ["41"]);
+}
+
+#[test]
+fn backlog_sets_its_retained_message_when_the_newer_message_is_not_retained() {
+    let hub = overtake_backlog(record);
+
+    assert_eq!(hub.retained("sites/s1/store/door"), ["40"]);
 }
 
 #[test]

@@ -112,6 +112,19 @@ mod tests {
     }
 
     #[test]
+    fn expired_result_no_longer_counts_against_its_user() {
+        let expired = Expiring { memory: Reverse(100), ..result(10, "ada") };
+        let large = Expiring { memory: Reverse(50), ..result(30, "eve") };
+        let mut queue = ExpiryQueue::default();
+        for kept in [expired.clone(), result(20, "ada"), large.clone()] {
+            queue.insert(kept, 1);
+        }
+        assert_eq!(queue.pop(10, usize::MAX), Some(expired));
+
+        assert_eq!(queue.pop(10, 50), Some(large));
+    }
+
+    #[test]
     fn full_queue_evicts_from_the_largest_user() {
         let mut queue = ExpiryQueue::default();
         queue.insert(result(10, "ada"), 1);
