@@ -292,16 +292,17 @@ fn check_new_options(
 ) -> Result<(), InvalidSetting> {
     let starts_schedules = options.allow_schedules && !old.options.allow_schedules;
     let has_new_window = options.dedup_window_ms != old.options.dedup_window_ms;
+    let has_new_age = retention.max_age_ms != old.retention.max_age_ms;
     let exceeds_age = retention.max_age_ms.is_some_and(|max| options.dedup_window_ms > max);
     // Retention finds the readers by the stored subject, but they subscribe to the published one.
     let hides_readers = retention.keep_unread && options.transform.is_some();
-    let hid_readers = old.retention.keep_unread && old.options.transform.is_some();
 
     reject_any(&[
         (starts_schedules && old.partitions > 1, "allow_schedules", "requires one partition"),
         (has_new_window && exceeds_age, "dedup_window_ms", "must not exceed the maximum age"),
+        (has_new_age && exceeds_age, "dedup_window_ms", "must be lowered with the maximum age"),
         (
-            hides_readers && !hid_readers,
+            hides_readers,
             "transform_destination",
             "requires discard_unread under interest retention",
         ),

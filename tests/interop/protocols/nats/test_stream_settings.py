@@ -95,15 +95,29 @@ def test_interest_stream_waits_for_a_consumer_and_a_durable_session(robustmq, to
         wait_until(lambda: wire.count(token) == 1, "the record that both have acknowledged is removed")
 
 
-def test_durable_queue_releases_only_the_records_that_it_has_received(configured):
-    server = configured('[[stream]]\nname = "s"\npartitions = 1\nretention_policy = "interest"\n')
+def test_shared_subscription_does_not_release_records(configured):
+    server = configured('[[stream]]\nname = "s"\nfilters = ["s/+"]\npartitions = 1\nretention_policy = "interest"\n')
     js = JetStream(server)
-    js.publish("s", b"before")
     with mqtt.Client(server.address("mqtt"), client_id="member", clean=False, expiry=600) as member:
-        member.subscribe("$share/g/s", qos=1)
-        js.publish("s", b"after")
-        assert member.take(1)[0].payload == b"after"
-        wait_until(lambda: js.span("s") == (1, 1, 2), "only the older record remains")
+        member.subscribe("$share/g/s/shared", qos=1)
+        member.subscribe("s/own", qos=1)
+        js.publish("s.shared", b"stays")
+        js.publish("s.own", b"leaves")
+        member.take(2)
+        wait_until(lambda: js.span("s") == (1, 1, 2), "only the record of the share remains")
+
+
+def test_jetstream_cannot_transform_subjects_that_wait_for_readers(configured):
+    server = configured('[[stream]]\nname = "s"\npartitions = 1\nretention_policy = "interest"\n')
+    reply = JetStream(server).update("s", subject_transform={"src": "s", "dest": "t"})
+    assert "requires discard_unread" in reply["error"]["description"]
+
+
+def test_maximum_age_cannot_fall_below_the_deduplication_window(robustmq, token):
+    JetStream(robustmq).create(token)
+    api = Api(robustmq)
+    assert api.request("PATCH", f"streams/{token}", {"max_age_ms": 60_000})[0] == 400
+    assert api.request("PATCH", f"streams/{token}", {"max_age_ms": 60_000, "dedup_window_ms": 60_000})[0] == 200
 
 
 def test_options_of_jetstream_stay_until_the_configuration_changes(configured):
@@ -121,13 +135,13 @@ def test_options_of_jetstream_stay_until_the_configuration_changes(configured):
     assert "cannot get these configured settings: message_ttl" in server.log()
 
 
-def test_pipeline_runs_only_while_its_stream_keeps_unread_records(configured):
-    stream = '[[stream]]\nname = "s"\npartitions = 1\nretention_policy = "interest"\n'
+def test_pipeline_runs_only_while_its_stream_has_limits_retention(configured):
+    stream = '[[stream]]\nname = "s"\npartitions = 1\n'
     server = configured(f'{stream}[[pipeline]]\nname = "p"\nfrom = "s"\nto = "out"\n')
     api = Api(server)
     wait_until(lambda: api.get("pipelines/p")["state"] == "running", "the pipeline runs")
 
-    assert api.request("PATCH", "streams/s", {"discard_unread": True})[0] == 200
+    assert api.request("PATCH", "streams/s", {"retention_policy": "interest"})[0] == 200
     JetStream(server).publish("s", b"{}")
     wait_until(lambda: "limits retention" in str(api.get("pipelines/p")["error"]), "the pipeline stops")
 

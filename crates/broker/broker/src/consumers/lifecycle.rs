@@ -408,10 +408,6 @@ impl SharedConsumers {
             }
             let partition = self.by_log.entry(log).or_default();
             let before = std::mem::replace(&mut partition.rules, rules);
-            if before.keeps_unread != rules.keeps_unread {
-                partition.queued.clear();
-                partition.routed_to = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
-            }
             // The first scan covers the whole log, so it completes removals that a crash has lost.
             if partition.has_interest_retention()
                 && !std::mem::replace(&mut partition.is_scanning, true)

@@ -63,10 +63,6 @@ pub(super) struct PartitionConsumers {
     /// The offsets that all durable sessions have acknowledged, if the stream keeps unread records and
     /// has such sessions.
     pub(super) acked_by_sessions: Option<Vec<Range<u64>>>,
-    /// The ascending offsets that a durable queue has received, and that wait for other readers.
-    pub(super) queued: Vec<Range<u64>>,
-    /// The records below this offset can be older than a binding, so they no longer join `queued`.
-    pub(super) routed_to: u64,
     /// The records below this offset were scanned or are listed in `unscanned`.
     pub(super) scanned_to: u64,
     /// The offsets whose subjects must be scanned, in any order.
@@ -163,28 +159,6 @@ impl PartitionConsumers {
         }
     }
 
-    /// Adds the new records of a run to `queued` if a durable queue is bound to their subject.
-    fn track_queued(&mut self, router: &SharedRouter, run: &Range<u64>, subject: &Subject) {
-        let new = run.start.max(self.routed_to)..run.end;
-        self.routed_to = self.routed_to.max(run.end);
-        if new.is_empty() || !router.read().has_durable_queue(subject) {
-            return;
-        }
-
-        match self.queued.last_mut() {
-            Some(last) if last.end == new.start => last.end = new.end,
-            Some(_) | None => self.queued.push(new),
-        }
-    }
-
-    /// Drops the offsets from `queued` that are marked for removal or lie below `first`.
-    pub(super) fn prune_queued(&mut self, first: u64) {
-        self.queued.drain(..self.queued.partition_point(|range| range.end <= first));
-        if !self.removable.is_empty() {
-            self.queued = ranges::subtract(&self.queued, &normalized(self.removable.clone()));
-        }
-    }
-
     /// Marks those records of a run for removal that interest retention no longer keeps.
     pub(super) fn release_unneeded(
         &mut self,
@@ -193,10 +167,6 @@ impl PartitionConsumers {
         run: Range<u64>,
         subject: &Subject,
     ) {
-        if self.rules.keeps_unread {
-            self.track_queued(router, &run, subject);
-        }
-
         let mut passed = run;
         let mut held = Vec::new();
         let mut has_durable_reader = false;
@@ -223,11 +193,10 @@ impl PartitionConsumers {
         // The cursor of a session also passes the subjects that it does not read.
         let has_session =
             || self.acked_by_sessions.is_some() && router.read().has_durable_session(subject);
-        if self.rules.keeps_unread && !has_durable_reader && !has_session() {
-            // The references of a queue pin its records. The others wait for a durable reader.
-            unneeded = ranges::intersect(&unneeded, &self.queued);
+        let awaits_first_reader = self.rules.keeps_unread && !has_durable_reader && !has_session();
+        if !awaits_first_reader {
+            self.removable.extend(unneeded);
         }
-        self.removable.extend(unneeded);
     }
 }
 

@@ -406,9 +406,6 @@ impl SharedConsumers {
                 partition.release_unneeded(&self.map, router, run, &subject);
             }
         }
-        if !partition.queued.is_empty() {
-            partition.prune_queued(cx.engine().bounds(log).map_or(0, |bounds| bounds.first));
-        }
         rest.into_iter().for_each(|range| partition.queue_scan(range));
         partition.is_scanning = false;
         let has_grown =

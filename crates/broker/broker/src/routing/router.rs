@@ -689,11 +689,6 @@ impl SubjectRouter {
         found
     }
 
-    /// Returns `true` if a durable queue gets every message to a subject of the shared exchange.
-    pub(crate) fn has_durable_queue(&self, subject: &Subject) -> bool {
-        self.route(&Exchange::SHARED, subject).queues.iter().any(|queue| queue.is_durable())
-    }
-
     /// Reports the keys of the filters of an exchange that can match a subject.
     pub(crate) fn matching_keys(
         &self,

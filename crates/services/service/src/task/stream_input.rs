@@ -345,8 +345,7 @@ impl StreamInput {
             calls::inspect_partition(&self.cx.client, StreamRef::Id(self.id), partition as u32);
         let details = found.await.map_err(|error| self.failed(error))?;
 
-        let stream = &details.declaration;
-        if stream.options.consumption != Consumption::Limits && !stream.retention.keep_unread {
+        if details.declaration.options.consumption != Consumption::Limits {
             return Err(TaskError(format!(
                 "stream {} has interest or work-queue retention, which can remove records \
                  before they are read; use a stream with limits retention",

@@ -68,6 +68,12 @@ impl StreamHandler<'_> {
         }
         // A protocol that lacks this setting passes the old value, even if it changes the policy.
         new.retention.keep_unread &= new.options.consumption == Consumption::Interest;
+        // Retention finds the sessions by the stored subject, but they subscribe to the published one.
+        if new.retention.keep_unread && new.options.transform.is_some() {
+            return Err(RequestError::InvalidRecord(
+                "a subject transform requires discard_unread under interest retention",
+            ));
+        }
         if let Some(reason) = home_setting(&new).filter(|_| !new.shards.is_empty()) {
             return Err(RequestError::InvalidRecord(reason));
         }
