@@ -53,7 +53,8 @@ fn inside(value: Value<'_>) {
 
 fn stream(data: &[u8], cut: usize, limits: &Limits) -> (Vec<Frame>, bool) {
     let (first, second) = data.split_at(cut);
-    let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
+    let mut buffer = BytesMut::new();
+    let mut frames = Vec::new();
     for part in [first, second] {
         buffer.extend_from_slice(part);
         loop {

@@ -25,7 +25,10 @@ enum Token<'a> {
 fuzz_target!(|data: &[u8]| {
     let mut lines = data.splitn(4, |byte| *byte == b'\n');
     let mut line = || lines.next().unwrap_or_default();
-    let (pattern, client, name, filter) = (line(), line(), line(), line());
+    let pattern = line();
+    let client = line();
+    let name = line();
+    let filter = line();
     // The reference matcher is slow, so limit the input size.
     if pattern.len() > 64 || name.len() > 64 || filter.len() > 64 || client.len() > 64 {
         return;
@@ -49,7 +52,8 @@ fuzz_target!(|data: &[u8]| {
             policy.put_user(User { grants, ..User::new("ada") }).expect("the user is valid");
             policy.permissions(&Identity::builtin("ada"), client)
         };
-        let (allow, deny) = (access("allow"), access("deny"));
+        let allow = access("allow");
+        let deny = access("deny");
         // With an unsafe client id, an allow grant matches nothing and a deny grant matches
         // everything.
         let matched = |name: &[u8]| tokens.as_ref().map(|tokens| matches(tokens, name, separator));
@@ -130,7 +134,8 @@ fn tokenize<'a>(text: &str, client: &'a [u8], separator: u8) -> Option<Vec<Token
 
 /// Matches a name against the tokens by dynamic programming.
 fn matches(tokens: &[Token<'_>], name: &[u8], separator: u8) -> bool {
-    let (columns, rows) = (tokens.len() + 1, name.len() + 1);
+    let columns = tokens.len() + 1;
+    let rows = name.len() + 1;
     let mut reached = vec![false; columns * rows];
     reached[0] = true;
     for at in 0..rows {

@@ -20,7 +20,9 @@ fuzz_target!(|data: &[u8]| {
 
 fn decode(data: &[u8], cut: usize) -> (Vec<LeafOp>, bool) {
     let (first, second) = data.split_at(cut);
-    let (mut decoder, mut buffer, mut ops) = (LeafDecoder::default(), BytesMut::new(), Vec::new());
+    let mut decoder = LeafDecoder::default();
+    let mut buffer = BytesMut::new();
+    let mut ops = Vec::new();
     for part in [first, second] {
         buffer.extend_from_slice(part);
         loop {

@@ -57,7 +57,8 @@ fn drain<Op>(
     mut decode: impl FnMut(&mut BytesMut) -> Result<Option<Op>, DecodeError>,
 ) -> (Vec<Op>, bool) {
     let (first, second) = data.split_at(cut);
-    let (mut buffer, mut ops) = (BytesMut::new(), Vec::new());
+    let mut buffer = BytesMut::new();
+    let mut ops = Vec::new();
     for part in [first, second] {
         buffer.extend_from_slice(part);
         loop {

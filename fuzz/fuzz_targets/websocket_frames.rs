@@ -20,7 +20,9 @@ fuzz_target!(|data: &[u8]| {
 
 /// Decodes the bytes in chunks of this size and returns the payload and the pongs.
 fn read(bytes: &[u8], size: usize) -> Result<(Vec<u8>, BytesMut), ProtocolError> {
-    let (mut decoder, mut pongs, mut all) = (FrameDecoder::default(), BytesMut::new(), Vec::new());
+    let mut decoder = FrameDecoder::default();
+    let mut pongs = BytesMut::new();
+    let mut all = Vec::new();
     for piece in bytes.chunks(size) {
         let mut piece = piece.to_vec();
         let read = decoder.read(&mut piece, &mut pongs)?;

@@ -120,7 +120,9 @@ fn text_of<'a>(files: &'a [(String, String)], path: &str) -> &'a str {
 fn statements(table: &str) -> Vec<Statement<'_>> {
     let read = |line| {
         let mut fields = str::split(line, '\t');
-        let (id, binds, text) = (fields.next()?, fields.next()?, fields.next()?);
+        let id = fields.next()?;
+        let binds = fields.next()?;
+        let text = fields.next()?;
         Some(Statement { id, applies_to_server: binds != "client", text, note: fields.next() })
     };
     table.lines().skip(1).filter_map(read).collect()
@@ -128,7 +130,8 @@ fn statements(table: &str) -> Vec<Statement<'_>> {
 
 /// Returns the tests that have `covers:` comments, and the problems with those comments.
 fn tests(files: &[(String, String)]) -> (Vec<Test<'_>>, Vec<String>) {
-    let (mut tests, mut found) = (Vec::<Test<'_>>::new(), Vec::new());
+    let mut tests = Vec::<Test<'_>>::new();
+    let mut found = Vec::new();
     for (file, text) in
         files.iter().filter(|(path, _)| path.ends_with(".rs") || path.ends_with(".py"))
     {
@@ -179,7 +182,9 @@ fn outcome(line: &str) -> Option<(&str, bool)> {
 fn results_on(page: &str) -> Results {
     let read = |line: &str| {
         let mut cells = line.strip_prefix("| `")?.split(" | ");
-        let (name, _file, result) = (cells.next()?, cells.next()?, cells.next()?);
+        let name = cells.next()?;
+        let _file = cells.next()?;
+        let result = cells.next()?;
         Some((name.strip_suffix('`')?.to_owned(), result == "passed |"))
     };
     page.lines().filter_map(read).collect()

@@ -96,7 +96,8 @@ fn collect<'a>(body: &'a Struct, scope: Versions, out: &mut Vec<(&'a Struct, Ver
     match out.iter_mut().find(|(known, _)| known.name == body.name) {
         // A common struct has the versions of all its uses.
         Some((_, known)) => {
-            let (first, last) = (known.first.min(scope.first), known.last.max(scope.last));
+            let first = known.first.min(scope.first);
+            let last = known.last.max(scope.last);
             *known = Versions { first, last };
         }
         None => out.push((body, scope)),
@@ -187,7 +188,8 @@ fn read(body: &Struct, scope: Versions, flexible: Option<i16>) -> Result<String,
     } else {
         out.push_str("reader.read_tagged(|tag, field| {\nmatch tag {\n");
         for field in tagged {
-            let (tag, name) = (field.tag.unwrap_or_default(), snake(&field.name));
+            let tag = field.tag.unwrap_or_default();
+            let name = snake(&field.name);
             if flexible.is_none_or(|first| field.versions.first < first) {
                 return Err(format!("{name}: tagged in a version that is not flexible"));
             }
@@ -233,7 +235,8 @@ fn written(body: &Struct, scope: Versions, flexible: Option<i16>) -> Result<Stri
         tagged.sort_by_key(|field| field.tag);
         out.push_str("let mut tagged = TaggedFields::of(writer);\n");
         for field in tagged {
-            let (tag, name) = (field.tag.unwrap_or_default(), snake(&field.name));
+            let tag = field.tag.unwrap_or_default();
+            let name = snake(&field.name);
             let (differs, call) = if field.nullable.is_some() {
                 (
                     format!("self.{name}.is_some()"),

@@ -137,7 +137,8 @@ fn import_findings(module: &Module<'_>, layers: &Layers<'_>) -> Vec<String> {
 fn call_findings(modules: &[Module<'_>], layers: &Layers<'_>, parent: &str) -> Vec<String> {
     let Some(siblings) = layers.get(parent) else { return Vec::new() };
     let parent: Vec<_> = parent.split("::").collect();
-    let (mut defined, mut calls) = (Vec::new(), Vec::new());
+    let mut defined = Vec::new();
+    let mut calls = Vec::new();
     for module in modules {
         let Some(child) = module.path.strip_prefix(&parent[..]) else { continue };
         let layer = child.first().and_then(|child| siblings.get(child)).unwrap_or(&usize::MAX);
@@ -207,7 +208,9 @@ fn inherent_impls(tokens: &[Token]) -> Vec<&Token> {
         if text != "impl" || !starts_item {
             continue;
         }
-        let (mut depth, mut name, mut previous) = (0_usize, None, "");
+        let mut depth = 0_usize;
+        let mut name = None;
+        let mut previous = "";
         for token in &tokens[index + 1..] {
             match token.1.as_str() {
                 "<" => depth += 1,

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn page_must_name_existing_tests_and_every_mutation() {
-        let (source, list) = ("    fn it_is_as_said() {\n", "name = \"no-sync\"\n");
+        let source = "    fn it_is_as_said() {\n";
+        let list = "name = \"no-sync\"\n";
         assert_eq!(checked("| `it_is_as_said`, `no-sync` |", source, list), [""; 0]);
         assert_eq!(checked("`it_is_as_said`", source, list).len(), 1, "a mutation is not named");
         assert_eq!(checked("`it_was_as_said` `no-sync`", source, list).len(), 1, "no such test");

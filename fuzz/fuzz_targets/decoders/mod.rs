@@ -89,7 +89,8 @@ pub(crate) fn leaf_compression(data: &[u8]) {
 
 /// Subjects, filters, subject transforms, regular expressions, password hashes and schedules.
 pub(crate) fn expressions(data: &[u8]) {
-    let (bytes, text) = (Bytes::copy_from_slice(data), String::from_utf8_lossy(data));
+    let bytes = Bytes::copy_from_slice(data);
+    let text = String::from_utf8_lossy(data);
     let subjects = [
         render::mqtt::parse(&bytes),
         render::nats::parse(data),
@@ -131,7 +132,8 @@ pub(crate) fn client_sessions(data: &[u8]) {
 
 /// Passes bytes to a session. The broker accepts the client and rejects every other request.
 pub(crate) fn session(protocol: &dyn Protocol, data: &[u8]) {
-    let (now, address) = (Now { instant: Instant::now(), unix_ms: 1 }, ([127, 0, 0, 1], 1).into());
+    let now = Now { instant: Instant::now(), unix_ms: 1 };
+    let address = ([127, 0, 0, 1], 1).into();
     let peer = Peer {
         remote: address,
         local: address,
@@ -141,7 +143,8 @@ pub(crate) fn session(protocol: &dyn Protocol, data: &[u8]) {
         encrypted: false,
         node: Arc::default(),
     };
-    let (mut session, mut out) = (protocol.open(now, peer), Outbox::new());
+    let mut session = protocol.open(now, peer);
+    let mut out = Outbox::new();
     let mut input = BytesMut::from(data);
     // A session can leave bytes unread until it has a reply.
     loop {

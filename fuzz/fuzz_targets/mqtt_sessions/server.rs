@@ -112,7 +112,8 @@ impl Server {
         let engine = Arc::new(MemoryEngine::with_clock(|| CLOCK.get()));
         let broker = Broker::open(engine, queue.clone(), options).expect("memory is empty");
         let handle = broker.handle(0);
-        let (events, connections) = (Events::default(), BTreeMap::new());
+        let events = Events::default();
+        let connections = BTreeMap::new();
         let mut server = Self { node, queue, handle, events, connections, next: 0, now };
         server.settle();
         server
@@ -132,7 +133,8 @@ impl Server {
             node: self.node.clone(),
         };
         let session = mqtt::Session::new(self.now, &peer);
-        let (buffered, sent) = (BytesMut::new(), BytesMut::new());
+        let buffered = BytesMut::new();
+        let sent = BytesMut::new();
         let connection = Connection { session, buffered, paused: false, sent };
         self.connections.insert(self.next, connection);
         self.feed(self.next, Input::Opened);

@@ -254,8 +254,8 @@ impl Broker {
     }
 
     pub(crate) fn new_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
-        let (routes, permissions) =
-            (RouteCache::new(self.shared.resources.budget().clone()), PermissionCache::default());
+        let routes = RouteCache::new(self.shared.resources.budget().clone());
+        let permissions = PermissionCache::default();
         BrokerHandle {
             local: Arc::new(handle::LocalBroker(self.clone())),
             broker: self.clone(),
@@ -319,7 +319,8 @@ impl Broker {
         brokers: &[Arc<Self>],
         is_handover: bool,
     ) {
-        let (mut of_sessions, mut rows) = (Vec::new(), Vec::new());
+        let mut of_sessions = Vec::new();
+        let mut rows = Vec::new();
         for broker in brokers {
             let own = &*broker.shared.engine;
             let unacknowledged = broker.lock().sessions.unacknowledged_row();

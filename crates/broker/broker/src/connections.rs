@@ -50,7 +50,8 @@ impl ConnectionState {
 
     /// Records that the connection is attached to a session, or is waiting for it.
     pub(crate) fn attach(&mut self, session: SessionId, attaching: bool) {
-        (self.session, self.attaching) = (NonZero::new(session.0), attaching);
+        self.session = NonZero::new(session.0);
+        self.attaching = attaching;
     }
 
     /// Detaches the connection from its session and returns the session id.

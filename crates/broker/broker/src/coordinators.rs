@@ -126,7 +126,8 @@ impl Coordinators {
         if let Some(write) = writes.iter_mut().find(|write| write.number == event.number) {
             write.result = Some(event.error.clone().map_or(Ok(()), Err));
         }
-        let (mut refused, mut error) = (Vec::new(), None);
+        let mut refused = Vec::new();
+        let mut error = None;
         // A row is reverted only after all earlier writes, which can still change its stored value.
         while let Some(mut write) = writes.pop_front_if(|write| write.result.is_some()) {
             if let Some(Err(own)) = write.result.take() {

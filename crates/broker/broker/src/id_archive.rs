@@ -146,7 +146,8 @@ impl IdArchive {
         if self.is_busy {
             return;
         }
-        let (now, mut pages) = (cx.now(), Vec::new());
+        let now = cx.now();
+        let mut pages = Vec::new();
         if self.expiry_at.is_none_or(|at| at <= now.instant) {
             pages = Page::list(cx.engine(), &self.expiry_key, STEP_PAGES + 1);
             let next = pages.split_off(pages.len().min(STEP_PAGES)).pop();

@@ -257,7 +257,8 @@ impl LagCounter {
         while end < offsets.end
             && let Some((next, found)) = self.step(search, &bounds, end..offsets.end)
         {
-            (end, records) = (next.max(end + 1), records + found);
+            end = next.max(end + 1);
+            records += found;
         }
         if end > offsets.start {
             self.counts.store(key, Counted { end, records, removals: removals(&bounds) });
@@ -317,7 +318,8 @@ impl LagCounter {
 
     fn ask_host(&mut self, search: Search<'_>, offsets: Range<u64>) -> Option<(u64, u64)> {
         self.queries = self.queries.checked_sub(1)?;
-        let (log, filters) = (search.log.0, search.filters.to_vec());
+        let log = search.log.0;
+        let filters = search.filters.to_vec();
         let query = Query::Count { log, filters, from: offsets.start, to: offsets.end };
         let Ok(Answer::Number(records)) = self.shards.query_blocking(search.log, query) else {
             // Each further query could take as long, or spend another budget of the host.

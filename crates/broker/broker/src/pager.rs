@@ -154,7 +154,8 @@ impl<'a, T> Pager<'a, T> {
 
     /// Returns the items of the page, and `true` if another item follows.
     pub fn finish(self) -> (Vec<T>, bool) {
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         for item in self.ranking.into_items().into_iter().skip(self.spec.held()) {
             if items.len() == self.limit || bytes >= self.spec.max_bytes {
                 return (items, true);
@@ -169,7 +170,8 @@ impl<'a, T> Pager<'a, T> {
 /// Matches a glob in which `*` is any sequence of bytes and `\` escapes the next byte. The time is
 /// at most the product of both lengths.
 pub fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
-    let (mut at, mut pos) = (0, 0);
+    let mut at = 0;
+    let mut pos = 0;
     // The position from which to retry if the last star must match one more byte.
     let mut star = None;
     while pos < name.len() {
@@ -214,7 +216,8 @@ mod tests {
                 pager.add(item).unwrap();
             }
         }
-        let (total, (items, has_more)) = (pager.total, pager.finish());
+        let total = pager.total;
+        let (items, has_more) = pager.finish();
         (items, has_more, total)
     }
 

@@ -150,7 +150,8 @@ mod tests {
     fn commit_wakes_only_readers_of_its_partition() {
         let partitions = Partitions::default();
         // These logs share a lock.
-        let (read, other) = (LogId(1), LogId(1 + LOCKS as u64));
+        let read = LogId(1);
+        let other = LogId(1 + LOCKS as u64);
         partitions.update(read, |state| state.fetches.insert(7, MissingBytes::new(1)));
         partitions.update(read, |state| state.has_consumers = true);
         let woken = partitions.on_commit(other, 10);

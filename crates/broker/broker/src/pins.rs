@@ -255,8 +255,8 @@ impl PinLimiter {
             }
             let mut reason = STREAM_LIMIT_EXCEEDED;
             if let Some(queue) = queues.get(id).filter(|_| upto.is_empty()) {
-                (upto, reason) =
-                    (self.session_limits.group_floors(queue, &refs, limits), DISK_NEARLY_FULL);
+                upto = self.session_limits.group_floors(queue, &refs, limits);
+                reason = DISK_NEARLY_FULL;
             }
             let is_lost =
                 |log: LogId, offset: u64| upto.get(&log).is_some_and(|upto| offset < *upto);

@@ -85,7 +85,8 @@ struct Entry {
 
 impl Entry {
     fn new(client: KnownClient, is_restored: bool) -> Self {
-        let (is_announced, has_row) = (is_restored, is_restored);
+        let is_announced = is_restored;
+        let has_row = is_restored;
         Self {
             client: client.into(),
             conn: None,
@@ -400,7 +401,8 @@ impl Presence {
     /// is one of the last writes before the broker ends.
     pub(crate) fn begin_write(&self, is_last: bool) -> Vec<WaitingEvent> {
         let state = &mut *self.lock();
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         if state.is_writing && !is_last {
             return events;
         }

@@ -197,7 +197,8 @@ impl Queue {
 
     /// Returns the priority level for a message priority.
     pub(crate) fn priority_level(&self, priority: Option<u8>) -> u8 {
-        let (options, priority) = (self.declaration.options(), priority.unwrap_or(0));
+        let options = self.declaration.options();
+        let priority = priority.unwrap_or(0);
         match options.fair_priorities {
             true => u8::from(priority > NORMAL_PRIORITY_MAX),
             false => priority.min(options.max_priority.unwrap_or(0)),

@@ -177,8 +177,8 @@ impl RequestContext<'_> {
 
     /// Records an action of a connection in the audit log.
     pub(crate) fn record(&self, conn: ConnId, kind: AuditKind, action: String, details: String) {
-        let (principal, address) =
-            (self.shared.authorizer.principal(conn), self.shared.peers.address(conn));
+        let principal = self.shared.authorizer.principal(conn);
+        let address = self.shared.peers.address(conn);
         let event = self.audit_event(kind, principal.as_deref(), address, action);
         self.shared.record_audit(AuditEvent { details, ..event });
     }
@@ -425,7 +425,8 @@ impl<E: Into<EventKind>> EventContext<E> for RequestContext<'_> {
         bytes: usize,
         read: impl FnOnce(&dyn Engine, &BatchCache) -> E + Send + 'static,
     ) {
-        let (events, worker) = (self.shared.events.clone(), self.worker);
+        let events = self.shared.events.clone();
+        let worker = self.worker;
         self.shared.loader.submit(bytes, move |engine, batches, permit| {
             let event = Box::new(BrokerEvent(read(engine, batches).into()));
             events.post(worker, BrokerEvent(EventKind::Loaded(event, permit)));

@@ -73,7 +73,8 @@ impl ResourcePolicies {
         policy: Option<ResourcePolicy>,
     ) -> (Self, Op) {
         let kind = if is_operator { 'o' } else { 'u' };
-        let (table, key) = (table::POLICIES, Bytes::from(format!("{kind}{name}")));
+        let table = table::POLICIES;
+        let key = Bytes::from(format!("{kind}{name}"));
         let op = match &policy {
             Some(policy) => Op::Put { table, key, value: encode(policy) },
             None => Op::Remove { table, key },

@@ -275,7 +275,8 @@ impl Scheduler {
         can_store: bool,
     ) {
         self.is_in_round = false;
-        let (clock_ms, wanted) = (cx.engine().clock_ms(), self.wake_ms.take());
+        let clock_ms = cx.engine().clock_ms();
+        let wanted = self.wake_ms.take();
         let next = match &self.index {
             Some(index) => {
                 self.first_due_ms = index.first_due_ms();

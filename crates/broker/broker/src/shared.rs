@@ -166,7 +166,8 @@ impl SharedState {
         if seals.as_ref().is_some_and(|seals| seals.refuses(&ops, self.shards.is_home())) {
             return self.post(worker, then(Err(SubmitError::NotLeader)));
         }
-        let (events, resources) = (self.events.clone(), self.resources.clone());
+        let events = self.events.clone();
+        let resources = self.resources.clone();
         self.engine.submit(
             WriteBatch { ops, mode },
             Box::new(move |result| {
@@ -182,9 +183,10 @@ impl SharedState {
 
     /// Submits a write of rows that the data shards copy. A reply waits until they have applied it.
     fn submit_copied(&self, change: CatalogChange, write: WriteBatch, worker: u16, then: ToEvent) {
-        let (events, resources) = (self.events.clone(), self.resources.clone());
-        let (shard_channels, scope) =
-            (self.shards.shard_channels.clone(), Scope::Catalog(self.shards.tenant()));
+        let events = self.events.clone();
+        let resources = self.resources.clone();
+        let shard_channels = self.shards.shard_channels.clone();
+        let scope = Scope::Catalog(self.shards.tenant());
         let on_commit = move |result: Result<Committed, SubmitError>| {
             if let Err(error) = &result {
                 if resources.on_write_error(error) {
@@ -273,7 +275,9 @@ impl SharedState {
         if !self.shards.is_home() {
             // Subscribers get a published message from the home. Here they only get the output of
             // shared consumers (ADR 90).
-            (route.live, route.groups, route.large) = (Vec::new(), Vec::new(), None);
+            route.live = Vec::new();
+            route.groups = Vec::new();
+            route.large = None;
         }
         self.authorizer.filter_route(subject, &mut route);
         route

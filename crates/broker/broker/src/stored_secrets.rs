@@ -41,12 +41,14 @@ pub fn rewrite_access_keys(engine: &dyn Engine, change: ChangeSecret<'_>) -> Res
     rewrite_rows(engine, table::SECURITY, |_, value| {
         // Decoding all users would slow down the start.
         memchr::memmem::find(value, b"\"secret\"")?;
-        let (mut user, mut is_changed) = (User::decode(value).ok()?, false);
+        let mut user = User::decode(value).ok()?;
+        let mut is_changed = false;
         for credential in &mut user.credentials {
             if let Credential::AccessKey { key, secret } = credential
                 && let Some(new) = change(key, secret)
             {
-                (*secret, is_changed) = (new, true);
+                *secret = new;
+                is_changed = true;
             }
         }
         is_changed.then(|| user.encode().into())

@@ -147,7 +147,8 @@ impl Tenants {
         options: OptionsFactory,
     ) -> Result<Arc<Self>, OpenError> {
         let sender = Arc::new(TenantSender(events.clone(), 0));
-        let (first_options, of_shard_channels) = (options(), events.clone());
+        let first_options = options();
+        let of_shard_channels = events.clone();
         let post = move |worker, event| {
             of_shard_channels.post(worker, 0, BrokerEvent(EventKind::Shard(event)))
         };
@@ -164,7 +165,8 @@ impl Tenants {
             known.extend(Some(row).filter(|_| !name.is_empty()));
             true
         })?;
-        let (others, change_lock) = (RwLock::default(), Mutex::default());
+        let others = RwLock::default();
+        let change_lock = Mutex::default();
         let meta = MetaCopy::open(&*engine, shard);
         let tenants = Self {
             first,
@@ -568,7 +570,8 @@ fn read_tenant_row(key: &[u8], value: &[u8]) -> Option<(Arc<str>, u32, ShardId)>
 }
 
 fn tenant_row(name: &[u8], number: Option<(u32, ShardId)>) -> Op {
-    let (table, key) = (table::TENANTS, Bytes::copy_from_slice(name));
+    let table = table::TENANTS;
+    let key = Bytes::copy_from_slice(name);
     match number {
         Some((number, home)) => {
             let mut value = number.to_be_bytes().to_vec();

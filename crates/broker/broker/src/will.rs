@@ -133,7 +133,8 @@ impl WillRow {
         let mut row = Reader::new(value).ok()?;
         let mut will = DelayedMessage::read_fields(&mut row)?;
         will.publish = will.publish.with_delay(row.number().ok()?);
-        let (session, name) = (SessionId(row.number().ok()?), row.bytes().ok()?);
+        let session = SessionId(row.number().ok()?);
+        let name = row.bytes().ok()?;
         let delay_ms = row.optional_number().ok()?;
         let scheduled = WillState::Scheduled { due_ms: will.at_ms };
         let state = delay_ms.map_or(scheduled, |delay_ms| WillState::Connected { delay_ms });

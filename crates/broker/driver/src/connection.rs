@@ -382,7 +382,8 @@ impl Inbox {
     pub(crate) fn clear(&mut self) {
         self.deliveries.clear();
         self.events.clear();
-        (self.bytes, self.admitted_bytes) = (0, 0);
+        self.bytes = 0;
+        self.admitted_bytes = 0;
     }
 }
 

@@ -169,7 +169,8 @@ impl<C> ConnectionTable<C> {
 
     /// Takes the list of connections that have an inbox. The caller must process all of them.
     pub(crate) fn take_ready(&mut self) -> Vec<u32> {
-        (self.full, self.reply_bytes) = (false, 0);
+        self.full = false;
+        self.reply_bytes = 0;
         std::mem::take(&mut self.with_inbox)
     }
 
@@ -187,7 +188,8 @@ impl<C> ConnectionTable<C> {
 
     /// Starts an event-loop iteration.
     pub(crate) fn begin_iteration(&mut self, now: Now) {
-        (self.now, self.last_paced) = (now, None);
+        self.now = now;
+        self.last_paced = None;
         self.backlog.reset();
     }
 

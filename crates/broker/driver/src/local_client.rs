@@ -232,7 +232,8 @@ impl LocalClients {
         totals: Arc<ProtocolTotals>,
     ) -> Arc<Self> {
         let worker = u16::try_from(worker_queues.local_index()).unwrap_or(u16::MAX);
-        let (slots, free) = (Vec::new(), Vec::new());
+        let slots = Vec::new();
+        let free = Vec::new();
         let sink = LocalSink {
             shard,
             worker,

@@ -163,7 +163,8 @@ struct WorkerQueue<C> {
 
 impl<C> WorkerQueue<C> {
     fn new(waker: WorkerQueueWaker) -> Self {
-        let (bytes, is_awake) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let bytes = AtomicUsize::new(0);
+        let is_awake = AtomicBool::new(false);
         Self { messages: Mutex::new(Vec::new()), bytes, waker, is_awake }
     }
 }
@@ -183,8 +184,10 @@ pub fn worker_queues<C>(workers: u16) -> io::Result<(Polls, Arc<WorkerQueues<C>>
         polls.push(poll);
     }
     queues.push(WorkerQueue::new(WorkerQueueWaker::LocalClients(Notify::new())));
-    let (watched, traced) = (AtomicBool::new(false), AtomicBool::new(false));
-    let (traces, dropped) = (RwLock::new(Arc::default()), Mutex::default());
+    let watched = AtomicBool::new(false);
+    let traced = AtomicBool::new(false);
+    let traces = RwLock::new(Arc::default());
+    let dropped = Mutex::default();
     let all = WorkerQueues {
         queues,
         watched,

@@ -180,7 +180,8 @@ const WILL: &[u8] = b"\x30\x04\0\x01t!";
 
 #[test]
 fn messages_keep_their_order_beyond_the_credit_window() {
-    let (leader, follower) = (Node::start(), Node::start());
+    let leader = Node::start();
+    let follower = Node::start();
     leader.lead();
     follower.follow(&leader);
     let subscribers = [(&leader, b'a'), (&follower, b'b'), (&follower, b'c')];
@@ -197,11 +198,12 @@ fn messages_keep_their_order_beyond_the_credit_window() {
 
 #[test]
 fn leader_lists_and_kicks_the_clients_of_a_follower() {
-    let (leader, follower) = (Node::start(), Node::start());
+    let leader = Node::start();
+    let follower = Node::start();
     let tenants = leader.lead();
     follower.follow(&leader);
-    let (mut local, mut remote) =
-        (Client::subscribe(&leader, b'a'), Client::connect(&follower, b'b'));
+    let mut local = Client::subscribe(&leader, b'a');
+    let mut remote = Client::connect(&follower, b'b');
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let page = |worker| runtime.block_on(leader.local_clients.list_connections(worker, 0)).0;
     let mut all: Vec<_> = (0..WORKERS).flat_map(page).collect();
@@ -218,7 +220,8 @@ fn leader_lists_and_kicks_the_clients_of_a_follower() {
 
 #[test]
 fn nodes_swap_roles_while_a_new_client_waits() {
-    let (first, second) = (Node::start(), Node::start());
+    let first = Node::start();
+    let second = Node::start();
     first.lead();
     second.follow(&first);
     let old = [Client::connect(&first, b'a'), Client::connect(&second, b'b')];

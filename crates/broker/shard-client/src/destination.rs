@@ -41,7 +41,8 @@ pub(crate) fn is_report(request: &Request) -> bool {
 /// copy that goes to another shard than the home.
 pub(crate) fn copy_for_any(request: &Request, can_create: bool) -> Option<Request> {
     if let Request::Stream(StreamRequest::Describe { streams, create }) = request {
-        let (streams, create) = (streams.clone(), *create && can_create);
+        let streams = streams.clone();
+        let create = *create && can_create;
         return Some(Request::Stream(StreamRequest::Describe { streams, create }));
     }
     let Request::Read(ReadRequest::ApiCall(ApiCall::Admit(to))) = request else { return None };

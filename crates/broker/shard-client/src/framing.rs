@@ -161,7 +161,8 @@ mod tests {
             write_frame(&mut stream, Target::SHARD_CONNECTION, text).unwrap();
         }
         for size in 1..=stream.len() {
-            let (mut reader, mut found) = (FrameReader::default(), Vec::new());
+            let mut reader = FrameReader::default();
+            let mut found = Vec::new();
             for mut part in stream.chunks(size) {
                 while let Some((_, body)) = reader.next(&mut part).unwrap() {
                     found.push(decode::<String>(body).unwrap());

@@ -92,7 +92,8 @@ impl QuorumGate {
     pub fn begin_round(&mut self) -> Option<u64> {
         self.needs_round().then(|| {
             self.current = std::mem::take(&mut self.next);
-            (self.is_in_flight, self.is_requested) = (true, false);
+            self.is_in_flight = true;
+            self.is_requested = false;
             self.started += 1;
             self.started
         })

@@ -41,7 +41,8 @@ impl Leader {
     }
 
     pub(crate) fn begin_epoch(&mut self, epoch: u64) {
-        (self.connections.epoch, self.connections.is_deposed) = (Some(epoch), false);
+        self.connections.epoch = Some(epoch);
+        self.connections.is_deposed = false;
     }
 
     /// Returns `true` if the brokers have closed, and the epoch has yet to end.
@@ -53,7 +54,8 @@ impl Leader {
     pub(crate) fn end_epoch(&mut self) -> Vec<ConnId> {
         self.close_unlinked(u64::MAX);
         let connections = &mut self.connections;
-        (connections.epoch, connections.is_deposed) = (None, true);
+        connections.epoch = None;
+        connections.is_deposed = true;
         connections.closed.clear();
         connections.dropped_messages += connections.gate.live_messages() as u64;
         connections.gate.discard();

@@ -30,7 +30,8 @@ impl PushSubjects {
 
     /// Records that the push consumers of a tenant on a shard begin or cease to use a subject.
     pub(crate) fn set(&mut self, owner: (u32, ShardId), subject: &Subject, is_used: bool) {
-        let (subject, subjects) = (subject.as_bytes(), self.subjects.entry(owner).or_default());
+        let subject = subject.as_bytes();
+        let subjects = self.subjects.entry(owner).or_default();
         if is_used && subjects.insert(Bytes::copy_from_slice(subject)) {
             self.bytes += ENTRY_BYTES + subject.len();
         } else if !is_used && subjects.remove(subject) {
@@ -101,12 +102,13 @@ mod tests {
     #[test]
     fn filter_and_subject_find_each_other() {
         let subject = Filter::nats(b"_INBOX.a.b").unwrap().as_literal().unwrap();
-        let (conn, shard) = (ConnId { worker: 0, slot: 1, generation: 0 }, ShardId(2));
+        let conn = ConnId { worker: 0, slot: 1, generation: 0 };
+        let shard = ShardId(2);
         let mut subjects = PushSubjects::default();
         subjects.set((7, shard), &subject, true);
         for name in ["_INBOX.a.b", "_INBOX.a.*", "_INBOX.>", ">", "*.a.b", "_INBOX.c.*", "a"] {
-            let (filter, mut index) =
-                (Filter::nats(name.as_bytes()).unwrap(), SubscriptionIndex::default());
+            let filter = Filter::nats(name.as_bytes()).unwrap();
+            let mut index = SubscriptionIndex::default();
             index.insert(&filter, conn, 1);
             let is_match = filter.matches(&subject);
             assert_eq!(

@@ -185,7 +185,8 @@ impl Resumption {
         change: impl FnOnce(&mut ResumableConnection) -> R,
     ) -> Option<R> {
         let connection = self.connections.get_mut(&conn)?;
-        let (bytes, queued_bytes) = (connection.memory(), connection.queued_bytes);
+        let bytes = connection.memory();
+        let queued_bytes = connection.queued_bytes;
         let was_interrupted = connection.deadline.is_some();
         self.restoring -= usize::from(connection.phase.is_restoring());
         let result = change(connection);
@@ -249,10 +250,13 @@ impl Resumption {
 
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
     pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
-        let (handed_over, mut requeues_lost, mut in_flight) = (self.handed_over, false, 0);
+        let handed_over = self.handed_over;
+        let mut requeues_lost = false;
+        let mut in_flight = 0;
         let result = self.update(conn, |connection| {
             let is_planned = handed_over.is_some() && connection.generation == handed_over;
-            (connection.generation, connection.is_suspended) = (None, false);
+            connection.generation = None;
+            connection.is_suspended = false;
             if connection.phase == Phase::Failed {
                 return Ok(None);
             }
@@ -316,7 +320,8 @@ impl Resumption {
     /// Closes a connection that cannot be restored.
     pub(crate) fn fail(&mut self, conn: ConnId, (reason, notice): Failure, host: &mut dyn Host) {
         let Some(connection) = self.connections.get(&conn) else { return };
-        let (address, is_closed) = (connection.client.address, connection.is_closed);
+        let address = connection.client.address;
+        let is_closed = connection.is_closed;
         if let Some(deadline) = connection.deadline {
             self.waiting.remove(&(deadline, conn));
         }
@@ -362,8 +367,10 @@ impl Resumption {
         (id, mut request): NumberedRequest,
         host: &mut dyn Host,
     ) -> Option<NumberedRequest> {
-        let (mut is_dropped, is_handover) = (false, self.handover.is_some());
-        let (mut requeues_lost, mut is_waiting) = (false, false);
+        let mut is_dropped = false;
+        let is_handover = self.handover.is_some();
+        let mut requeues_lost = false;
+        let mut is_waiting = false;
         let sent = self.update(conn, |connection| {
             requeues_lost = connection.requeues_lost(&request) && connection.phase != Phase::Failed;
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
@@ -460,7 +467,8 @@ impl Resumption {
             | Phase::Active
             | Phase::Failed => return Departure::After(connection.take_held().collect()),
         };
-        (connection.phase, connection.generation) = (Phase::Waiting, None);
+        connection.phase = Phase::Waiting;
+        connection.generation = None;
         connection.forget_sent();
         let other = host.reserve();
         self.insert(other, connection);
@@ -549,7 +557,8 @@ impl Resumption {
             return None;
         }
         let connection = self.connections.get(&conn).filter(|_| !was_active)?;
-        let (phase, is_paused) = (connection.phase, connection.is_paused);
+        let phase = connection.phase;
+        let is_paused = connection.is_paused;
         if connection.is_closed && matches!(phase, Phase::Active | Phase::Failed) {
             self.remove(conn);
             return Some((conn, ResumeStep::Disconnect));
@@ -588,7 +597,8 @@ impl Resumption {
             }
         }
         let result = self.update(conn, |connection| {
-            let (phase, is_closed) = (connection.phase, connection.is_closed);
+            let phase = connection.phase;
+            let is_closed = connection.is_closed;
             let was_waiting = connection.awaits_last_message();
             connection.on_reply(id, reply, &mut |output| pass_on(conn, is_closed, output, host))?;
             Ok(connection.phase != phase || (was_waiting && !connection.awaits_last_message()))

@@ -660,7 +660,8 @@ impl ShardRouter {
     pub fn stats(&self) -> GatewayStats {
         let mut sum = self.paths.meta().stats();
         // A connection is also restored on shard 0, but only the result at its home counts.
-        (sum.failover.resumed, sum.failover.closed) = (0, self.closed);
+        sum.failover.resumed = 0;
+        sum.failover.closed = self.closed;
         sum.failover.dropped_messages += self.dropped_messages;
         for other in self.gateways().skip(1).map(Gateway::stats) {
             sum.messages_sent += other.messages_sent;

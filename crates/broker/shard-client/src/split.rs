@@ -41,7 +41,8 @@ fn group_of<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId) -> usize {
 /// of them together have `min_bytes`, at least one has its share.
 pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
     let Read { items, min_bytes, max_bytes, wait_ms } = read;
-    let (mut groups, mut positions) = (Vec::new(), Vec::with_capacity(items.len()));
+    let mut groups = Vec::new();
+    let mut positions = Vec::with_capacity(items.len());
     for (item, shard) in items.into_iter().zip(shards) {
         let at = group_of(&mut groups, *shard);
         groups[at].1.push(item.clone());
@@ -49,7 +50,8 @@ pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
     }
     let count = groups.len().max(1);
     let part = |(shard, items)| {
-        let (min_bytes, max_bytes) = (min_bytes.div_ceil(count), max_bytes.div_ceil(count));
+        let min_bytes = min_bytes.div_ceil(count);
+        let max_bytes = max_bytes.div_ceil(count);
         (shard, Request::Read(ReadRequest::Batches(Read { items, min_bytes, max_bytes, wait_ms })))
     };
     (Merge::Read(positions, max_bytes), groups.into_iter().map(part).collect())
@@ -141,7 +143,8 @@ pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, Reque
         } else {
             StartPosition::Offsets(positions)
         };
-        let (stream, filter) = (tail.stream.clone(), tail.filter.clone());
+        let stream = tail.stream.clone();
+        let filter = tail.filter.clone();
         (shard, Request::Read(ReadRequest::Tail(Tail { stream, filter, from, ..*tail })))
     };
     Ok(groups.into_iter().map(part).collect())
@@ -154,7 +157,9 @@ pub(crate) fn merge_tail(
     shards: &[ShardId],
     replies: Vec<(ShardId, Reply)>,
 ) -> Option<Reply> {
-    let (mut messages, mut next_offsets, mut is_complete) = (Vec::new(), Vec::new(), true);
+    let mut messages = Vec::new();
+    let mut next_offsets = Vec::new();
+    let mut is_complete = true;
     for (shard, reply) in replies {
         if let Reply::TailBatch(batch) = reply {
             let is_own = |position: &PartitionOffset| {
@@ -197,7 +202,8 @@ pub(crate) fn split_contents(
     page: StreamPage,
     shard_of: impl Fn(&Bytes, u32) -> Option<ShardId>,
 ) -> (Merge, Parts) {
-    let (mut positions, mut parts) = (Vec::new(), Vec::new());
+    let mut positions = Vec::new();
+    let mut parts = Vec::new();
     for (at, details) in page.partitions.iter().enumerate() {
         let name = &details.declaration.name;
         if let Some(shard) = shard_of(name, details.partition) {

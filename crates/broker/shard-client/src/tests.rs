@@ -195,7 +195,8 @@ impl Cluster {
         leader.shard_conn = leader.gateway.accept(now, "broker");
         broker.shard_conn = broker.gateway.dial(now, "leader");
         assert!(!broker.gateway.is_available());
-        let (has_quorum, is_connected) = (true, true);
+        let has_quorum = true;
+        let is_connected = true;
         let mut cluster = Self {
             leader,
             broker,
@@ -263,7 +264,8 @@ impl Cluster {
     fn remote_with_will(&mut self) -> ConnId {
         let conn = self.broker.connect(self.now, 1);
         let will = Some(Box::new(Will { delay_ms: 0, publish: message("a", 1) }));
-        let (name, expiry) = ("client".into(), Expiry::After(0));
+        let name = "client".into();
+        let expiry = Expiry::After(0);
         let attach = AttachSession { name, clean: true, expiry, window: 1, will, claim: None };
         self.broker.request(
             self.now,
@@ -279,7 +281,8 @@ impl Cluster {
 
 fn message(subject: &'static str, bytes: usize) -> Publish {
     let subject = model::render::mqtt::parse(&Bytes::from(subject)).unwrap();
-    let (value, guarantee) = (Some(vec![b'x'; bytes].into()), DeliveryGuarantee::AtMostOnce);
+    let value = Some(vec![b'x'; bytes].into());
+    let guarantee = DeliveryGuarantee::AtMostOnce;
     Publish::new(Address::shared(subject), Record { value, guarantee, ..Record::default() })
 }
 
@@ -350,7 +353,8 @@ fn answers_wait_for_the_quorum_but_live_publishes_do_not() {
     cluster.has_quorum = false;
     let now = cluster.now;
     for node in [&mut cluster.leader, &mut cluster.broker] {
-        let (reader, publisher) = (node.connect(now, 1), node.connect(now, 1));
+        let reader = node.connect(now, 1);
+        let publisher = node.connect(now, 1);
         node.request(now, reader, Some(1), Request::Queue(QueueRequest::Describe("q".into())));
         node.request(now, reader, Some(2), publish("b", 1));
         node.request(now, publisher, Some(3), publish("b", 1));

@@ -201,7 +201,8 @@ impl FrameTransport {
         now: Now,
         keep_alive: &dyn Wire,
     ) -> Result<(), ShardConnectionError> {
-        let (unix_ms, now) = (now.unix_ms, now.instant);
+        let unix_ms = now.unix_ms;
+        let now = now.instant;
         if now >= self.received_at + self.silence_max {
             return Err(ShardConnectionError::Silent(self.silence_max));
         }

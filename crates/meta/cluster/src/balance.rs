@@ -185,7 +185,8 @@ impl<'a> Planner<'a> {
             let reported = replica_of(&first).and_then(|own| own.id);
             let is_wiped = reported.is_some() && reported != plan.founder;
             if is_wiped || self.table.leaving.contains(&first) {
-                (plan.phase, plan.nodes) = (Phase::Abandoned, Vec::new());
+                plan.phase = Phase::Abandoned;
+                plan.nodes = Vec::new();
             }
         }
     }
@@ -318,7 +319,8 @@ impl<'a> Planner<'a> {
         self.table.retiring = None;
         self.table.removed.push((id, self.view.shard(id).map_or(0, |shard| shard.term)));
         for plan in self.table.shards.iter_mut().filter(|plan| plan.id == id) {
-            (plan.phase, plan.nodes) = (Phase::Abandoned, Vec::new());
+            plan.phase = Phase::Abandoned;
+            plan.nodes = Vec::new();
         }
     }
 
@@ -371,8 +373,8 @@ impl<'a> Planner<'a> {
                 let spread =
                     self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
                 let excess = self.replica_count(source).saturating_sub(self.replica_count(target));
-                let (size, is_full) =
-                    (shard.load.disk_bytes / SIZE_UNIT, self.is_nearly_full(source));
+                let size = shard.load.disk_bytes / SIZE_UNIT;
+                let is_full = self.is_nearly_full(source);
                 let gap = self.size_on(source).saturating_sub(self.size_on(target));
                 let is_uneven = is_full || excess >= 2 || (excess == 1 && narrows(gap, size));
                 if must_go || spread.is_lt() || (spread.is_eq() && is_uneven) {
@@ -408,7 +410,8 @@ impl<'a> Planner<'a> {
                 it.is_in_sync && Isolation::of(self.view, &it.node) <= isolation
             };
             for member in shard.members.iter().filter(can_lead) {
-                let (from, to) = (self.leader_count(leader), self.leader_count(&member.node));
+                let from = self.leader_count(leader);
+                let to = self.leader_count(&member.node);
                 let rates = self.rate_on(leader).zip(self.rate_on(&member.node));
                 let gap = rates.map_or(0, |(from, to)| from.saturating_sub(to));
                 let rate = shard.load.write_rate.unwrap_or(0) / RATE_UNIT;
@@ -445,7 +448,8 @@ mod tests {
             is_online: true,
             ..NodeView::default()
         };
-        let (mut table, mut view) = (ShardTable::default(), ClusterView::default());
+        let mut table = ShardTable::default();
+        let mut view = ClusterView::default();
         view.nodes = names(nodes).into_iter().map(node).collect();
         for (id, nodes) in (1..).zip(shards.iter().map(|letters| names(letters))) {
             let member =

@@ -68,8 +68,10 @@ fn is_node_joining(view: &ClusterView) -> bool {
 
 /// Balances the shards whenever this node leads shard 0.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let (mut seen, mut seen_since) = ((Vec::new(), Vec::new(), None), Instant::now());
-    let (mut transferred, mut last_error) = (BTreeMap::<(u16, String), Instant>::new(), None);
+    let mut seen = (Vec::new(), Vec::new(), None);
+    let mut seen_since = Instant::now();
+    let mut transferred = BTreeMap::<(u16, String), Instant>::new();
+    let mut last_error = None;
     loop {
         state.pause(state.timing.retry() * 2).await;
         if state.leadership.borrow().is_none() {

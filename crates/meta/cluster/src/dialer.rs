@@ -83,7 +83,8 @@ impl Transport for Dialer {
         member: &Member,
         _: Channel,
     ) -> BoxFuture<'static, io::Result<Connection>> {
-        let (dialer, address) = (self.clone(), member.address.clone());
+        let dialer = self.clone();
+        let address = member.address.clone();
         Box::pin(async move {
             let stream = dialer.dial(&address, Service::Raft(dialer.shard, id)).await?;
             Ok(stream.into_raft_connection(&dialer.counters))

@@ -23,7 +23,8 @@ const HINTS_MAX: usize = 64;
 
 /// Keeps one task for each address, and the view current unless a leader sends it.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let (mut tasks, mut probes) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut probes = BTreeMap::<String, AbortHandle>::new();
     let mut leadership = state.leadership.clone();
     loop {
         leadership.mark_unchanged();
@@ -73,8 +74,10 @@ impl Drop for Following<'_> {
 
 /// Reports to one address while no leader is known, or while the leader is there.
 async fn probe(state: Arc<NodeState>, address: String) {
-    let (mut view, mut stream) = (state.view.subscribe(), None);
-    let (mut following, mut last_error) = (None::<Following<'_>>, String::new());
+    let mut view = state.view.subscribe();
+    let mut stream = None;
+    let mut following = None::<Following<'_>>;
+    let mut last_error = String::new();
     loop {
         if following.is_none() && view.borrow_and_update().leader.is_some() {
             stream = None;
@@ -91,7 +94,9 @@ async fn probe(state: Arc<NodeState>, address: String) {
                 }
             }
             Err(error) => {
-                (stream, following, interval) = (None, None, interval * 2);
+                stream = None;
+                following = None;
+                interval = interval * 2;
                 if last_error != error.to_string() {
                     last_error = error.to_string();
                     tracing::warn!(address, "cannot reach a node of the cluster: {error}");

@@ -30,7 +30,8 @@ pub(crate) enum Step {
 
 /// Returns the next change for the node of a report.
 pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
-    let (node, id) = (&report.node, report.node.id?);
+    let node = &report.node;
+    let id = report.node.id?;
     let Some(member) = status.member(id) else {
         let may_join = report.wants_to_join && status.members.len() < REPLICAS_MAX;
         return may_join.then(|| Step::AddOrUpdate(id, member_of(node)));
@@ -137,7 +138,8 @@ pub(crate) fn successors<'a>(
 
 /// Makes one change at a time while this node leads.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let (lease, mut reachable_at) = (state.timing.lease(), Instant::now());
+    let lease = state.timing.lease();
+    let mut reachable_at = Instant::now();
     loop {
         state.pause(state.timing.retry() * 2).await;
         let Some(shard) = state.leading_shard() else {
@@ -145,7 +147,8 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             continue;
         };
         let _changing = state.changing.lock().await;
-        let (status, view) = (shard.status(), state.current_view());
+        let status = shard.status();
+        let view = state.current_view();
         if !is_unreachable(&status, &view, lease) {
             reachable_at = Instant::now();
         }

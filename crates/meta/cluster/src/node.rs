@@ -115,8 +115,10 @@ impl Node {
     /// Returns [`StartError`].
     pub fn start(options: NodeOptions) -> Result<Self, StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (handle, never_leads) = (runtime.handle().clone(), watch::Sender::new(None));
-        let ((report, started), (stop, stopped)) = (mpsc::channel(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let never_leads = watch::Sender::new(None);
+        let (report, started) = mpsc::channel();
+        let (stop, stopped) = oneshot::channel();
         let no_leadership = never_leads.subscribe();
         let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(move || {
             let ended = runtime.block_on(async {

@@ -78,7 +78,8 @@ async fn check_peers(state: &NodeState) -> OperationResult {
     let mut silent = lock(&state.seeds).clone();
     silent.remove(&state.own.address);
     let has_data = state.replica.as_ref().is_some_and(|replica| replica.state().has_data);
-    let (mut answers, deadline) = (1, Instant::now() + leader_timeout(state));
+    let mut answers = 1;
+    let deadline = Instant::now() + leader_timeout(state);
     loop {
         for address in silent.clone() {
             let Ok(answer) = ask(state, &address).await else { continue };
@@ -265,8 +266,8 @@ impl Leader<'_> {
         let interval = self.state.timing.heartbeat_round();
         tokio::time::sleep(interval).await;
         self.check_known(name)?;
-        let (status, mut view) =
-            (self.shard.status(), ClusterView::clone(&self.state.current_view()));
+        let status = self.shard.status();
+        let mut view = ClusterView::clone(&self.state.current_view());
         for node in view.nodes.iter_mut().filter(|node| node.replica != ReplicaRole::None) {
             let silence = node.id.and_then(|id| status.member(id)?.silence);
             node.is_online &= silence.is_some_and(|silence| silence <= interval);

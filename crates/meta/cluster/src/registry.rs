@@ -114,7 +114,8 @@ impl Registry {
             let mut node = report.node.clone();
             node.silent_ms = millis(now - *at);
             node.is_online = now - *at < self.offline_after;
-            (node.is_in_sync, node.lag) = (false, None);
+            node.is_in_sync = false;
+            node.lag = None;
             if let Some(shard) = shard {
                 node.replica = ReplicaRole::None;
                 if let Some(member) = node.id.and_then(|id| shard.member(id)) {
@@ -263,10 +264,14 @@ pub(crate) fn shard_view(
     if let Some((_, report)) = newest
         && (leader.is_some() || report.commit_index > view.commit_index)
     {
-        (view.commit_index, view.members) = (report.commit_index, report.members.clone());
+        view.commit_index = report.commit_index;
+        view.members = report.members.clone();
     }
     if leader.is_none() {
-        view.members.iter_mut().for_each(|member| (member.is_in_sync, member.lag) = (false, None));
+        view.members.iter_mut().for_each(|member| {
+            member.is_in_sync = false;
+            member.lag = None;
+        });
     }
     ShardView {
         id: plan.id,
@@ -291,7 +296,8 @@ mod tests {
     use super::*;
 
     fn report(name: &str, address: &str) -> Report {
-        let (name, address) = (name.to_owned(), address.to_owned());
+        let name = name.to_owned();
+        let address = address.to_owned();
         Report { node: NodeView { name, address, ..NodeView::default() }, wants_to_join: false }
     }
 
@@ -322,7 +328,8 @@ mod tests {
 
     #[test]
     fn each_leader_waits_for_the_whole_delay_before_a_node_is_lost() {
-        let (start, mut timer) = (Instant::now(), LossTimer::new(Some(Duration::from_secs(60))));
+        let start = Instant::now();
+        let mut timer = LossTimer::new(Some(Duration::from_secs(60)));
         let silent = NodeView { replica: ReplicaRole::Voter, silent_ms: 900_000, ..<_>::default() };
         let mut nodes = [silent];
         let rounds = [(Some(1), 0), (Some(1), 60), (None, 61), (Some(2), 62), (Some(2), 122)];
@@ -335,7 +342,8 @@ mod tests {
 
     #[test]
     fn voter_is_lost_only_after_the_whole_delay_without_progress() {
-        let (start, mut timer) = (Instant::now(), LossTimer::new(Some(Duration::from_secs(60))));
+        let start = Instant::now();
+        let mut timer = LossTimer::new(Some(Duration::from_secs(60)));
         let voter = ShardMember { node: "a".to_owned(), is_voter: true, ..<_>::default() };
         let mut view = ClusterView {
             leader: Some("b".to_owned()),

@@ -40,7 +40,8 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
             None => sleep(state.timing.retry()).await,
         }
     };
-    let (mut tables, mut tasks) = (state.table.subscribe(), BTreeMap::<u16, JoinHandle<()>>::new());
+    let mut tables = state.table.subscribe();
+    let mut tasks = BTreeMap::<u16, JoinHandle<()>>::new();
     let mut saved = 0;
     loop {
         let table = tables.borrow_and_update().clone();
@@ -80,12 +81,14 @@ struct ReplicaTask {
 
 impl ReplicaTask {
     async fn run(self) {
-        let (state, id) = (&*self.state, self.id);
+        let state = &*self.state;
+        let id = self.id;
         let (shard, replica) = self.open_or_replace().await;
         self.set_fault(None);
         lock(&state.replicas).entry(id).or_default().open = Some((shard.clone(), replica.clone()));
         state.report_soon();
-        let (published, mut leadership) = (state.shard_leadership(id), shard.leadership());
+        let published = state.shard_leadership(id);
+        let mut leadership = shard.leadership();
         let publish = async {
             loop {
                 published.send_replace(leadership.borrow_and_update().clone());
@@ -115,7 +118,8 @@ impl ReplicaTask {
 
     /// Opens the replica. One that is too damaged is replaced once its shard works without it.
     async fn open_or_replace(&self) -> (Shard, Arc<dyn Replica>) {
-        let (state, id) = (&*self.state, self.id);
+        let state = &*self.state;
+        let id = self.id;
         let mut other_leader = OtherLeader::new(&state.own.name, state.timing);
         loop {
             let mut error = match self.open().await {
@@ -144,7 +148,8 @@ impl ReplicaTask {
     }
 
     async fn open(&self) -> io::Result<(Shard, Arc<dyn Replica>)> {
-        let (storage, id) = (self.storage.clone(), self.id);
+        let storage = self.storage.clone();
+        let id = self.id;
         let replica = blocking(move || storage.open(id)).await?;
         let started = self.start(replica.clone()).await;
         if started.is_err() {
@@ -242,7 +247,8 @@ impl ReplicaTask {
     /// Hands the leadership over if this node is draining, or if another voter has been better
     /// connected for two leases. Returns `true` if it has.
     async fn hand_over(&self, shard: &Shard, view: &ClusterView, best_at: &mut Instant) -> bool {
-        let (state, id) = (&*self.state, self.id);
+        let state = &*self.state;
+        let id = self.id;
         let own = Isolation::of(view, &state.own.name);
         let is_better = |to: &MemberStatus| Isolation::of(view, &to.member.name) < own;
         let better = (own > Isolation::default()).then(|| successor(shard, view, id, None));

@@ -40,7 +40,8 @@ impl LocalReplica {
         let mut report =
             ReplicaReport { shard: id, fault: self.fault.clone(), ..ReplicaReport::default() };
         let Some((shard, replica)) = &self.open else { return report };
-        let (status, epoch) = (shard.status(), epoch_with_quorum(&shard.leadership()));
+        let status = shard.status();
+        let epoch = epoch_with_quorum(&shard.leadership());
         report.members = members_of(&status, epoch.is_some());
         let is_full = replica.health() == ReplicaHealth::Full;
         let failure = status.failure.or_else(|| is_full.then(|| DISK_FULL.to_owned()));
@@ -182,8 +183,8 @@ impl NodeState {
     /// Returns the time until the next multiple of the election timeout. The periodic tasks of all nodes
     /// run together, because waking a thread costs more than their work.
     pub(crate) fn until_tick(&self) -> Duration {
-        let (time, period) =
-            (UNIX_EPOCH.elapsed().unwrap_or_default(), self.timing.election_timeout);
+        let time = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let period = self.timing.election_timeout;
         period.mul_f64(1.0 - time.div_duration_f64(period).fract())
     }
 
@@ -236,7 +237,9 @@ impl NodeState {
 
     /// Publishes and returns this node's own view, as the leader or as a node without one.
     pub(crate) fn publish_own_view(&self) -> Arc<ClusterView> {
-        let (now, report, epoch) = (Instant::now(), self.report(), self.epoch());
+        let now = Instant::now();
+        let report = self.report();
+        let epoch = self.epoch();
         let status = self.shard.as_ref().map(Shard::status);
         let mut nodes = {
             let mut registry = lock(&self.registry);
@@ -248,7 +251,8 @@ impl NodeState {
         nodes.iter_mut().filter(|_| epoch.is_none()).for_each(|node| node.lag = None);
         lock(&self.loss_timer).mark(&mut nodes, epoch, now);
         let members = status.iter().flat_map(|it| members_of(it, epoch.is_some())).collect();
-        let (before, id) = (self.current_view(), self.dialer.cluster_id.get());
+        let before = self.current_view();
+        let id = self.dialer.cluster_id.get();
         let has_log = status.as_ref().is_some_and(|status| status.last.is_some());
         let state = match (epoch, id) {
             (Some(_), _) => ClusterState::Available,

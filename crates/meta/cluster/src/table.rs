@@ -46,7 +46,8 @@ pub(crate) async fn put_row(engine: &dyn Engine, key: Bytes, value: Bytes) -> io
 
 /// Returns the write that makes a new shard 0 found its first data shard from a detached replica.
 pub fn list_with_first_shard() -> Op {
-    let (phase, nodes) = (Phase::Recovering, Vec::new());
+    let phase = Phase::Recovering;
+    let nodes = Vec::new();
     let plan = ShardPlan { id: FIRST_SHARD, phase, founder: None, nodes, version: 0 };
     let value = ShardTable { shards: vec![plan], ..ShardTable::default() }.encode();
     Op::Put { table: TABLE, key: Bytes::from_static(KEY), value }
@@ -140,11 +141,13 @@ impl ShardTable {
 
     /// Adapts the table of a detached directory to the cluster that was founded with it.
     pub(crate) fn recover(&mut self, cluster_id: ClusterId) {
-        (self.cluster_id, self.is_formed) = (cluster_id, false);
+        self.cluster_id = cluster_id;
+        self.is_formed = false;
         self.leaving.clear();
         self.retiring = None;
         for plan in &mut self.shards {
-            (plan.founder, plan.nodes) = (None, Vec::new());
+            plan.founder = None;
+            plan.nodes = Vec::new();
             plan.phase = match plan.phase {
                 Phase::Active | Phase::Recovering => Phase::Recovering,
                 Phase::Forming if plan.id == FIRST_SHARD => Phase::Forming,

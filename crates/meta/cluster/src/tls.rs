@@ -32,7 +32,8 @@ pub(crate) struct TlsConfigs {
 }
 
 fn authority(secret: &str) -> Result<(CertificateParams, KeyPair)> {
-    let (mut seed, salt) = ([0; 32], AUTHORITY_NAME.as_bytes());
+    let mut seed = [0; 32];
+    let salt = AUTHORITY_NAME.as_bytes();
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt, secret.as_bytes(), &mut seed);
     let key = PrivatePkcs8KeyDer::from([ED25519_PREFIX, &seed].concat());
     let mut params = CertificateParams::default();
@@ -46,7 +47,8 @@ pub(crate) fn configs(secrets: &[String]) -> Result<TlsConfigs> {
     if secrets.iter().any(|secret| secret.chars().count() < SECRET_CHARS_MIN) {
         return Err(format!("a secret has fewer than {SECRET_CHARS_MIN} characters").into());
     }
-    let (mut roots, mut issuer) = (RootCertStore::empty(), None);
+    let mut roots = RootCertStore::empty();
+    let mut issuer = None;
     for secret in secrets {
         let (params, key) = authority(secret)?;
         roots.add(params.self_signed(&key)?.der().clone())?;
@@ -58,8 +60,8 @@ pub(crate) fn configs(secrets: &[String]) -> Result<TlsConfigs> {
     let chain = vec![params.signed_by(&key, &issuer.ok_or("no secret is set")?)?.der().clone()];
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
 
-    let (provider, roots) =
-        (Arc::new(rustls::crypto::aws_lc_rs::default_provider()), Arc::new(roots));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let roots = Arc::new(roots);
     let versions = [&rustls::version::TLS13];
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
     let mut server = ServerConfig::builder_with_provider(provider.clone())

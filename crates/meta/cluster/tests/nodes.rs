@@ -90,7 +90,8 @@ fn disk_with_row(key: &'static str) -> SimFs {
 
 impl TestNode {
     async fn wait(&self, what: &str, condition: impl Fn(&ClusterView) -> bool) {
-        let (view, deadline) = (self.node.view(), Instant::now() + Duration::from_secs(30));
+        let view = self.node.view();
+        let deadline = Instant::now() + Duration::from_secs(30);
         while !condition(&view.borrow()) {
             assert!(Instant::now() < deadline, "timed out: {what}: {:#?}", *view.borrow());
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -114,7 +115,8 @@ impl TestNode {
 
 async fn three_nodes(disk: SimFs) -> [TestNode; 3] {
     let a = start_on(disk, "a", ALL, &[SECRET], &[]);
-    let (b, c) = (start("b", ALL, &[&a]), start("c", ALL, &[&a]));
+    let b = start("b", ALL, &[&a]);
+    let c = start("c", ALL, &[&a]);
     assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
     a.wait_for_voters(&["a", "b", "c"]).await;
     [a, b, c]
@@ -264,7 +266,8 @@ async fn only_nodes_with_an_accepted_secret_connect() {
 
 #[tokio::test]
 async fn empty_node_founds_no_cluster_while_its_peers_are_down() {
-    let (b, c) = (start("b", ALL, &[]), start("c", ALL, &[]));
+    let b = start("b", ALL, &[]);
+    let c = start("c", ALL, &[]);
     let a = start("a", ALL, &[&b, &c]);
     drop((b, c));
     assert!(matches!(a.node.execute(Operation::Initialize).await, Err(OperationError::Refused(_))));
@@ -282,10 +285,12 @@ async fn idle_connections_do_not_keep_a_node_out() {
 
 #[tokio::test]
 async fn replica_reports_a_fault_until_its_disk_has_room_for_the_snapshot() {
-    let (large, small) = (SimFs::new(1), SimFs::new(2));
+    let large = SimFs::new(1);
+    let small = SimFs::new(2);
     let engine = JournalEngine::open(Arc::new(large.clone()), journal_options()).expect("it opens");
     for number in 0..128 {
-        let (key, value) = (format!("{number}").into(), vec![7; 256 << 10].into());
+        let key = format!("{number}").into();
+        let value = vec![7; 256 << 10].into();
         let ops = vec![Op::Put { table: TABLE, key, value }];
         let (sender, result) = mpsc::channel();
         let write = WriteBatch { ops, mode: WriteMode::Durable };

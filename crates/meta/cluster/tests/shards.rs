@@ -126,7 +126,8 @@ impl TestNode {
 
     /// Waits until this node's view of shard 1 satisfies a condition.
     async fn wait(&self, what: &str, condition: impl Fn(&ShardView) -> bool) -> ShardView {
-        let (view, deadline) = (self.node().view(), Instant::now() + Duration::from_secs(40));
+        let view = self.node().view();
+        let deadline = Instant::now() + Duration::from_secs(40);
         loop {
             let current: Arc<ClusterView> = view.borrow().clone();
             if let Some(shard) = current.shard(1).filter(|shard| condition(shard)) {

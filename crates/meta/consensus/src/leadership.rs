@@ -147,7 +147,8 @@ pub(crate) async fn run<C: Runtime>(
     transport: &Arc<dyn Transport>,
     current: &watch::Sender<Option<Leadership>>,
 ) {
-    let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let metrics = raft.metrics();
+    let mut roles = raft.server_metrics();
     let mut follows_epoch = false;
     while metrics.borrow_watched().running_state.is_ok() {
         let has_just_led = std::mem::take(&mut follows_epoch);
@@ -191,7 +192,8 @@ pub(crate) async fn run<C: Runtime>(
 /// It sends heartbeats only in every second period. The followers that still hear it would otherwise
 /// refuse their votes to everybody else for ever.
 async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bool) -> bool {
-    let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let metrics = raft.metrics();
+    let mut roles = raft.server_metrics();
     let mut period_start = C::now();
     let is_running = loop {
         if !roles.borrow_and_update().state.is_leader()
@@ -223,13 +225,16 @@ async fn run_epoch<C: Runtime>(
 ) -> &'static str {
     let (proposer, groups) = mpsc::unbounded_channel();
     let (confirmations, waiting) = mpsc::unbounded_channel();
-    let ((successors, successor), notice) = (mpsc::channel(1), watch::Sender::new(false));
-    let (epoch, leader) = (entry.index, entry.leader_id);
+    let (successors, successor) = mpsc::channel(1);
+    let notice = watch::Sender::new(false);
+    let epoch = entry.index;
+    let leader = entry.leader_id;
     let engine = local.replica.lead(epoch, elapsed_ms, Arc::new(QueuedProposer(proposer)));
     let _guard = EpochGuard { local, current };
     *lock(&local.successors) = Some(successors);
     tracing::info!(term = leader.term.number, epoch, "this node is the leader");
-    let (metrics, lease) = (raft.metrics(), local.timing.lease());
+    let metrics = raft.metrics();
+    let lease = local.timing.lease();
     let has_quorum =
         Arc::new(move || leader_within(&metrics.borrow_watched(), lease) == Some(leader));
     let handover = notice.clone();
@@ -250,7 +255,8 @@ async fn watch_quorum<C: Runtime>(
     current: &watch::Sender<Option<Leadership>>,
     leader: LeaderId,
 ) -> &'static str {
-    let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let metrics = raft.metrics();
+    let mut roles = raft.server_metrics();
     let mut stalled_since = None;
     loop {
         let is_current = {
@@ -322,7 +328,8 @@ async fn propose<C: Runtime>(
     let mut results = FuturesUnordered::new();
     let mut refused = BTreeMap::<u64, PlannedGroup>::new();
     // The sequence numbers after the last proposed group, and after the last applied one.
-    let (mut proposed, mut applied) = (0, 0);
+    let mut proposed = 0;
+    let mut applied = 0;
     loop {
         let first_refused = refused.keys().next().copied();
         if first_refused.is_some_and(|first| first < applied) {

@@ -97,7 +97,8 @@ impl Peer {
         request: AppendEntriesRequest<C>,
     ) -> impl Future<Output = Result<AppendResult<C>, RPCError<C>>> + Send + use<C> {
         witness::observe_leader(&self.local, request.vote, request.leader_commit);
-        let (previous, leader) = (request.prev_log_id, request.vote.leader_id);
+        let previous = request.prev_log_id;
+        let leader = request.vote.leader_id;
         let last = request.entries.last().map(|entry| entry.log_id);
         let own_last = last.filter(|last| last.leader_id == leader);
         // A conflict proves a loss only if the acknowledgement has preceded the request.
@@ -113,7 +114,8 @@ impl Peer {
             entries: request.entries.into_iter().map(to_wire).collect(),
             needed_from: self.local.needed_from.load(Ordering::Relaxed),
         });
-        let (local, id) = (self.local.clone(), self.target.id);
+        let local = self.local.clone();
+        let id = self.target.id;
         async move {
             if is_unreadable {
                 return Err(unreachable(io::Error::other("the next entries are unreadable")));

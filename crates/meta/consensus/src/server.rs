@@ -138,7 +138,8 @@ async fn append<C: Runtime>(
     }
     let entries = request.entries.iter().map(|entry| entry.log_id);
     rollback::check_entries(local, request.vote, request.prev_log_id.into_iter().chain(entries))?;
-    let (leader, committed) = (request.vote, request.leader_commit);
+    let leader = request.vote;
+    let committed = request.leader_commit;
     match raft.append_entries(request).await.map_err(io::Error::other)? {
         Ok(_) => {
             witness::observe_leader(local, leader, committed);

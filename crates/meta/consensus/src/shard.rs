@@ -285,7 +285,8 @@ async fn supervise<C: Runtime>(
     backend: Arc<RaftBackend<C>>,
     current: watch::Sender<Option<Leadership>>,
 ) {
-    let (raft, local) = (&backend.raft, &backend.local);
+    let raft = &backend.raft;
+    let local = &backend.local;
     let running = Box::pin(async {
         tokio::select! {
             biased;

@@ -60,7 +60,8 @@ impl<C: Runtime> RaftStateMachine<C> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + Send,
     {
-        let (mut last, mut responders) = (None, Vec::new());
+        let mut last = None;
+        let mut responders = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             last = Some(entry.log_id.index);
             responders.extend(responder);

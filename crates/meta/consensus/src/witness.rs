@@ -93,7 +93,8 @@ pub(crate) fn check_discard<C: Runtime>(
     let mut last_discarded = lock(&local.last_discarded);
     *last_discarded = last_discarded.max(Some(tail.last));
     drop(last_discarded);
-    let (local, entries) = (local.clone(), tail.last.index + 1 - tail.start);
+    let local = local.clone();
+    let entries = tail.last.index + 1 - tail.start;
     tracing::info!(
         entries,
         index = tail.start,

@@ -93,7 +93,8 @@ impl Peer {
         &mut self,
         work: impl Future<Output = io::Result<T>>,
     ) -> io::Result<()> {
-        let (mut work, mut sent) = (Box::pin(work), Ok(()));
+        let mut work = Box::pin(work);
+        let mut sent = Ok(());
         while sent.is_ok() {
             tokio::select! {
                 biased;

@@ -113,7 +113,8 @@ impl Primary {
             Request::Describe { shard, index } => {
                 let has_entry = self.await_applied(shard, index).await.is_ok();
                 let is_leader = self.leading(shard).is_ok();
-                let (name, replaced) = (self.node.name(), self.node.replaced());
+                let name = self.node.name();
+                let replaced = self.node.replaced();
                 peer.answer(Ok(Description { name, is_leader, has_entry, replaced })).await
             }
             Request::Mark { stored, lag_ms } => {
@@ -187,7 +188,8 @@ impl Primary {
     async fn mark(&self, stored: Positions) -> io::Result<Point> {
         let mut kept = self.leaders.lock().await;
         // A failure drops the connections, which ends the pauses.
-        let (mut earlier, mut leaders) = (std::mem::take(&mut *kept), BTreeMap::new());
+        let mut earlier = std::mem::take(&mut *kept);
+        let mut leaders = BTreeMap::new();
         let shards = self.node.cluster().ok_or_else(|| no_leader(0))?.shards;
         for &shard in &shards {
             let address = self.node.leader_address(shard).ok_or_else(|| no_leader(shard))?;

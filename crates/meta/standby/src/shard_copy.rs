@@ -62,7 +62,8 @@ impl ShardCopy {
         primary: &[String],
         target: Position,
     ) -> io::Result<bool> {
-        let (shard, after) = (self.shard, self.staged_end());
+        let shard = self.shard;
+        let after = self.staged_end();
         let mut source = match self.source.take() {
             Some(source) => source,
             None => find_source(network, primary, shard, target).await?,
@@ -91,7 +92,8 @@ impl ShardCopy {
 
     async fn receive_entries(&mut self, source: &mut Peer, target: Position) -> io::Result<()> {
         while let Some(end) = self.staged_end().filter(|end| end.index < target.index) {
-            let (header, content) = (source.receive().await?, source.receive().await?);
+            let header = source.receive().await?;
+            let content = source.receive().await?;
             let id = decode_entry(&header, content.clone())?.id;
             if id.index != end.index + 1 {
                 return refuse("the primary site has just purged the next entries");
@@ -139,14 +141,16 @@ impl ShardCopy {
         let Some(mut last) = last else { return Ok(()) };
         let mut file = FrameFile::open(&*self.files, &self.file_name())?;
         while last < target.index {
-            let (mut entries, mut bytes) = (Vec::new(), 0);
+            let mut entries = Vec::new();
+            let mut bytes = 0;
             while last < target.index && bytes < APPEND_BYTES {
                 let (header, content) = (file.read()?, file.read()?);
                 let size = header.len() + content.len();
                 let entry = decode_entry(&header, content)?;
                 // After a crash, the replica has the first entries already.
                 if entry.id.index == last + 1 {
-                    (last, bytes) = (last + 1, bytes + size);
+                    last += 1;
+                    bytes += size;
                     entries.push(entry);
                 }
             }

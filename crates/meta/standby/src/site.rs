@@ -206,7 +206,8 @@ impl Standby {
         let StandbyOptions { network, primary, .. } = &self.options;
         let mut copies = self.copies.lock().await;
         self.open_copies(&mut copies, &next).await?;
-        let (stored, next) = (BTreeMap::from_iter(stored), BTreeMap::from_iter(next));
+        let stored = BTreeMap::from_iter(stored);
+        let next = BTreeMap::from_iter(next);
         let mut pulls = Vec::new();
         for (&shard, copy) in copies.iter_mut() {
             let (stored, Some(&next)) = (stored.get(&shard), next.get(&shard)) else { continue };

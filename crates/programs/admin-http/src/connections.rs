@@ -132,7 +132,8 @@ impl Connections {
         bytes: usize,
         limit: usize,
     ) -> Option<Arc<Connection>> {
-        let (memory, evicted) = (self.memory.charge(bytes), Arc::<Notify>::default());
+        let memory = self.memory.charge(bytes);
+        let evicted = Arc::<Notify>::default();
         self.evict_beyond(limit - 1);
         let mut table = self.lock();
         if table.slots.len() >= limit {
@@ -272,7 +273,8 @@ mod tests {
         let all = Connections::new(&Arc::default());
         let idle: Vec<_> = (0..16).map(|_| running(&all)).collect();
         idle.iter().for_each(|connection| connection.end_request(true));
-        let (began, new) = (Instant::now(), open(&all, 100).unwrap());
+        let began = Instant::now();
+        let new = open(&all, 100).unwrap();
         assert_eq!(all.lock().candidate(began), Some(idle[0].number));
         assert_eq!(all.lock().candidate(Instant::now() + LOGIN_GRACE), Some(new.number));
     }
@@ -280,7 +282,8 @@ mod tests {
     #[test]
     fn authenticated_request_is_evicted_neither_for_a_slot_nor_for_memory() {
         let all = Connections::new(&Arc::new(MemoryBudget::new(400)));
-        let (busy, silent) = (running(&all), open(&all, 2).unwrap());
+        let busy = running(&all);
+        let silent = open(&all, 2).unwrap();
         busy.grow(200);
         assert_eq!((busy.memory(), silent.memory()), (201, 0));
         assert!(open(&all, 1).is_none());

@@ -101,7 +101,8 @@ impl Definitions {
         let covers = |section: &str| part.is_none_or(|part| part == Part::of(section));
         let mut rejected = 0;
         for (path, text) in &*self.0 {
-            let (path, mut file) = (path.display(), parse(text).unwrap_or_default());
+            let path = path.display();
+            let mut file = parse(text).unwrap_or_default();
             if let Some(file) = file.as_object_mut() {
                 let needs_vhosts = part == Some(Part::Permissions);
                 file.retain(|name, _| covers(name) || (needs_vhosts && name == "vhosts"));
@@ -116,11 +117,15 @@ impl Definitions {
             };
             report.failed.retain(|it| it.section != "vhosts" || covers(&it.section));
             for it in &report.skipped {
-                let (section, vhost, name) = (&it.section, &it.vhost, &it.name);
+                let section = &it.section;
+                let vhost = &it.vhost;
+                let name = &it.name;
                 tracing::warn!(section, vhost, name, "skipped a definition: {}", it.reason);
             }
             for it in &report.failed {
-                let (section, vhost, name) = (&it.section, &it.vhost, &it.name);
+                let section = &it.section;
+                let vhost = &it.vhost;
+                let name = &it.name;
                 tracing::error!(section, vhost, name, "rejected a definition: {}", it.reason);
             }
             rejected += report.failed.len();

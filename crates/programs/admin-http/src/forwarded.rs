@@ -42,7 +42,8 @@ impl KernelRuntime {
             .thread_stack_size(pipeline::STACK_BYTES)
             .enable_all()
             .build()?;
-        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
         let thread = thread.name("services".to_owned()).spawn(move || {
             let _scope = storage::NonBlocking::enter();

@@ -512,7 +512,8 @@ pub(super) async fn exchange(
         tokio::spawn(async move {
             let _in_progress = limits;
             let (Ok(client), Ok(leader)) = (of_client.await, of_leader.await) else { return };
-            let (mut client, mut leader) = (TokioIo::new(client), TokioIo::new(leader));
+            let mut client = TokioIo::new(client);
+            let mut leader = TokioIo::new(leader);
             tokio::select! {
                 outcome = tokio::io::copy_bidirectional(&mut client, &mut leader) => {
                     tracing::debug!(?outcome, "forwarded WebSocket ended");

@@ -257,7 +257,8 @@ impl ServerStatus {
     ) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let services = OnceLock::new();
-        let (started_ms, logins) = (driver::read_clocks().unix_ms, LoginSessions::default());
+        let started_ms = driver::read_clocks().unix_ms;
+        let logins = LoginSessions::default();
         Arc::new(Self {
             version,
             stage,
@@ -347,7 +348,8 @@ impl ServerStatus {
     #[cfg(feature = "standard")]
     pub fn cluster_source(&self) -> Option<node::cluster::backup::ClusterSource> {
         let front = self.cluster.get()?;
-        let (node, shards) = (front.node.clone(), front.shards.clone());
+        let node = front.node.clone();
+        let shards = front.shards.clone();
         Some(node::cluster::backup::ClusterSource { node, shards })
     }
 

@@ -122,7 +122,9 @@ impl HttpServer {
 
     /// Serves a connection after its PROXY protocol header. It needs a slot while it waits for that.
     fn serve_proxied(&self, mut stream: TcpStream, tls: Option<Arc<CertificateStore>>, peer: Peer) {
-        let (server, proxy, limit) = (self.clone(), peer.address, self.connection_limit());
+        let server = self.clone();
+        let proxy = peer.address;
+        let limit = self.connection_limit();
         let slot = self.status.connections.open(proxy.ip().to_canonical(), CONNECTION_BYTES, limit);
         let Some(slot) = slot else { return };
         tokio::spawn(async move {
@@ -161,9 +163,12 @@ impl HttpServer {
     /// Serves a connection in a task of the current runtime, unless there is no slot for it.
     pub(super) fn serve(&self, stream: HttpStream, peer: Peer) {
         let bytes = CONNECTION_BYTES * if matches!(stream, HttpStream::Plain(_)) { 1 } else { 2 };
-        let (address, limit) = (peer.address.ip().to_canonical(), self.connection_limit());
+        let address = peer.address.ip().to_canonical();
+        let limit = self.connection_limit();
         let Some(connection) = self.status.connections.open(address, bytes, limit) else { return };
-        let (server, own, is_forwarded) = (self.clone(), connection.clone(), stream.is_forwarded());
+        let server = self.clone();
+        let own = connection.clone();
+        let is_forwarded = stream.is_forwarded();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
             let mut peer = peer;
@@ -234,7 +239,8 @@ async fn relay(response: impl Future<Output = Response>, mut sender: oneshot::Se
     if response.body().size_hint().exact().is_some() {
         return drop(sender.send(response));
     }
-    let ((head, body), (parts, mut receiver)) = (response.into_parts(), mpsc::channel(1));
+    let (head, body) = response.into_parts();
+    let (parts, mut receiver) = mpsc::channel(1);
     let relayed = Body::from_stream(stream::poll_fn(move |context| receiver.poll_recv(context)));
     drop(sender.send(Response::from_parts(head, relayed)));
     let mut body = body.into_data_stream();

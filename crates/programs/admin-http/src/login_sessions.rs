@@ -176,9 +176,11 @@ mod tests {
 
     #[test]
     fn activity_extends_session_until_its_lifetime() {
-        let (sessions, policy, now) =
-            (LoginSessions::default(), AccessPolicy::default(), driver::read_clocks());
-        let (idle, active) = (start(&sessions, "a", now), start(&sessions, "a", now));
+        let sessions = LoginSessions::default();
+        let policy = AccessPolicy::default();
+        let now = driver::read_clocks();
+        let idle = start(&sessions, "a", now);
+        let active = start(&sessions, "a", now);
         assert!(!idle.is_valid(&policy, after(now, 60)));
         for seconds in (0..12 * 3600).step_by(50) {
             assert!(active.is_valid(&policy, after(now, seconds)));
@@ -189,9 +191,11 @@ mod tests {
 
     #[test]
     fn session_count_is_limited_per_user_and_in_total() {
-        let (sessions, policy, now) =
-            (LoginSessions::default(), AccessPolicy::default(), driver::read_clocks());
-        let (other, first) = (start(&sessions, "b", now), start(&sessions, "a", after(now, 1)));
+        let sessions = LoginSessions::default();
+        let policy = AccessPolicy::default();
+        let now = driver::read_clocks();
+        let other = start(&sessions, "b", now);
+        let first = start(&sessions, "a", after(now, 1));
         for _ in 0..USER_SESSIONS_MAX {
             start(&sessions, "a", after(now, 2));
         }

@@ -40,7 +40,8 @@ async fn handshake(
     let mut accept = Box::new(acceptor.accept(socket));
     let ready = Arc::new(SocketReady(Notify::new()));
     loop {
-        let (permit, waker) = (STEPS.acquire().await, Waker::from(ready.clone()));
+        let permit = STEPS.acquire().await;
+        let waker = Waker::from(ready.clone());
         let step = tokio::task::spawn_blocking(move || {
             let outcome = Pin::new(accept.as_mut()).poll(&mut Context::from_waker(&waker));
             drop(permit);
@@ -95,7 +96,8 @@ impl HttpStream {
             let (socket, tls) = stream.get_ref();
             let revocation: Option<Revocation> = match tls.peer_certificates() {
                 Some(chain) => {
-                    let (port, peer) = (socket.local_addr()?.port(), socket.peer_addr()?);
+                    let port = socket.local_addr()?.port();
+                    let peer = socket.peer_addr()?;
                     Some(Box::pin(certificates.until_revoked(port, chain.to_vec(), peer)))
                 }
                 None => None,

@@ -141,7 +141,8 @@ fn arguments_of<'a>(outer: &'a Type, name: &str) -> Option<Vec<&'a Type>> {
         return tuple.elems.iter().find_map(|inner| arguments_of(inner, name));
     }
     let Type::Path(outer) = outer else { return None };
-    let (last, mut types) = (outer.path.segments.last()?, Vec::new());
+    let last = outer.path.segments.last()?;
+    let mut types = Vec::new();
     if let PathArguments::AngleBracketed(arguments) = &last.arguments {
         for argument in &arguments.args {
             if let GenericArgument::Type(inner) = argument {

@@ -235,7 +235,8 @@ unsafe extern "C" fn visit(
 // its documented alignment guarantees.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let (size, align) = (layout.size(), layout.align());
+        let size = layout.size();
+        let align = layout.align();
         // SAFETY: any size is valid, and the alignment of a layout is a power of two.
         let block = unsafe {
             if is_naturally_aligned(size, align) {
@@ -248,7 +249,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        let (size, align) = (layout.size(), layout.align());
+        let size = layout.size();
+        let align = layout.align();
         // SAFETY: as in `alloc`.
         let block = unsafe {
             if is_naturally_aligned(size, align) {
@@ -333,7 +335,8 @@ mod tests {
     #[test]
     fn freed_batch_is_not_resident_when_the_budget_is_small() {
         use_small_budget();
-        let (layout, page) = (Layout::array::<u8>(300_000).unwrap(), getpagesize() as usize);
+        let layout = Layout::array::<u8>(300_000).unwrap();
+        let page = getpagesize() as usize;
         // SAFETY: each block is used within its bounds, and `mincore` does not access the pages.
         unsafe {
             // The outer blocks keep mimalloc from returning the region.
@@ -356,7 +359,8 @@ mod tests {
 
     #[test]
     fn trim_returns_free_blocks_and_keeps_used_ones() {
-        let (size, page) = (60_000, getpagesize() as usize);
+        let size = 60_000;
+        let page = getpagesize() as usize;
         if 4 * page > size {
             return;
         }

@@ -87,7 +87,8 @@ fn compare(comparison: &Comparison) -> Result<CommandOutput, BenchError> {
             BenchError::Options(format!("{name} is not a robust-bench JSON result: {error}"))
         })
     };
-    let (before, after) = (read(&comparison.before)?, read(&comparison.after)?);
+    let before = read(&comparison.before)?;
+    let after = read(&comparison.after)?;
     let violations = thresholds::violations(&comparison.fail_if, Some(&before), &after);
     Ok(CommandOutput { text: thresholds::table(&before, &after), violations })
 }

@@ -149,7 +149,8 @@ fn table<T: TableKeys>(
     let mut table =
         Table { values: T::default(), source: source.location(at), key_sources: Vec::new() };
     for (key, value) in keys {
-        let (name, at) = (key.get_ref().as_ref(), key.span().start);
+        let name = key.get_ref().as_ref();
+        let at = key.span().start;
         let Some(row) = T::ROWS.iter().find(|row| row.name == name) else {
             let hint = hint(name, T::ROWS.iter().map(|row| row.name), |name| format!("{name:?}"));
             return Err(

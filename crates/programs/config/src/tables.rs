@@ -108,11 +108,13 @@ pub(super) fn differences<T: TableKeys>(old: &[Table<T>], new: &[Table<T>]) -> V
 
 /// Appends the section of the reference page.
 pub(super) fn reference<T: TableKeys>(text: &mut String) {
-    let (name, about) = (T::NAME, T::ABOUT);
+    let name = T::NAME;
+    let about = T::ABOUT;
     let _ =
         writeln!(text, "\n## {name}\n\n{about}\n\n| Key | Default | Description |\n|---|---|---|");
     for key in T::ROWS {
-        let (name, value) = (key.name, key.show(&T::default()));
+        let name = key.name;
+        let value = key.show(&T::default());
         let _ = writeln!(
             text,
             "| `{name}` | `{value}` | {} Value: {}. |",

@@ -372,7 +372,8 @@ impl LoadedConfig {
     ) -> Result<(), ConfigError> {
         for (path, value, range) in ranges {
             if !range.contains(value) {
-                let (low, high) = (range.start(), range.end());
+                let low = range.start();
+                let high = range.end();
                 let message = format!("expected {low} to {high}, found {value}");
                 return Err(self.invalid(path, &message));
             }

@@ -293,7 +293,8 @@ impl AuthService {
     /// Keeps disconnecting the clients whose entry in the password file has changed, if there is a file.
     pub async fn follow_password_file(self: Arc<Self>, tenants: Arc<broker::Tenants>) {
         self.follows_file.store(true, Ordering::Relaxed);
-        let (mut previous, mut is_applied) = (Arc::default(), false);
+        let mut previous = Arc::default();
+        let mut is_applied = false;
         while self.chain.file.is_some() {
             tokio::time::sleep(password_file::POLL_INTERVAL).await;
             let chain = self.chain.clone();
@@ -304,7 +305,8 @@ impl AuthService {
             if is_stable && !is_applied {
                 tenants.recheck_logins();
             }
-            (previous, is_applied) = (users, is_stable);
+            previous = users;
+            is_applied = is_stable;
         }
     }
 
@@ -402,8 +404,10 @@ impl AuthChain {
 
     /// Completes an attempt, or passes it to its next stage.
     fn advance(self: &Arc<Self>, mut attempt: AuthAttempt) {
-        let (started, keys) = (Instant::now(), attempt.throttle_keys);
-        let (mut permit, mut is_paced_guess) = (None, false);
+        let started = Instant::now();
+        let keys = attempt.throttle_keys;
+        let mut permit = None;
+        let mut is_paced_guess = false;
         match attempt.stage {
             Stage::First => attempt.throttle_keys = self.throttle_keys(&attempt),
             Stage::Hash | Stage::External => {
@@ -466,7 +470,8 @@ impl AuthChain {
     /// backends, so the throttle covers all of them. Pools are FIFO and each check ends by its
     /// deadline, so a queued attempt also completes by its own deadline.
     fn run_stage(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
-        let (now, keys) = (Instant::now(), attempt.throttle_keys.as_ref());
+        let now = Instant::now();
+        let keys = attempt.throttle_keys.as_ref();
         let decision =
             keys.map_or(ThrottleDecision::Verify, |keys| self.throttle.decide(keys, now));
         if attempt.deadline <= now || decision == ThrottleDecision::Refuse {
@@ -522,7 +527,8 @@ impl AuthChain {
 
     fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         let Credentials::Password { user, password } = &attempt.credentials else { return None };
-        let (name, password) = (std::str::from_utf8(user).ok()?, &password.0[..]);
+        let name = std::str::from_utf8(user).ok()?;
+        let password = &password.0[..];
         let hash = self.file_hash(attempt)?;
         let check = || PasswordHash::parse(&hash).is_some_and(|hash| hash.is_password(password));
         let file_entry = Some(password_file::entry_id(&hash));
@@ -628,7 +634,8 @@ mod tests {
 
     impl Fixture {
         fn new(credentials: Vec<Credential>) -> Self {
-            let (security, config) = (SecurityConfig::default(), AuthConfig::default());
+            let security = SecurityConfig::default();
+            let config = AuthConfig::default();
             let state = ServerState::open(&config::Config::default()).unwrap();
             let service =
                 AuthService::start(1, "server".into(), &security, &config, Arc::default(), &state);
@@ -640,7 +647,8 @@ mod tests {
         fn submit(&self, password: &str, done: impl FnOnce(AuthResult) + Send + 'static) {
             let password = Secret(password.to_owned().into());
             let credentials = Credentials::Password { user: "ada".into(), password };
-            let (origin, policy) = (PeerInfo::default(), self.policy.clone());
+            let origin = PeerInfo::default();
+            let policy = self.policy.clone();
             let attempt = AuthAttempt::new(None, origin, credentials, policy, Box::new(done));
             self.service.chain.submit(attempt);
         }
@@ -659,7 +667,8 @@ mod tests {
         let fixture = Fixture::new(vec![generated, Credential::token("", token.as_bytes(), None)]);
 
         // Block the only hashing thread in its callback.
-        let ((holds, held), (gate, closed)) = (channel(), channel::<()>());
+        let (holds, held) = channel();
+        let (gate, closed) = channel::<()>();
         fixture.submit("old", move |_| {
             holds.send(()).unwrap();
             let _ = closed.recv();

@@ -100,7 +100,8 @@ impl Remote {
         }
         let url = config.urls.first().cloned().unwrap_or_default();
         links.set_remote(label, RemoteStatus { url, error: None });
-        let (config, options) = (Arc::new(config), Arc::new(options));
+        let config = Arc::new(config);
+        let options = Arc::new(options);
         Ok(Self { config, options, urls, attempts: 0, protocol, workers, links, last_error: None })
     }
 
@@ -115,7 +116,8 @@ impl Remote {
                 was_up: false,
             });
             if end.was_up {
-                (self.last_error, refusals) = (None, Redial::REFUSED);
+                self.last_error = None;
+                refusals = Redial::REFUSED;
             }
             self.report(url, end.reason);
             let pause = if end.was_up { Redial::after_link() } else { refusals.next_pause() };
@@ -159,7 +161,8 @@ impl Remote {
         let status = RemoteStatus { url: reached.url.text.clone(), error: self.last_error.clone() };
         self.links.set_remote(self.options.label, status);
         let (remote, local) = reached.addresses;
-        let (greeting, is_websocket) = (reached.greeting.clone(), reached.url.is_websocket);
+        let greeting = reached.greeting.clone();
+        let is_websocket = reached.url.is_websocket;
         let established = timeout(HANDSHAKE_TIMEOUT, reached.establish(&self.config)).await;
         let Established { socket, is_encrypted, relay } =
             established.map_err(|_| "the TLS or WebSocket handshake timed out")??;

@@ -318,7 +318,8 @@ fn poll(
     monitor: &HealthMonitor,
 ) {
     let thresholds = monitor.thresholds.lock().expect("no panic under this lock").clone();
-    let (disk_free, backlog) = (thresholds.min_disk_free.0, thresholds.max_backlog.0);
+    let disk_free = thresholds.min_disk_free.0;
+    let backlog = thresholds.max_backlog.0;
     let delay = Duration::from_millis(thresholds.max_background_delay.0);
     let sync = Duration::from_millis(thresholds.max_fsync_latency.0);
     let certificate = Duration::from_millis(thresholds.certificate_expiry.0);
@@ -405,7 +406,8 @@ fn largest_backlogs(tenants: &Tenants) -> String {
 
 #[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
 fn memory_sample(budget: &MemoryBudget) -> AlarmSample {
-    let (used, limit) = (budget.used(), budget.limit());
+    let used = budget.used();
+    let limit = budget.limit();
     let load = used as f64 / (limit as f64 * MEMORY);
     let message = format!("{} MiB of the {} MiB memory budget are in use", used >> 20, limit >> 20);
     AlarmSample { kind: AlarmKind::Memory, load, message }

@@ -143,7 +143,8 @@ impl ConfigManager {
     ) -> Arc<Self> {
         declare_imports(&targets.imports, &started.config);
         let loaded = Mutex::new(started.clone());
-        let (applied, kernel) = (Notify::new(), Mutex::default());
+        let applied = Notify::new();
+        let kernel = Mutex::default();
         Arc::new(Self { sources, sections, targets, started, loaded, applied, kernel })
     }
 

@@ -55,7 +55,8 @@ pub(crate) fn run(
     mut is_interrupted: impl FnMut() -> bool,
 ) {
     let open = || counters.protocols.iter().map(ProtocolTotals::open).sum::<u64>();
-    let (began, connections) = (Instant::now(), open());
+    let began = Instant::now();
+    let connections = open();
     let schedule = Schedule::of(config, counters);
     tracing::info!(connections, "entering lame duck mode; new connections are refused");
     loop {

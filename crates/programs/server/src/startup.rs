@@ -382,7 +382,8 @@ impl Server<'_> {
         bound: BoundSockets,
         workers: &Arc<dyn InjectConnection>,
     ) -> Result<(), StartError> {
-        let (certificates, threads) = (self.certificates.as_ref(), self.pool_threads());
+        let certificates = self.certificates.as_ref();
+        let threads = self.pool_threads();
         serve_quic(bound, &self.protocols, certificates, workers, &self.budget, threads)
     }
 
@@ -417,7 +418,8 @@ fn run_single_node(
     bound: BoundSockets,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let (config, validated) = (&server.loaded.config, &server.validated);
+    let config = &server.loaded.config;
+    let validated = &server.validated;
     let engine = engines::open(config, server.state.tier())?;
     let power_loss = engines::note_power_loss(&*engine);
     #[cfg(feature = "standard")]
@@ -474,7 +476,8 @@ fn run_single_node(
     server.announce_started()?;
     server.log_ready();
     let audit = || {
-        let (actor, action) = ("$signal".into(), "reload configuration".to_owned());
+        let actor = "$signal".into();
+        let action = "reload configuration".to_owned();
         let event = broker::AuditEvent::done(&actor, read_clocks().unix_ms, action);
         kernel.tenants.first().record_audit(event);
     };

@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn shorter_load_average_converges_faster() {
-        let (mut average, every) = (LoadAverage::default(), Duration::from_secs(10));
+        let mut average = LoadAverage::default();
+        let every = Duration::from_secs(10);
         for tick in 1..=6 {
             average.update(tick * 100, every);
         }

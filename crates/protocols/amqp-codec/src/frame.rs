@@ -168,7 +168,8 @@ impl Frame {
 
 #[inline]
 pub(crate) fn put_head(out: &mut BytesMut, kind: u8, channel: u16, size: u32) {
-    let ([c0, c1], [s0, s1, s2, s3]) = (channel.to_be_bytes(), size.to_be_bytes());
+    let [c0, c1] = channel.to_be_bytes();
+    let [s0, s1, s2, s3] = size.to_be_bytes();
     out.extend_from_slice(&[kind, c0, c1, s0, s1, s2, s3]);
 }
 

@@ -352,7 +352,8 @@ fn queue_type(object: &Resource<'_>, arguments: TableRef<'_>) -> Result<QueueTyp
 
 /// Converts validated arguments to queue options.
 fn options(arguments: TableRef<'_>, kind: QueueType) -> Result<QueueOptions, AmqpError> {
-    let (quorum, is_stream) = (kind == QueueType::Quorum, kind == QueueType::Stream);
+    let quorum = kind == QueueType::Quorum;
+    let is_stream = kind == QueueType::Stream;
     let number = |name: &str| {
         let number = arguments.get(name).and_then(|value| value.as_integer());
         number.and_then(|number| u64::try_from(number).ok())
@@ -462,7 +463,8 @@ pub(crate) fn argument_difference<'a>(
             (None, None) => {}
             (Some(received), Some(existing)) => {
                 if !is_same(received, existing) {
-                    let (received, existing) = (display_value(received), display_value(existing));
+                    let received = display_value(received);
+                    let existing = display_value(existing);
                     return Some(object.inequivalent(name, &quoted(received), &quoted(existing)));
                 }
             }
@@ -639,7 +641,8 @@ mod tests {
             options_of(&table).dead_letter.expect("a destination")
         };
         let subject = render::amqp::parse(b"a.b").expect("a subject");
-        let (dlx, private) = (Exchange::named("exchange/dlx"), Exchange::named("amqp"));
+        let dlx = Exchange::named("exchange/dlx");
+        let private = Exchange::named("amqp");
         let within = |exchange| DeadLetter::Within { exchange, private: private.clone() };
         assert_eq!(to(b"", None), DeadLetter::ByName);
         assert_eq!(to(b"", Some(b"q")), DeadLetter::To(Address::Queue(Bytes::from("q"))));

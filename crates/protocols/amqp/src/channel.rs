@@ -182,7 +182,9 @@ impl ContentAssembler {
         properties: Properties,
     ) -> Result<(), AmqpError> {
         self.check(Expected::Header)?;
-        (self.expected, self.properties, self.remaining) = (Expected::Body, properties, body_size);
+        self.expected = Expected::Body;
+        self.properties = properties;
+        self.remaining = body_size;
         Ok(())
     }
 

@@ -28,7 +28,8 @@ impl Confirms {
     pub(crate) fn report(&mut self, totals: &ChannelTotals, confirmed: u64) {
         totals.confirms_requested.add(self.published - self.reported_published);
         totals.confirmed.add(confirmed - self.reported_confirmed);
-        (self.reported_published, self.reported_confirmed) = (self.published, confirmed);
+        self.reported_published = self.published;
+        self.reported_confirmed = confirmed;
     }
 
     /// Returns the sequence number of a new publish.
@@ -70,7 +71,8 @@ impl LastAck {
             && self.0 == Some((channel, buffer.len()))
             && let Some([tag @ .., multiple, _frame_end]) = buffer.last_chunk_mut::<10>()
         {
-            (*tag, *multiple) = (delivery_tag.to_be_bytes(), 1);
+            *tag = delivery_tag.to_be_bytes();
+            *multiple = 1;
             return;
         }
         cx.send(channel, basic::Ack { delivery_tag, multiple: false });

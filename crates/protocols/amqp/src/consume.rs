@@ -107,7 +107,8 @@ impl OpenConnection {
         reply: &Reply,
     ) -> Result<(), AmqpError> {
         let basic::Consume { queue, consumer_tag: tag, no_ack, exclusive, nowait, .. } = consume;
-        let (name, table) = (queue.as_bytes(), consume.arguments.view());
+        let name = queue.as_bytes();
+        let table = consume.arguments.view();
         let unknown = QueueOptions::default();
         let options = if let Reply::Queue(status) = reply {
             status.declaration.options()

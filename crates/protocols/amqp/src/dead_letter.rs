@@ -45,7 +45,8 @@ pub(crate) fn with_server_headers(
     message: &Message,
     deliveries: Option<u32>,
 ) -> Properties {
-    let (deaths, deliveries) = (deaths(message), deliveries.filter(|count| *count > 0));
+    let deaths = deaths(message);
+    let deliveries = deliveries.filter(|count| *count > 0);
     if !has_server_headers(message, deliveries) {
         return plain;
     }

@@ -75,7 +75,8 @@ impl AmqpError {
         }
         let needs = |(_, methods): &(&str, &[(u16, u16)])| methods.contains(&self.method);
         let permission = PERMISSIONS.into_iter().find(needs).map_or("write", |(name, _)| name);
-        let (resource, user) = (self.text, String::from_utf8_lossy(user));
+        let resource = self.text;
+        let user = String::from_utf8_lossy(user);
         let text = format!("{permission} access to {resource} refused for user '{user}'");
         Self { text, denied: false, ..self }
     }

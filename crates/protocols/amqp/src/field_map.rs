@@ -71,7 +71,8 @@ fn expiration_ms(text: &[u8]) -> Option<i64> {
 
 /// Returns the properties with one header set to a value.
 pub(crate) fn with_header(properties: &Properties, name: &str, value: Value<'_>) -> Properties {
-    let (view, mut headers) = (properties.view(), TableWriter::new());
+    let view = properties.view();
+    let mut headers = TableWriter::new();
     for (other, value) in view.headers.into_iter().flatten() {
         if other != name.as_bytes() {
             headers.push(other, value);

@@ -61,7 +61,8 @@ impl ClientInfo {
     /// Records the result of the login.
     pub(crate) fn set_identity(&mut self, identity: &Authenticated) {
         if !identity.user.is_empty() {
-            (self.user, self.is_identified) = (identity.user.to_vec(), true);
+            self.user = identity.user.to_vec();
+            self.is_identified = true;
         }
         self.is_impersonator = identity.roles.iter().any(|role| role == IMPERSONATOR);
     }

@@ -182,7 +182,8 @@ pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<
     let (arguments, kind) = arguments_and_kind(declared)?;
     let selects = |to: &str| to == kind || to == "all" || (to == "queues" && kind != EXCHANGE);
     let first = |flag| matching.iter().find(|it| it.is_operator == flag && selects(&it.apply_to));
-    let (policy, operator) = (first(false), first(true).filter(|_| kind != EXCHANGE));
+    let policy = first(false);
+    let operator = first(true).filter(|_| kind != EXCHANGE);
     policy.or(operator)?;
     let mut definition = policy.map(|policy| policy.definition.clone()).unwrap_or_default();
     for (key, value) in operator.iter().flat_map(|policy| &policy.definition) {
@@ -203,7 +204,8 @@ pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<
         exchange.options = parsed.ok()?.options;
     }
     let name = |policy: &&ResourcePolicy| policy.name.clone();
-    let (policy, operator_policy) = (policy.map(name), operator.map(name));
+    let policy = policy.map(name);
+    let operator_policy = operator.map(name);
     Some(AppliedPolicies { policy, operator_policy, definition, effective })
 }
 

@@ -84,13 +84,15 @@ impl OpenConnection {
             && last.routing_key == *routing_key
             && last.exchange == *exchange
         {
-            (last.mandatory, last.is_delayed) = (mandatory, is_delayed);
+            last.mandatory = mandatory;
+            last.is_delayed = is_delayed;
         } else {
             let address = match target {
                 Some(target) => exchange::address(&target.id, routing_key.as_bytes())?,
                 None => exchange::default_address(routing_key.as_bytes()),
             };
-            let (exchange, routing_key) = (detached(exchange), detached(routing_key));
+            let exchange = detached(exchange);
+            let routing_key = detached(routing_key);
             let method = PublishMethod { exchange, routing_key, address, mandatory, is_delayed };
             if channel.last_publish.replace(method).is_none() {
                 channel.totals.publishers_opened.add(1);
@@ -191,7 +193,8 @@ impl OpenConnection {
             return Ok(());
         }
         let returned = method.mandatory.then(|| {
-            let (routing_key, properties) = (method.routing_key.clone(), properties.clone());
+            let routing_key = method.routing_key.clone();
+            let properties = properties.clone();
             Box::new(ReturnableMessage { routing_key, properties, body: body.clone() })
         });
         let mut publish = build_publish(cx, method, &properties, &view, body)?;

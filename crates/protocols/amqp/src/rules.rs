@@ -45,7 +45,8 @@ pub async fn execute(
     let id = method.id();
     // No name is generated, so the seed is not used.
     let names = NameGenerator::new(Seed([0; 32]));
-    let (client, params) = (ClientInfo::default(), TuneParams::default());
+    let client = ClientInfo::default();
+    let params = TuneParams::default();
     let mut connection = Box::new(OpenConnection::new(node.clone(), names, client, params));
     let mut out = Outbox::new();
     let cx = &mut Context { now, out: &mut out };

@@ -121,7 +121,8 @@ impl AmqpSession {
             }
         }
         // The messages of one read usually have the same basic.publish, which is decoded once.
-        let (mut publish_bytes, mut publish) = (Vec::new(), None);
+        let mut publish_bytes = Vec::new();
+        let mut publish = None;
         while !self.is_waiting() {
             let next_publish = publish_frame(buffer);
             let is_publish = next_publish.is_some();

@@ -46,7 +46,8 @@ impl OpenConnection {
         });
         let mut open: Vec<_> = open.collect();
         open.sort_unstable_by_key(|(number, _)| *number);
-        let (mut channels, mut room) = (Vec::new(), REPORTED_MAX);
+        let mut channels = Vec::new();
+        let mut room = REPORTED_MAX;
         for (number, channel) in open.iter().take(REPORTED_MAX) {
             let consumers = channel.consumers.iter().take(room).filter_map(|(tag, number)| {
                 let consumer = self.consumers.get(number)?;
@@ -72,7 +73,8 @@ impl OpenConnection {
         }
         let [language, version] = self.client.library.clone().map(String::from);
         let name = &self.client.name[..self.client.name.len().min(NAME_MAX)];
-        let (heartbeat_secs, count) = (self.params.heartbeat, open.len() as u64);
+        let heartbeat_secs = self.params.heartbeat;
+        let count = open.len() as u64;
         SessionStats {
             id: 0,
             name: String::from_utf8_lossy(name).into_owned(),

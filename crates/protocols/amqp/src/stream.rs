@@ -88,7 +88,8 @@ impl StreamReader {
         prefetch: u16,
         unix_ms: i64,
     ) -> Result<Self, AmqpError> {
-        let (object, view) = (Resource::Queue(&name), arguments.view());
+        let object = Resource::Queue(&name);
+        let view = arguments.view();
         if prefetch == 0 {
             return Err(object.needs_prefetch());
         }
@@ -103,7 +104,8 @@ impl StreamReader {
             }
             Some(_) => return Err(object.invalid_argument(FILTER, "expected a string or an array")),
         };
-        let (waiting, credit) = (VecDeque::new(), prefetch.into());
+        let waiting = VecDeque::new();
+        let credit = prefetch.into();
         Ok(Self { name, from: Some(from), waiting, waiting_bytes: 0, credit, filter })
     }
 

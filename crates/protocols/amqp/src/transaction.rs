@@ -197,7 +197,8 @@ impl OpenConnection {
     /// Checks that a channel can publish another message, if it is transactional. The last message
     /// can exceed the limit, so that one of any size fits.
     pub(crate) fn check_uncommitted(&mut self, number: u16) -> Result<(), AmqpError> {
-        let (bytes, max) = (self.uncommitted, self.node.limits.max_transaction_bytes);
+        let bytes = self.uncommitted;
+        let max = self.node.limits.max_transaction_bytes;
         if bytes > 0
             && self.channel(number).is_some_and(|channel| channel.transaction.is_some())
             && exceeds("bytes of uncommitted messages per connection", bytes, max)

@@ -142,8 +142,10 @@ pub fn decode(
     max_bytes: usize,
 ) -> Result<Option<(u16, Frame)>, Malformed> {
     let Some(mut header) = buffer.get(..HEADER_BYTES) else { return Ok(None) };
-    let (size, offset) = (header.get_u32() as usize, usize::from(header.get_u8()) * 4);
-    let (kind, channel) = (header.get_u8(), header.get_u16());
+    let size = header.get_u32() as usize;
+    let offset = usize::from(header.get_u8()) * 4;
+    let kind = header.get_u8();
+    let channel = header.get_u16();
     if size > max_bytes {
         return Err(Malformed("the frame is larger than the maximum frame size"));
     } else if offset < HEADER_BYTES || offset > size || kind != layer as u8 {

@@ -163,8 +163,11 @@ impl<'a> Sections<'a> {
     /// Fails if a section is malformed, unknown, out of order or too large.
     pub fn parse(message: &'a [u8]) -> Result<Self, Malformed> {
         let mut this = Self::default();
-        let (mut rest, mut last) = (message, None);
-        let (mut bare_start, mut body_bytes, mut payload_bytes) = (0, 0, 0);
+        let mut rest = message;
+        let mut last = None;
+        let mut bare_start = 0;
+        let mut body_bytes = 0;
+        let mut payload_bytes = 0;
         while !rest.is_empty() {
             let start = message.len() - rest.len();
             let Value::Described(descriptor, encoded) = value::take(&mut rest)? else {

@@ -33,7 +33,8 @@ fn put_frame(
     payload_bytes: usize,
     put_body: impl FnOnce(&mut BytesMut),
 ) {
-    let (start, [high, low]) = (out.len(), channel.to_be_bytes());
+    let start = out.len();
+    let [high, low] = channel.to_be_bytes();
     out.put_slice(&[0, 0, 0, 0, (HEADER_BYTES / 4) as u8, layer as u8, high, low]);
     put_body(out);
     let size = (out.len() - start + payload_bytes) as u32;
@@ -135,7 +136,8 @@ pub fn put_settled(
         let fields = [role, Value::U32(first), Value::U32(last), Value::Bool(true), state];
         return put_fields(out, channel, DISPOSITION, &fields, 0);
     }
-    let (last, state) = (Some(last), Some(state));
+    let last = Some(last);
+    let state = Some(state);
     let disposition = Disposition { role, first, last, settled: true, state, batchable: false };
     put(out, channel, &Performative::Disposition(disposition));
 }

@@ -246,7 +246,9 @@ impl Connection {
             // The ids of a task count from 0, so they have the purpose `Task`.
             cx.out.requests.extend(task.calls().take_requests());
             let Poll::Ready(complete) = state else { break };
-            (self.task, self.task_bytes, self.task_follows_publishes) = (None, 0, false);
+            self.task = None;
+            self.task_bytes = 0;
+            self.task_follows_publishes = false;
             complete(self, cx)?;
         }
         Ok(())

@@ -327,7 +327,8 @@ impl Connection {
             link.delivery_count =
                 link.delivery_count.wrapping_add(std::mem::take(&mut link.credit));
             session.send_flow(cx.out, Some(link));
-            (link.drain, consumer.owes_flow) = (false, false);
+            link.drain = false;
+            consumer.owes_flow = false;
         } else if !consumer.link.drain && std::mem::take(&mut consumer.owes_flow) {
             session.send_flow(cx.out, Some(&consumer.link));
         }

@@ -151,7 +151,8 @@ impl Lifecycle {
         };
         let request = Authenticate::new(login.credentials(), Bytes::new());
         cx.out.send_request(RequestId(0), AccessRequest::Authenticate(request));
-        (self.client.user, self.stage) = (login.user, Stage::Authenticating);
+        self.client.user = login.user;
+        self.stage = Stage::Authenticating;
         Ok(())
     }
 
@@ -279,7 +280,8 @@ impl Lifecycle {
             0,
             &Performative::Close(performatives::Close { error: Some(error) }),
         );
-        (self.since, self.stage) = (cx.now.instant, Stage::Closing(reason.clone()));
+        self.since = cx.now.instant;
+        self.stage = Stage::Closing(reason.clone());
         reason
     }
 

@@ -189,7 +189,8 @@ impl Connection {
         channel: u16,
         attach: Attach,
     ) -> Result<(), Error> {
-        let (session, handle) = (session_of(&mut self.sessions, channel)?, attach.handle.0);
+        let session = session_of(&mut self.sessions, channel)?;
+        let handle = attach.handle.0;
         if handle > HANDLE_MAX || session.links.contains_key(&handle) {
             let text = format!("handle {handle} is in use or above the maximum of {HANDLE_MAX}");
             return Err(error(SessionError::HandleInUse, text));
@@ -206,7 +207,9 @@ impl Connection {
         session.links.insert(handle, number);
         let link =
             Link { channel, handle, name: format!("{:.255}", attach.name), ..Link::default() };
-        let (node, now, container) = (self.node.clone(), cx.now, self.client.container.clone());
+        let node = self.node.clone();
+        let now = cx.now;
+        let container = self.client.container.clone();
         let unique_name = ShortStr::new(self.names.queue()).unwrap_or_default();
         let links = self.publishers.len() + self.consumers.len();
         let work = move |calls| async move {
@@ -230,7 +233,8 @@ impl Connection {
     ) {
         let Attaching { number, mut link, attach, .. } = attaching;
         let is_settled = attach.snd_settle_mode == SenderSettleMode::Settled;
-        let (initial_count, max_bytes) = (attach.initial_delivery_count, attach.max_message_size);
+        let initial_count = attach.initial_delivery_count;
+        let max_bytes = attach.max_message_size;
         let answer = answer(attach, result.is_err(), self.node.limits.max_message_bytes);
         send::put(cx.out.buffer(), link.channel, &Performative::Attach(answer));
         match &link.lifetime {

@@ -98,7 +98,8 @@ pub(crate) async fn handle(calls: Calls, caller: Caller, request: Bytes) -> Resp
 }
 
 fn response(request_id: Value<'_>, status: u16, body: Value<'_>) -> Bytes {
-    let (status, mut out) = (status.to_string(), BytesMut::new());
+    let status = status.to_string();
+    let mut out = BytesMut::new();
     let mut properties = Properties::default();
     properties.set(Property::CorrelationId, request_id);
     properties.set(Property::Subject, string(&status));
@@ -213,9 +214,11 @@ impl BindingSpec {
 
     fn into_method(self, is_removed: bool) -> Method {
         let Self { source, destination, is_to_queue, routing_key, arguments } = self;
-        let (reserved_1, nowait) = (0, false);
+        let reserved_1 = 0;
+        let nowait = false;
         if is_to_queue {
-            let (queue, exchange) = (destination, source);
+            let queue = destination;
+            let exchange = source;
             if is_removed {
                 return queue::Unbind { reserved_1, queue, exchange, routing_key, arguments }
                     .into();
@@ -237,12 +240,14 @@ impl BindingSpec {
             false => ("dste", "destination_exchange"),
         };
         let names = [&self.source, &self.destination, &self.routing_key].map(ShortStr::as_bytes);
-        let ([source, to, key], table) = (names.map(escaped), escaped(arguments.as_bytes()));
+        let [source, to, key] = names.map(escaped);
+        let table = escaped(arguments.as_bytes());
         let location = format!("/bindings/src={source};{parameter}={to};key={key};args={table}");
         let [source, to, key] = names.map(Value::text_or_binary);
         // Clients compare the arguments with their types to find the location, but a binding does not
         // keep the width of its integers. It is therefore listed with both usual widths.
-        let (wide, mut narrow) = (to_map(arguments.view()), Writer::default());
+        let wide = to_map(arguments.view());
+        let mut narrow = Writer::default();
         for item in wide.items() {
             let small = if let Value::I64(number) = item { number.try_into().ok() } else { None };
             narrow.push(small.map_or(item, Value::I32));
@@ -415,7 +420,8 @@ impl Handler {
     }
 
     async fn get_bindings(&self, spec: &BindingSpec) -> Result<Success, AmqpError> {
-        let (object, mut list) = (Resource::Exchange(spec.source.as_bytes()), Writer::default());
+        let object = Resource::Exchange(spec.source.as_bytes());
+        let mut list = Writer::default();
         let mut source = rules::predeclared(spec.source.as_bytes());
         if source.is_none() {
             let request = Call::describe_exchange(spec.source.clone().into_bytes());

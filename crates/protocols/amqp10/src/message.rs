@@ -81,7 +81,8 @@ pub(crate) fn to_publish(
         publish.extras = PublishExtras { delay_ms, ..PublishExtras::clone(&publish.extras) }.into();
     }
     // A record can have milliseconds and any ids, which 0-9-1 cannot express.
-    let (record, properties) = (&mut publish.record, &sections.properties);
+    let record = &mut publish.record;
+    let properties = &sections.properties;
     if record.timestamp_ms > 0 {
         record.timestamp_ms = properties.get(Property::CreationTime).as_i64().unwrap_or_default();
     }
@@ -297,7 +298,8 @@ fn split_headers(
     view: &PropertyView<'_>,
     annotate: &mut dyn FnMut(Value<'_>, Value<'_>),
 ) -> Writer {
-    let (mut properties, mut seen) = (Writer::default(), BTreeSet::new());
+    let mut properties = Writer::default();
+    let mut seen = BTreeSet::new();
     let kind = view.kind.map(|kind| (BASIC_TYPE, Field::LongStr(kind)));
     let headers = kind.into_iter().chain(view.headers.unwrap_or_default());
     // The keys of a map must be distinct.

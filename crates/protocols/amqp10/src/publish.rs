@@ -299,7 +299,8 @@ impl Connection {
         to: Node,
         encoded: Bytes,
     ) {
-        let (node, now) = (self.node.clone(), cx.now);
+        let node = self.node.clone();
+        let now = cx.now;
         self.task_bytes = encoded.len();
         let work = move |calls| async move {
             (target::look_up(&Topology { calls, node, now }, &to).await, to)
@@ -559,7 +560,8 @@ impl Connection {
             vhost: self.client.vhost.clone(),
         };
         self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
-        (self.task_bytes, self.task_follows_publishes) = (request.len(), true);
+        self.task_bytes = request.len();
+        self.task_follows_publishes = true;
         let work = |calls| management::handle(calls, caller, request.clone());
         self.spawn(work, move |this, cx, response| {
             match response.effect {

@@ -85,7 +85,8 @@ fn text(value: &Value) -> Option<Field<'_>> {
 
 impl Filters {
     fn parse(filters: Option<&FilterSet>) -> Result<Self, AmqpError> {
-        let (mut arguments, mut start_ms) = (TableWriter::new(), None);
+        let mut arguments = TableWriter::new();
+        let mut start_ms = None;
         let mut properties = PropertyFilter::default();
         for (mut name, mut value) in filters.into_iter().flat_map(|all| all.iter()) {
             if let Value::Described(described) = value {
@@ -246,7 +247,8 @@ async fn consume(
     let priority = priority.map_or(Some(0), |value| i32::try_from(integer(value)?).ok());
     let priority =
         priority.ok_or_else(|| invalid_field("rabbitmq:priority must be a 32-bit integer"))?;
-    let (calls, prefetch_id) = (&attaching.topology.calls, u32::from(attaching.link.channel) + 1);
+    let calls = &attaching.topology.calls;
+    let prefetch_id = u32::from(attaching.link.channel) + 1;
     calls.send_oneway(QueueRequest::SetPrefetch { prefetch_id, size: UNSETTLED_MAX });
     let consume = Consume {
         number: attaching.number,

@@ -40,7 +40,8 @@ impl Connection {
     pub(crate) fn stats(&self) -> SessionStats {
         let mut sessions: Vec<_> = self.sessions.iter().collect();
         sessions.sort_unstable_by_key(|(channel, _)| **channel);
-        let (mut channels, mut room) = (Vec::new(), REPORTED_MAX);
+        let mut channels = Vec::new();
+        let mut room = REPORTED_MAX;
         for (channel, session) in sessions.into_iter().take(REPORTED_MAX) {
             let consumers =
                 session.links.values().filter_map(|number| self.consumer_stats(*number));

@@ -29,8 +29,8 @@ fn queue_name(
     let kind = if durable { "durable" } else { "shared" };
     let client = if has(capabilities, "global") { "" } else { &attaching.container };
     let name = attaching.attach.name.split('|').next().unwrap_or_default();
-    let (client, name) =
-        (percent_encode(client.as_bytes(), IN_NAME), percent_encode(name.as_bytes(), IN_ADDRESS));
+    let client = percent_encode(client.as_bytes(), IN_NAME);
+    let name = percent_encode(name.as_bytes(), IN_ADDRESS);
     ShortStr::new(format!("jms.{kind}.{client}.{name}")).ok_or_else(|| {
         invalid_field(
             "the client id and the subscription name must have at most 242 bytes together",
@@ -91,8 +91,8 @@ pub(crate) async fn open(
         let queue = attaching.create_temporary_queue().await?;
         return attaching.topology.execute(bind(&queue).into()).await.map(|()| queue);
     }
-    let (queue, topology) =
-        (queue_name(attaching, durable, &source.capabilities)?, &attaching.topology);
+    let queue = queue_name(attaching, durable, &source.capabilities)?;
+    let topology = &attaching.topology;
     let previous = topic_of(attaching, &queue).await?;
     let is_new = previous.as_ref() != Some(&topic);
     if is_new && previous.is_some() {

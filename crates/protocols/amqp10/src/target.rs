@@ -190,7 +190,8 @@ async fn open_node(attaching: &mut Attaching, node: Node) -> Result<Target, Amqp
     if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
         attaching.link.lifetime = Lifetime::TransientExchange;
     }
-    let (mut known, now) = (KnownNodes::default(), attaching.topology.now.instant);
+    let mut known = KnownNodes::default();
+    let now = attaching.topology.now.instant;
     known.insert(&node, exchange.as_ref(), now);
     let has_key = !matches!(node, Node::Exchange { key: None, .. });
     let route = known.route(&node, b"", now)?.filter(|_| has_key);

@@ -49,7 +49,8 @@ fn described(code: u8, fields: &[Value<'_>]) -> Value<'static> {
 }
 
 fn framed(code: u8, fields: &[Value<'_>], payload: &[u8]) -> BytesMut {
-    let (body, mut frame) = (encoded(code, fields), BytesMut::new());
+    let body = encoded(code, fields);
+    let mut frame = BytesMut::new();
     frame.put_u32((8 + body.len() + payload.len()) as u32);
     frame.put_slice(&[&[2, u8::from(code == SASL_INIT), 0, 0], &body[..], payload].concat());
     frame

@@ -22,7 +22,8 @@ pub(crate) async fn info(cx: &mut TaskContext) -> ApiResult {
     let Ok(page) = cx.call(Call::inspect_streams(inspect)).await else {
         return Err(ErrorCode::INSUFFICIENT_RESOURCES.into());
     };
-    let (usage, limits) = (page.usage, &cx.peer.node.stream_limits);
+    let usage = page.usage;
+    let limits = &cx.peer.node.stream_limits;
     let limit = |limit: Option<u64>| limit.map_or_else(|| Value::from(-1), Value::from);
     Ok(json!({
         "memory": usage.memory_bytes,

@@ -351,8 +351,9 @@ impl JetStream {
                 Ok(self.transfers.start(cx, request)?.map(Step::Transfer))
             }
             tokens => {
-                let (subject, body, number) =
-                    (tokens.join("."), request.payload.to_vec(), self.next_id);
+                let subject = tokens.join(".");
+                let body = request.payload.to_vec();
+                let number = self.next_id;
                 let bytes = subject.len() + body.len();
                 let headers = RequestHeaders::parse(request.message.headers.as_ref());
                 let bytes = bytes + headers.stream_identity.as_ref().map_or(0, String::len);
@@ -413,7 +414,8 @@ async fn handle(
     number: u64,
     RequestHeaders { with_epochs, stream_identity }: RequestHeaders,
 ) -> ApiResult {
-    let (cx, tokens) = (&mut cx, subject.split('.').collect::<Vec<_>>());
+    let cx = &mut cx;
+    let tokens = subject.split('.').collect::<Vec<_>>();
     match tokens[..] {
         ["API", "INFO"] => account::info(cx).await,
         ["API", "STREAM", "CREATE", stream] => streams::create(cx, stream, &body).await,
@@ -453,7 +455,8 @@ fn add_domain(schema: &str, body: &mut Value, domain: &str) {
 /// Returns the tokens of a subject after `$JS`.
 fn tokens_of(subject: &str) -> Vec<&str> {
     let rest = subject.strip_prefix("$JS.").unwrap_or_default();
-    let (mut tokens, mut start) = (Vec::with_capacity(TOKENS_USUAL), 0);
+    let mut tokens = Vec::with_capacity(TOKENS_USUAL);
+    let mut start = 0;
     for (at, byte) in rest.bytes().enumerate() {
         if byte == b'.' {
             tokens.push(&rest[start..at]);

@@ -160,7 +160,8 @@ impl ArchiveEntry {
             b'H' if body == MAGIC => Self::Header,
             b'C' => Self::Consumer(body),
             b'R' => {
-                let (offset, time) = (body.try_get_u64_le().ok()?, body.try_get_i64_le().ok()?);
+                let offset = body.try_get_u64_le().ok()?;
+                let time = body.try_get_i64_le().ok()?;
                 let subject = Subject::from_canonical(take_name(&mut body)?).ok()?;
                 let view = storage::batch::record(offset, time, body).ok()?;
                 let (_, record) = storage::record::decode(&subject, &view, true);
@@ -270,7 +271,8 @@ impl ArchiveReader {
     fn take_entry(&mut self, limits: EntryLimits) -> Result<NextEntry, &'static str> {
         if !self.has_header && self.plain.starts_with(nats_server::MAGIC) {
             self.plain.advance(nats_server::MAGIC.len());
-            (self.has_header, self.converter) = (true, Some(nats_server::Converter::default()));
+            self.has_header = true;
+            self.converter = Some(nats_server::Converter::default());
         }
         if let Some(converter) = &mut self.converter {
             return converter.take_entry(&mut self.plain, limits);
@@ -327,7 +329,8 @@ mod tests {
     }
 
     fn read(archive: &[u8], limit: usize) -> Result<Vec<ArchiveEntry>, &'static str> {
-        let (mut reader, mut all) = (ArchiveReader::default(), Vec::new());
+        let mut reader = ArchiveReader::default();
+        let mut all = Vec::new();
         for piece in archive.chunks(7) {
             reader.push(piece);
             let limits = EntryLimits { record_bytes: limit, state_bytes: limit };

@@ -369,7 +369,8 @@ pub(crate) async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>
 }
 
 async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8]) -> ApiResult {
-    let (stream, offset) = (StreamName::parse(stream), parse::<PageRequest>(body)?.offset);
+    let stream = StreamName::parse(stream);
+    let offset = parse::<PageRequest>(body)?.offset;
     let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
     let list = Call::list_consumers(consumer_name(&stream, ""), offset, limit, !names_only);
     let reply = cx.call(list).await;
@@ -382,7 +383,8 @@ async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8])
         false => replicated_info(cx, &stream, status),
     };
     let consumers: Vec<Value> = page.consumers.iter().map(entry).collect();
-    let (total, offset) = (page.total, offset.min(page.total));
+    let total = page.total;
+    let offset = offset.min(page.total);
     Ok(json!({ "total": total, "offset": offset, "limit": limit, "consumers": consumers }))
 }
 

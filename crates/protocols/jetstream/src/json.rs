@@ -74,14 +74,17 @@ pub(crate) fn parse_duration(mut text: &str) -> Option<i64> {
             [("h", 3600.0), ("m", 60.0), ("s", 1.0), ("ms", 1e-3), ("us", 1e-6), ("ns", 1e-9)];
         let (_, seconds) = units.into_iter().find(|(name, _)| *name == unit)?;
         let part = std::time::Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds);
-        (total, text) = (total.checked_add(part.ok()?)?, rest);
+        total = total.checked_add(part.ok()?)?;
+        text = rest;
     }
     total.as_nanos().try_into().ok()
 }
 
 /// Formats milliseconds as Go prints a duration.
 pub(crate) fn duration_text(ms: u64) -> String {
-    let (hours, minutes, seconds) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
+    let hours = ms / 3_600_000;
+    let minutes = ms / 60_000 % 60;
+    let seconds = ms / 1_000 % 60;
     let fraction = format!(".{:03}", ms % 1_000);
     let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
     match ms {

@@ -84,8 +84,8 @@ impl GetRequest {
     }
 
     fn selector(&self) -> Result<RecordSelector, ApiError> {
-        let (last, next) =
-            (optional_filter(&self.last_by_subj)?, optional_filter(&self.next_by_subj)?);
+        let last = optional_filter(&self.last_by_subj)?;
+        let next = optional_filter(&self.next_by_subj)?;
         let from = match (offset(self.seq), self.start_time) {
             (Some(_), Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
             (Some(offset), None) => Some(RecordBound::Offset(offset)),
@@ -130,7 +130,8 @@ impl GetRequest {
 
 /// Reads a message for a JSON response.
 pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
-    let (name, get) = (StreamName::parse(token), parse::<GetRequest>(body)?);
+    let name = StreamName::parse(token);
+    let get = parse::<GetRequest>(body)?;
     if get.is_batch() || get.max_bytes > 0 {
         return Err(ErrorCode::BAD_REQUEST.into());
     }
@@ -153,7 +154,8 @@ pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiRe
 }
 
 pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
-    let (name, DeleteRequest { seq, no_erase }) = (StreamName::parse(token), parse(body)?);
+    let name = StreamName::parse(token);
+    let DeleteRequest { seq, no_erase } = parse(body)?;
     if !no_erase.unwrap_or(!cx.peer.node.stream_limits.rejects_erase) {
         return Err(ErrorCode::MESSAGE_DELETE.with(
             "RobustMQ cannot overwrite a deleted message; set no_erase to delete it anyway",
@@ -204,7 +206,8 @@ fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>
     };
     let name = StreamName::parse(token);
     let read = get.to_request(&name, true).map_err(|_| "Bad Request")?;
-    let (is_batch, is_multi_last) = (get.is_batch(), !get.multi_last.is_empty());
+    let is_batch = get.is_batch();
+    let is_multi_last = !get.multi_last.is_empty();
     let retry = Some(read.clone());
     let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last, retry };
     Ok(Next::Request(ReadRequest::Records(read).into(), Step::Direct(direct)))

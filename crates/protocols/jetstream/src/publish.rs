@@ -33,13 +33,16 @@ impl PublishHeaders {
     /// the session has read from `Nats-TTL`.
     pub fn parse(block: &Bytes, subject: &Subject, ttl_ms: Option<i64>) -> Self {
         let mut write = StreamWrite::default();
-        let (mut invalid, mut subject_end, mut filter) = (None, None, None);
+        let mut invalid = None;
+        let mut subject_end = None;
+        let mut filter = None;
         let mut has_schedule = false;
         let mut has_batch_id = false;
         for line in block.rsplit(|byte| *byte == b'\n') {
             let Some(field) = line.strip_prefix(b"Nats-") else { continue };
             let Some(colon) = field.iter().position(|byte| *byte == b':') else { continue };
-            let (name, value) = (&field[..colon], field[colon + 1..].trim_ascii());
+            let name = &field[..colon];
+            let value = field[colon + 1..].trim_ascii();
             if value.is_empty() {
                 continue;
             }

@@ -66,7 +66,8 @@ struct ScheduleHeaders {
 
 impl ScheduleHeaders {
     fn subjects(&self) -> ScheduleSubjects {
-        let (target, source) = (self.target.clone(), self.source.clone());
+        let target = self.target.clone();
+        let source = self.source.clone();
         ScheduleSubjects { target, source, has_ttl: self.ttl.is_some() }
     }
 }

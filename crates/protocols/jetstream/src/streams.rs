@@ -297,7 +297,8 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
         false => replicated_info(cx, details),
     };
     let streams: Vec<Value> = page.partitions.iter().map(entry).collect();
-    let (total, offset) = (page.total, offset.min(page.total));
+    let total = page.total;
+    let offset = offset.min(page.total);
     let body = json!({ "total": total, "offset": offset, "limit": limit, "streams": streams });
     Ok(if names_only { body } else { with_progress(cx, body, &page.partitions).await })
 }
@@ -319,7 +320,8 @@ pub(crate) async fn purge(cx: &mut TaskContext, token: &str, body: &[u8]) -> Api
     if seq > 0 && keep > 0 {
         return Err(ErrorCode::BAD_REQUEST.into());
     }
-    let (name, filter) = (StreamName::parse(token), optional_filter(&filter)?);
+    let name = StreamName::parse(token);
+    let filter = optional_filter(&filter)?;
     // A removal must not apply to a view, or silently to the first of several partitions.
     describe_for(cx, Action::Purge, &name).await?;
     let mut reply = cx.call(purge_request(&name, filter.clone(), offset(seq), keep)).await;
@@ -380,7 +382,8 @@ pub(crate) fn check_config(
     crate::cluster::check_replicas(node, config.num_replicas)?;
     config.placement.check(node)?;
     // Applications use the largest number to ask for no limit.
-    let (size, limit) = (config.max_msg_size, node.limits.message_limit());
+    let size = config.max_msg_size;
+    let limit = node.limits.message_limit();
     if size < i32::MAX && usize::try_from(size).is_ok_and(|size| size > limit.bytes) {
         let text = format!("max_msg_size exceeds {limit}; lower it, or raise that setting");
         return Err(ErrorCode::STREAM_INVALID_CONFIG.with(text));

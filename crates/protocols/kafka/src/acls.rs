@@ -299,7 +299,8 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
 
 pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> CreateAclsResponse {
     let mut results = Vec::with_capacity(request.creations.len());
-    let (mut changes, mut result_indexes) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut result_indexes = Vec::new();
     for acl in &request.creations {
         match acl_to_grant(acl) {
             Ok((grantee, grant)) => {
@@ -320,7 +321,8 @@ pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> Creat
     let outcomes = change_results(reply, result_indexes.len());
     for (result_index, (error_code, error_message)) in result_indexes.iter().zip(outcomes) {
         if let Some(result) = results.get_mut(*result_index) {
-            (result.error_code, result.error_message) = (error_code, error_message);
+            result.error_code = error_code;
+            result.error_message = error_message;
         }
     }
     CreateAclsResponse { results, ..Default::default() }

@@ -87,7 +87,9 @@ async fn alter_all(
     dry_run: bool,
     cx: &TaskContext,
 ) -> Vec<AlterConfigsResourceResponse> {
-    let (mut resources, mut lookup_indexes, mut streams) = (Vec::new(), Vec::new(), Vec::new());
+    let mut resources = Vec::new();
+    let mut lookup_indexes = Vec::new();
+    let mut streams = Vec::new();
     let mut seen = hashbrown::HashSet::new();
     let mut commands = Vec::new();
     for (kind, name, mut changes) in named {

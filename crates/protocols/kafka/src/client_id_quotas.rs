@@ -77,7 +77,8 @@ pub(crate) async fn alter(
     request: AlterClientQuotasRequest,
     cx: TaskContext,
 ) -> AlterClientQuotasResponse {
-    let (mut entries, mut commands) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut commands = Vec::new();
     for entry in request.entries {
         let entity_name = entry.entity.into_iter().next().and_then(|one| one.entity_name);
         let changes = entry.ops.into_iter().map(|op| AlterableConfig {
@@ -97,7 +98,8 @@ pub(crate) async fn alter(
     }
     for (reply, entry) in cx.calls.call_all(commands).await.into_iter().zip(&mut entries) {
         if let Err((code, text)) = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
-            (entry.error_code, entry.error_message) = (code.into(), Some(text.into()));
+            entry.error_code = code.into();
+            entry.error_message = Some(text.into());
         }
     }
     AlterClientQuotasResponse { entries, ..Default::default() }
@@ -135,7 +137,8 @@ impl ClientThrottle {
         client_id: Option<&Text>,
         out: &mut Outbox,
     ) {
-        let (index, bytes) = (direction as usize, bytes as u64);
+        let index = direction as usize;
+        let bytes = bytes as u64;
         self.unreported[index] += bytes;
         if let Some(rate) = self.rates[index] {
             let pause = self.usage[index].charge(now, bytes, rate);
@@ -145,7 +148,8 @@ impl ClientThrottle {
             || (self.unreported[index] >= LOOKUP_BYTES
                 && self.next_lookup.is_none_or(|at| at <= now));
         if is_due && !self.is_reporting {
-            (self.is_reporting, self.next_lookup) = (true, Some(now + LOOKUP_INTERVAL));
+            self.is_reporting = true;
+            self.next_lookup = Some(now + LOOKUP_INTERVAL);
             // A new rate must not be charged with all that was sent before it was known.
             let limit =
                 if self.rates[index].is_some() { u64::MAX } else { bytes.max(LOOKUP_BYTES) };

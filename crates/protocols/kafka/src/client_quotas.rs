@@ -65,14 +65,16 @@ pub(crate) async fn describe(
                 response.entries.get_or_insert_default().extend(clients);
             }
             Err((code, text)) => {
-                (response.error_code, response.error_message) = (code.into(), Some(text.into()));
+                response.error_code = code.into();
+                response.error_message = Some(text.into());
             }
         }
     }
     // A client that can see only one kind of entity gets that kind.
     let is_denied = response.error_code == ErrorCode::ClusterAuthorizationFailed.number();
     if is_denied && response.entries.is_some() {
-        (response.error_code, response.error_message) = (0, None);
+        response.error_code = 0;
+        response.error_message = None;
     }
     response
 }
@@ -137,7 +139,9 @@ pub(crate) async fn alter(
         Ok(policy) => policy,
         Err(error) => return failed(error),
     };
-    let (mut changes, mut submitted, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut submitted = Vec::new();
+    let mut outcomes = Vec::new();
     for (index, entry) in request.entries.iter().enumerate() {
         let changed = entry_to_change(entry, &policy).and_then(|change| {
             // Later entries of the request build on this change.

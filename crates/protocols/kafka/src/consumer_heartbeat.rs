@@ -124,7 +124,8 @@ pub(crate) async fn describe(
         coordinate(group, Operation::Describe, command)
     });
     let replies = cx.calls.call_all(commands.collect()).await;
-    let (version, replies) = (cx.version(), groups.into_iter().zip(replies));
+    let version = cx.version();
+    let replies = groups.into_iter().zip(replies);
     if is_share {
         let groups = replies.flat_map(|(group_id, reply)| {
             match internal::response::<ShareGroupDescribeResponse>(reply, version, DENIED) {

@@ -15,7 +15,9 @@ pub(crate) async fn handle(
     request: DeleteRecordsRequest,
     cx: TaskContext,
 ) -> DeleteRecordsResponse {
-    let (mut topics, mut streams, mut pending) = (Vec::new(), Vec::new(), Vec::new());
+    let mut topics = Vec::new();
+    let mut streams = Vec::new();
+    let mut pending = Vec::new();
     for topic in request.topics {
         let stream = StreamRef::Name(topic.name.bytes().clone());
         let mut results = Vec::with_capacity(topic.partitions.len());
@@ -43,7 +45,8 @@ pub(crate) async fn handle(
     cx.call_each(
         pending,
         |&(topic, _, partition, below)| {
-            let (stream, selector) = (streams[topic].clone(), PurgeSelector::Below(below));
+            let stream = streams[topic].clone();
+            let selector = PurgeSelector::Below(below);
             Call::purge_stream(PurgeStream { stream, partition, selector })
         },
         |&(topic, partition, ..), reply| {

@@ -27,8 +27,10 @@ pub(crate) async fn describe(
     cx: TaskContext,
 ) -> DescribeConfigsResponse {
     let mut results = vec![DescribeConfigsResult::default(); request.resources.len()];
-    let (mut topics, mut pending) = (Vec::new(), Vec::new());
-    let (mut streams, mut seen) = (Vec::new(), hashbrown::HashSet::new());
+    let mut topics = Vec::new();
+    let mut pending = Vec::new();
+    let mut streams = Vec::new();
+    let mut seen = hashbrown::HashSet::new();
     for (at, resource) in request.resources.iter().enumerate() {
         let DescribeConfigsResource { resource_type: kind, resource_name: name, .. } =
             resource.clone();
@@ -119,7 +121,8 @@ fn result_of(
     };
     match configs {
         Err((code, text)) => {
-            (result.error_code, result.error_message) = (code.into(), Some(text.into()));
+            result.error_code = code.into();
+            result.error_message = Some(text.into());
         }
         Ok(configs) => result.configs = configs,
     }
@@ -141,7 +144,8 @@ pub(crate) async fn list(
     request: ListConfigResourcesRequest,
     cx: TaskContext,
 ) -> ListConfigResourcesResponse {
-    let (mut response, types) = (ListConfigResourcesResponse::default(), &request.resource_types);
+    let mut response = ListConfigResourcesResponse::default();
+    let types = &request.resource_types;
     if !types
         .iter()
         .all(|kind| [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP].contains(kind))

@@ -68,7 +68,8 @@ impl FetchSession {
                     *self = Self::default();
                     return false;
                 }
-                let (request, rank) = (partition.clone(), self.next_rank);
+                let request = partition.clone();
+                let rank = self.next_rank;
                 self.partitions.insert(key, CachedPartition { request, rank, reported: None });
             }
         }
@@ -130,9 +131,11 @@ impl FetchSession {
 
 /// Handles a Fetch request, with or without a session.
 pub(crate) fn begin(mut request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    let (by_id, new_id) = (cx.version() >= FIRST_BY_ID, cx.sequence % (1 << 30) + 1);
+    let by_id = cx.version() >= FIRST_BY_ID;
+    let new_id = cx.sequence % (1 << 30) + 1;
     let session = &mut *cx.fetch_session;
-    let (id, epoch) = (request.session_id, request.session_epoch);
+    let id = request.session_id;
+    let epoch = request.session_epoch;
     let is_incremental = id != 0 && epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH;
     if is_incremental {
         let error = if id != session.id {
@@ -156,7 +159,8 @@ pub(crate) fn begin(mut request: FetchRequest, cx: &mut RequestContext<'_>) -> H
         *session = FetchSession::default();
     }
     let id = if is_incremental || epoch == INITIAL_EPOCH { session.id } else { 0 };
-    (request.session_id, request.session_epoch) = (0, FINAL_EPOCH);
+    request.session_id = 0;
+    request.session_epoch = FINAL_EPOCH;
     match fetch::begin(request, cx) {
         result if id == 0 => result,
         HandlerResult::Pending(inner) => {

@@ -21,7 +21,9 @@ pub(crate) fn find(request: FindCoordinatorRequest, cx: &mut RequestContext<'_>)
     let coordinator = |key: Text| match &error {
         None => {
             let broker = placement.broker_for(key.as_bytes(), 0);
-            let (node_id, host, port) = (broker.id, broker.host.as_str().into(), broker.port);
+            let node_id = broker.id;
+            let host = broker.host.as_str().into();
+            let port = broker.port;
             Coordinator { key, node_id, host, port, ..Default::default() }
         }
         Some((code, text)) => Coordinator {

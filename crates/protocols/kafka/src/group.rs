@@ -172,7 +172,9 @@ impl GroupCoordinator {
     ) -> Option<R> {
         let group = self.groups.get_mut(id)?;
         let available_bytes = self.memory_limit.saturating_sub(self.memory_bytes);
-        let (timers, parked, random) = (&mut self.timers, &mut self.parked, &mut self.random);
+        let timers = &mut self.timers;
+        let parked = &mut self.parked;
+        let random = &mut self.random;
         let settings = &self.settings;
         let mut cx = Context { now, timers, parked, random, settings, out, available_bytes };
         let result = work(group, &mut cx);
@@ -316,7 +318,8 @@ impl GroupCoordinator {
                 let fetched = offset_requests::fetch_response(self.groups.get(&one.group_id), &one);
                 return self.mark_unstable(fetched, request.require_stable);
             };
-            let (group_id, error_code) = (one.group_id, code.number());
+            let group_id = one.group_id;
+            let error_code = code.number();
             OffsetFetchResponseGroup { group_id, error_code, ..Default::default() }
         });
         OffsetFetchResponse { groups: groups.collect(), ..Default::default() }

@@ -57,7 +57,8 @@ fn build_command<M: Message>(
 
 /// Builds a command that [`crate::internal`] defines.
 fn internal_command(key: &str, operation: Operation, api: i16) -> CoordinatorCommand {
-    let (key, command) = (Bytes::copy_from_slice(key.as_bytes()), internal::encode(&api));
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let command = internal::encode(&api);
     CoordinatorCommand { coordinator: GROUP_MODULE.into(), key, operation, command }
 }
 

@@ -163,7 +163,8 @@ async fn call_groups(
     mut merged: AnyResponse,
     cx: &TaskContext,
 ) -> AnyResponse {
-    let (version, mut pending) = (cx.version(), Vec::with_capacity(groups.len()));
+    let version = cx.version();
+    let mut pending = Vec::with_capacity(groups.len());
     for (group, request, fallback) in groups {
         let mut body = Writer::new(version, request.key().is_flexible(version));
         request.write(&mut body);

@@ -157,7 +157,8 @@ pub(crate) fn decode<T: Field>(bytes: Bytes) -> Option<(T, Bytes)> {
 
 /// Builds the request that sends `command` to the coordinator. `key` is authorized for `operation`.
 pub(crate) fn coordinate(key: &Text, operation: Operation, command: Bytes) -> Call<Bytes> {
-    let (coordinator, key) = (GROUP_MODULE.into(), key.bytes().clone());
+    let coordinator = GROUP_MODULE.into();
+    let key = key.bytes().clone();
     Call::coordinator(CoordinatorCommand { coordinator, key, operation, command })
 }
 
@@ -314,7 +315,8 @@ impl Topic {
     }
 
     pub(crate) fn of(stream: &StreamStatus) -> Self {
-        let (name, id) = (crate::metadata::text(&stream.name), Uuid(stream.id));
+        let name = crate::metadata::text(&stream.name);
+        let id = Uuid(stream.id);
         Self { name, id, partitions: stream.partitions.cast_signed() }
     }
 }

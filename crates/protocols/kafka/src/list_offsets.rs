@@ -39,7 +39,9 @@ fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
 
 pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> ListOffsetsResponse {
     let is_uncommitted = request.isolation_level != READ_COMMITTED;
-    let (mut topics, mut streams, mut pending) = (Vec::new(), Vec::new(), Vec::new());
+    let mut topics = Vec::new();
+    let mut streams = Vec::new();
+    let mut pending = Vec::new();
     for topic in request.topics {
         let stream = StreamRef::Name(topic.name.bytes().clone());
         let mut results = Vec::with_capacity(topic.partitions.len());

@@ -36,7 +36,8 @@ pub(crate) async fn handle(
         let partitions = partitions.collect();
         denied.push(OffsetDeleteResponseTopic { name: topic.name, partitions });
     }
-    let (version, group) = (cx.version(), &request.group_id);
+    let version = cx.version();
+    let group = &request.group_id;
     let reply =
         call_group(group, ApiKey::OffsetDelete, version, &request.encode(version), &cx).await;
     let body = match reply {

@@ -55,7 +55,8 @@ async fn fetch_groups(
     let topics = request.groups.iter().filter_map(|group| group.topics.as_ref()).flatten();
     let lookups = look_up(topics.map(|topic| StreamRef::Id(topic.topic_id.0)));
     let mut names = find_names(lookups, cx).await?;
-    let (mut pending, mut groups) = (Vec::new(), Vec::new());
+    let mut pending = Vec::new();
+    let mut groups = Vec::new();
     for group in &request.groups {
         let mut one = group.clone();
         for topic in one.topics.iter_mut().flatten() {
@@ -69,7 +70,8 @@ async fn fetch_groups(
             require_stable: request.require_stable,
             ..Default::default()
         };
-        let (id, body) = (&group.group_id, one.encode(LAST_BY_NAME));
+        let id = &group.group_id;
+        let body = one.encode(LAST_BY_NAME);
         pending.push((id, call_group(id, ApiKey::OffsetFetch, LAST_BY_NAME, &body, cx)));
     }
     for (id, reply) in pending {

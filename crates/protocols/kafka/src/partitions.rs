@@ -36,12 +36,14 @@ pub(crate) async fn create(
 ) -> CreatePartitionsResponse {
     let mut times: BTreeMap<Text, usize> = BTreeMap::new();
     request.topics.iter().for_each(|topic| *times.entry(topic.name.clone()).or_default() += 1);
-    let (mut results, mut pending) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut pending = Vec::new();
     for topic in request.topics {
         let mut result =
             CreatePartitionsTopicResult { name: topic.name.clone(), ..Default::default() };
         if let Err((code, reason)) = check_topic(&topic, times.get(&topic.name), cx.node()) {
-            (result.error_code, result.error_message) = (code.into(), Some(reason.into()));
+            result.error_code = code.into();
+            result.error_message = Some(reason.into());
         } else {
             let stream = StreamRef::Name(topic.name.into_bytes());
             let total = u32::try_from(topic.count).unwrap_or_default();
@@ -90,7 +92,8 @@ pub(crate) async fn describe_log_dirs(
             .flat_map(|topic| topic.partitions.iter().map(|at| (topic.topic.clone(), *at)));
         each.collect()
     });
-    let (mut topics, mut skip) = (Vec::<DescribeLogDirsTopic>::new(), 0);
+    let mut topics = Vec::<DescribeLogDirsTopic>::new();
+    let mut skip = 0;
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip, limit: u32::MAX };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
@@ -100,8 +103,8 @@ pub(crate) async fn describe_log_dirs(
             return DescribeLogDirsResponse { error_code, ..Default::default() };
         };
         for details in &page.partitions {
-            let (name, partition_index) =
-                (text(&details.declaration.name), details.partition.cast_signed());
+            let name = text(&details.declaration.name);
+            let partition_index = details.partition.cast_signed();
             if wanted
                 .as_ref()
                 .is_some_and(|wanted| !wanted.contains(&(name.clone(), partition_index)))
@@ -132,7 +135,9 @@ pub(crate) async fn find_epoch_ends(
     request: OffsetForLeaderEpochRequest,
     cx: TaskContext,
 ) -> OffsetForLeaderEpochResponse {
-    let (mut topics, mut streams, mut pending) = (Vec::new(), Vec::new(), Vec::new());
+    let mut topics = Vec::new();
+    let mut streams = Vec::new();
+    let mut pending = Vec::new();
     for (at, topic) in request.topics.into_iter().enumerate() {
         streams.push(StreamRef::Name(topic.topic.bytes().clone()));
         let mut partitions = Vec::with_capacity(topic.partitions.len());

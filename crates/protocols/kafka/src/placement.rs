@@ -54,7 +54,8 @@ impl Placement {
     /// Returns the current placement for the client of a request.
     pub(crate) fn of(peer: &Peer) -> Self {
         let (host, port) = advertised_address(peer);
-        let (id, topology) = (peer.node.id(), peer.node.topology.get());
+        let id = peer.node.id();
+        let topology = peer.node.topology.get();
         let rack = topology.as_ref().and_then(|topology| topology.node(id)?.zone.clone());
         Self::new(topology, Broker { id, host, port, rack }, peer.encrypted)
     }
@@ -63,7 +64,8 @@ impl Placement {
         let serving = topology.iter().flat_map(|topology| topology.brokers());
         let reachable = serving.filter_map(|node| {
             let endpoint = node.endpoint("kafka", is_encrypted)?;
-            let (host, port) = (endpoint.host.clone(), endpoint.port.into());
+            let host = endpoint.host.clone();
+            let port = endpoint.port.into();
             Some(Broker { id: node.id, host, port, rack: node.zone.clone() })
         });
         let mut brokers: Vec<Broker> = reachable.collect();
@@ -166,7 +168,8 @@ mod tests {
     use super::*;
 
     fn node(id: i32, is_serving: bool, replica: ReplicaKind) -> ClusterNode {
-        let (protocol, host) = ("kafka".to_owned(), format!("n{id}"));
+        let protocol = "kafka".to_owned();
+        let host = format!("n{id}");
         let endpoints = vec![NodeEndpoint { protocol, is_encrypted: false, host, port: 9092 }];
         let online = ClusterNode { is_online: true, is_in_sync: true, ..ClusterNode::default() };
         ClusterNode { id, is_serving, replica, endpoints, ..online }
@@ -191,7 +194,9 @@ mod tests {
         let dead = ClusterNode { is_online: false, is_serving: false, ..voter(3) };
         let placement = placement(vec![voter(1), voter(2), dead]);
         assert_eq!(placement.brokers.len(), 2);
-        let (replicas, in_sync, offline) = (vec![2, 1, 3], vec![2, 1], vec![3]);
+        let replicas = vec![2, 1, 3];
+        let in_sync = vec![2, 1];
+        let offline = vec![3];
         let expected = Assignment { leader: 2, epoch: 7, replicas, in_sync, offline };
         assert_eq!(placement.assignment(b"orders", &[], 5), expected);
     }
@@ -217,7 +222,9 @@ mod tests {
         let shard = ShardNodes { id: ShardId(4), leader: None, replicas };
         Arc::make_mut(placement.topology.as_mut().unwrap()).shards.push(shard);
         let assignment = placement.assignment(b"orders", &[ShardId(4)], 0);
-        let (replicas, in_sync, offline) = (vec![1, 3], vec![], vec![3]);
+        let replicas = vec![1, 3];
+        let in_sync = vec![];
+        let offline = vec![3];
         assert_eq!(assignment, Assignment { leader: -1, epoch: 7, replicas, in_sync, offline });
         assert_eq!(assignment.error(), ErrorCode::LeaderNotAvailable);
     }

@@ -246,8 +246,9 @@ impl PendingRequest for PendingProduce {
             true => Reply::Error(RequestError::OutOfOrder),
             false => reply,
         };
-        let (topic, partition, ticket) =
-            (submitted.topic, submitted.partition, submitted.ticket.take());
+        let topic = submitted.topic;
+        let partition = submitted.partition;
+        let ticket = submitted.ticket.take();
         let Some(topic) = self.topics.get_mut(topic as usize) else {
             return RequestStatus::Pending;
         };

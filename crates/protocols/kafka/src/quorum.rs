@@ -64,7 +64,8 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
         ..Default::default()
     };
     let nodes = Placement::of(cx.peer).brokers.into_iter().map(|broker| {
-        let (host, port) = (broker.host.into(), u16::try_from(broker.port).unwrap_or_default());
+        let host = broker.host.into();
+        let port = u16::try_from(broker.port).unwrap_or_default();
         QuorumNode {
             node_id: broker.id,
             listeners: vec![Listener { name: "KAFKA".into(), host, port }],

@@ -37,7 +37,8 @@ pub(crate) async fn alter(
     let mut streams = cx.streams(names, false).await.into_iter();
     let mut responses = Vec::new();
     for topic in request.topics {
-        let (stream, mut partitions) = (found(streams.next()), Vec::new());
+        let stream = found(streams.next());
+        let mut partitions = Vec::new();
         for asked in topic.partitions {
             let result = match &stream {
                 Ok(stream) => reassign(&cx, stream, &asked).await,
@@ -133,9 +134,11 @@ pub(crate) async fn list(
             })
             .collect()
     });
-    let (placement, mut topics) = (Placement::of(&cx.peer), BTreeMap::<_, Vec<_>>::new());
+    let placement = Placement::of(&cx.peer);
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
     for moving in moves {
-        let (name, partition_index) = (text(&moving.stream), moving.partition.cast_signed());
+        let name = text(&moving.stream);
+        let partition_index = moving.partition.cast_signed();
         if wanted.as_ref().is_some_and(|all| !all.contains(&(name.clone(), partition_index))) {
             continue;
         }

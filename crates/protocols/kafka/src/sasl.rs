@@ -101,7 +101,9 @@ fn credentials(mechanism: &'static str, message: &Bytes) -> Option<Credentials> 
         PLAIN => {
             // RFC 4616: `[authorization] NUL name NUL password`.
             let mut parts = message.split(|byte| *byte == 0);
-            let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+            let authzid = parts.next()?;
+            let user = parts.next()?;
+            let password = parts.next()?;
             if parts.next().is_some() || !(authzid.is_empty() || authzid == user) {
                 return None;
             }

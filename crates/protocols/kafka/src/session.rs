@@ -197,7 +197,8 @@ impl KafkaSession {
                 return Ok(());
             }
             // The response format is unknown, so close the connection, as Kafka does.
-            let (key, version) = (header.key, header.version);
+            let key = header.key;
+            let version = header.version;
             let unknown = format!("unsupported API key {key} or version {version}");
             return Err(Close::Violation(unknown));
         };
@@ -217,7 +218,9 @@ impl KafkaSession {
             let client_id = header.client_id.as_ref();
             self.client_throttle.count(now.instant, Direction::Produce, bytes, client_id, out);
         }
-        let (peer, sasl, fetch_session) = (&self.peer, &mut self.sasl, &mut self.fetch_session);
+        let peer = &self.peer;
+        let sasl = &mut self.sasl;
+        let fetch_session = &mut self.fetch_session;
         let shares = &mut self.shares;
         let mut cx = RequestContext {
             peer,
@@ -272,8 +275,12 @@ impl KafkaSession {
             sequence.checked_sub(self.first_sequence).and_then(|at| usize::try_from(at).ok());
         let Some(pending) = position.and_then(|at| self.pending.get_mut(at)) else { return Ok(()) };
         let ResponseState::Pending(handler) = &mut pending.state else { return Ok(()) };
-        let (peer, sasl, fetch_session) = (&self.peer, &mut self.sasl, &mut self.fetch_session);
-        let (header, shares, producers) = (&pending.header, &mut self.shares, &mut self.producers);
+        let peer = &self.peer;
+        let sasl = &mut self.sasl;
+        let fetch_session = &mut self.fetch_session;
+        let header = &pending.header;
+        let shares = &mut self.shares;
+        let producers = &mut self.producers;
         let mut cx = RequestContext {
             peer,
             header,
@@ -320,7 +327,8 @@ impl KafkaSession {
     /// Completes a login by certificate. Kafka has no response for a failure.
     fn on_certificate_login(&mut self, reply: Reply) -> Result<(), Close> {
         if let Reply::Authenticated(_) = reply {
-            (self.sasl, self.login_deadline) = (SaslState::Authenticated, None);
+            self.sasl = SaslState::Authenticated;
+            self.login_deadline = None;
             return Ok(());
         }
         let error = reply.error();

@@ -71,7 +71,8 @@ pub(crate) async fn describe(
     let mut groups = list_partitions(request, &cx).await;
     let topics = groups.iter().flat_map(|group| &group.topics);
     let lookups = look_up(topics.map(|topic| by_name(&topic.topic_name)));
-    let (found, mut requests) = (FoundTopics::new(cx.calls.call_all(lookups).await), Vec::new());
+    let found = FoundTopics::new(cx.calls.call_all(lookups).await);
+    let mut requests = Vec::new();
     for group in &mut groups {
         for topic in &mut group.topics {
             topic.topic_id =
@@ -145,7 +146,8 @@ async fn list_partitions(
         .iter()
         .map(|group| share_request(&group.group_id, Operation::Describe, &query));
     let replies = cx.calls.call_all(queries.collect()).await;
-    let (mut groups, mut count) = (Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut count = 0;
     for (group, reply) in request.groups.into_iter().zip(replies) {
         let mut result = DescribeShareGroupOffsetsResponseGroup {
             group_id: group.group_id,
@@ -277,8 +279,8 @@ pub(crate) async fn alter(
                 error_message,
             }
         });
-        let (partitions, topic_id) =
-            (partitions.collect(), found.get(&name).map(|found| found.id).unwrap_or_default());
+        let partitions = partitions.collect();
+        let topic_id = found.get(&name).map(|found| found.id).unwrap_or_default();
         response.responses.push(AlterShareGroupOffsetsResponseTopic {
             topic_name: topic.topic_name.clone(),
             topic_id,
@@ -326,7 +328,8 @@ pub(crate) async fn delete(
         }
     }
     for (at, reply) in deletions {
-        let (result, reply) = (&mut results[at], reply.await);
+        let result = &mut results[at];
+        let reply = reply.await;
         if result.error_code == 0 {
             result.error_code = code_of(&reply, &result.topic_name);
         }

@@ -165,7 +165,8 @@ fn begin_acknowledge(
     request: &ShareAcknowledgeRequest,
     shares: &ShareSessionsHandle,
 ) -> Result<ShareFetch, ErrorCode> {
-    let (mut fetch, epoch) = (ShareFetch::default(), request.share_session_epoch);
+    let mut fetch = ShareFetch::default();
+    let epoch = request.share_session_epoch;
     if epoch == INITIAL_EPOCH {
         return Err(ErrorCode::InvalidShareSessionEpoch);
     }
@@ -201,7 +202,8 @@ impl ShareFetch {
                 .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()))
                 .ok_or(ErrorCode::InvalidRequest)
         };
-        (self.key, self.is_final) = ((name(group)?, name(member)?), epoch == FINAL_EPOCH);
+        self.key = (name(group)?, name(member)?);
+        self.is_final = epoch == FINAL_EPOCH;
         let session = sessions.enter(&self.key, epoch)?;
         self.lock_duration_ms = session.lock_duration_ms;
         Ok(session)
@@ -233,7 +235,8 @@ impl ShareFetch {
             }
         };
         self.renews |= runs.iter().any(renews);
-        let (mut outcomes, mut is_held) = (Vec::new(), true);
+        let mut outcomes = Vec::new();
+        let mut is_held = true;
         for AckRun { first, last, outcome, is_gap } in runs {
             let taken = session.take(key, first, last);
             let held: u64 = taken.iter().map(|range| range.last - range.first + 1).sum();
@@ -340,7 +343,8 @@ impl ShareFetch {
     ) -> Result<(), i16> {
         let lookups = look_up(keys.iter().map(|(topic, _)| StreamRef::Id(topic.0)));
         let found = FoundTopics::new(cx.calls.call_all(lookups).await);
-        let (mut new, mut command) = (Vec::new(), ShareCommand::default());
+        let mut new = Vec::new();
+        let mut command = ShareCommand::default();
         for key in keys {
             match found.partition(&StreamRef::Id(key.0.0), key.1) {
                 Ok(topic) => {
@@ -374,7 +378,8 @@ impl ShareFetch {
                 self.result(key).error_code = code_of(error, key).number();
             } else if let Some(session) = shares.lock().get_mut(&self.key) {
                 session.partitions.entry(key).and_modify(|partition| {
-                    (partition.consumer, partition.is_outdated) = (Some(consumer), false);
+                    partition.consumer = Some(consumer);
+                    partition.is_outdated = false;
                 });
             }
         }
@@ -516,9 +521,11 @@ fn put_consumer(
 
 /// Splits acknowledgement batches into ranges with one outcome. Returns `None` if they are invalid.
 fn runs_of<'a>(batches: impl Iterator<Item = AckBatch<'a>>) -> Option<Vec<AckRun>> {
-    let (mut runs, mut end) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut end = 0;
     for (first, last, types) in batches {
-        let (mut first, last) = (u64::try_from(first).ok()?, u64::try_from(last).ok()?);
+        let mut first = u64::try_from(first).ok()?;
+        let last = u64::try_from(last).ok()?;
         if first < end
             || last < first
             || (types.len() != 1 && types.len() as u64 != last - first + 1)

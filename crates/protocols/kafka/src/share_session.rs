@@ -140,8 +140,8 @@ impl ShareSessions {
 impl ShareSession {
     /// Takes over the current settings of the group.
     pub(crate) fn apply_settings(&mut self, state: &ShareState) {
-        (self.lock_duration_ms, self.allows_renewal) =
-            (state.lock_duration_ms, state.allows_renewal);
+        self.lock_duration_ms = state.lock_duration_ms;
+        self.allows_renewal = state.allows_renewal;
         let config = Some(consumer_config(state, ConsumerStart::First));
         if self.config != config {
             self.config = config;
@@ -254,7 +254,8 @@ mod tests {
 
     #[test]
     fn take_splits_held_ranges() {
-        let (mut session, key) = (ShareSession::default(), (Uuid::ZERO, 0));
+        let mut session = ShareSession::default();
+        let key = (Uuid::ZERO, 0);
         let range = |first, last, deliveries| AcquiredRange { first, last, deliveries };
         session.hold(key, range(0, 9, 1));
         session.hold(key, range(4, 5, 2));

@@ -47,7 +47,8 @@ impl TopicConfig {
         let rules = retention.rules.as_deref().cloned().unwrap_or_default();
         let parse = |line: &str| {
             let mut words = line.splitn(3, ' ');
-            let (source, key) = (words.next()?.parse().ok()?, find_key(words.next()?)?);
+            let source = words.next()?.parse().ok()?;
+            let key = find_key(words.next()?)?;
             Some((key.name, (words.next()?.to_owned(), source)))
         };
         let texts = String::from_utf8_lossy(&rules.settings).lines().filter_map(parse).collect();
@@ -98,7 +99,8 @@ impl TopicConfig {
         self.rules.spared_bytes = self.segment_limit("segment.bytes");
         self.rules.erase_within_ms = self.erase_within_ms();
         if self.keeps_everything() {
-            (self.retention.max_age_ms, self.retention.max_bytes) = (None, None);
+            self.retention.max_age_ms = None;
+            self.retention.max_bytes = None;
         }
         let line =
             |(name, (value, source)): (&&str, &(String, i8))| format!("{source} {name} {value}");
@@ -277,9 +279,11 @@ pub fn with_remote_configs(
     // A different default for one of these would remove or refuse records.
     const ALWAYS_COPIED: [&str; 4] =
         ["cleanup.policy", "max.message.bytes", "retention.bytes", "retention.ms"];
-    let (mut changes, mut unknown) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut unknown = Vec::new();
     for remote in described.iter().filter(|remote| remote.value.is_some()) {
-        let (name, value) = (remote.name.clone(), remote.value.clone());
+        let name = remote.name.clone();
+        let value = remote.value.clone();
         if find_key(&name).is_none() {
             unknown.extend((remote.config_source == SOURCE_TOPIC).then(|| name.to_string()));
         } else if remote.config_source != SOURCE_DEFAULT || ALWAYS_COPIED.contains(&name.as_str()) {

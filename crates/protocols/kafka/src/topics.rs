@@ -36,7 +36,8 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
     for topic in &request.topics {
         *named.entry(topic.name.clone()).or_default() += 1;
     }
-    let (mut topics, mut pending) = (Vec::new(), Vec::new());
+    let mut topics = Vec::new();
+    let mut pending = Vec::new();
     for topic in request.topics {
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
         let checked = if named.get(&topic.name).is_some_and(|times| *times > 1) {
@@ -176,7 +177,8 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
     }
     // The response contains both the names and the IDs of the topics.
     let streams = cx.streams(requested.clone(), false).await;
-    let (mut responses, mut pending) = (Vec::new(), Vec::new());
+    let mut responses = Vec::new();
+    let mut pending = Vec::new();
     for (at, requested) in requested.iter().enumerate() {
         let mut response = match requested {
             StreamRef::Name(name) => named(name),

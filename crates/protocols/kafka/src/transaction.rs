@@ -104,7 +104,8 @@ pub(crate) async fn add_partitions(
         let error_code = ErrorCode::ClusterAuthorizationFailed.number();
         return AddPartitionsToTxnResponse { error_code, ..Default::default() }.into();
     }
-    let (id, topics) = (&request.v3_and_below_transactional_id, &request.v3_and_below_topics);
+    let id = &request.v3_and_below_transactional_id;
+    let topics = &request.v3_and_below_topics;
     let lookups = look_up(topics.iter().map(|topic| by_name(&topic.name)));
     let found = FoundTopics::new(cx.calls.call_all(lookups).await);
     let error = |name: &Text, partition| found.partition(&by_name(name), partition).err();

@@ -87,7 +87,8 @@ pub(crate) async fn describe_producers(
     mut request: DescribeProducersRequest,
     cx: TaskContext,
 ) -> DescribeProducersResponse {
-    let (mut seen, mut requests) = (hashbrown::HashSet::new(), Vec::new());
+    let mut seen = hashbrown::HashSet::new();
+    let mut requests = Vec::new();
     for topic in &mut request.topics {
         topic.partition_indexes.retain(|partition| seen.insert((topic.name.clone(), *partition)));
         requests.extend(topic.partition_indexes.iter().map(|partition| {
@@ -95,7 +96,8 @@ pub(crate) async fn describe_producers(
         }));
     }
     let replies = cx.calls.call_all(requests).await;
-    let (mut replies, mut response) = (replies.into_iter(), DescribeProducersResponse::default());
+    let mut replies = replies.into_iter();
+    let mut response = DescribeProducersResponse::default();
     for topic in request.topics {
         let results = topic.partition_indexes.iter().zip(&mut replies).map(|(index, reply)| {
             let mut result = PartitionResponse { partition_index: *index, ..Default::default() };

@@ -153,7 +153,8 @@ pub(crate) fn read_chunk(
 
 /// Reads arbitrary bytes as a stream, for the fuzz target.
 pub fn fuzz_compression(stream: &[u8]) {
-    let (mut input, mut known) = (BytesMut::from(stream), Dictionary::default());
+    let mut input = BytesMut::from(stream);
+    let mut known = Dictionary::default();
     while let Ok(Some(_)) = read_chunk(&mut input, &mut BytesMut::new(), 1 << 20, Some(&mut known))
     {
     }
@@ -166,7 +167,8 @@ mod tests {
     #[test]
     fn stream_round_trips() {
         let text = "LMSG a 5\r\nhello\r\n".repeat(10_000) + "PING\r\n";
-        let (mut wire, mut plain) = (BytesMut::from(STREAM_IDENTIFIER), BytesMut::new());
+        let mut wire = BytesMut::from(STREAM_IDENTIFIER);
+        let mut plain = BytesMut::new();
         write(text.as_bytes(), &mut wire);
         assert!(wire.len() < text.len() / 10);
         while read_chunk(&mut wire, &mut plain, BLOCK_BYTES, None).unwrap().is_some() {}
@@ -177,11 +179,13 @@ mod tests {
     fn deflate_blocks_refer_to_earlier_ones() {
         let noise: Vec<u8> =
             (0..999_u32).flat_map(|n| masked_crc(&n.to_le_bytes()).to_le_bytes()).collect();
-        let (large, line) =
-            (vec![7; 2 * BLOCK_BYTES + 1], b"a reading with no repetition in itself");
-        let (mut writer, mut reader) = (Dictionary::default(), Dictionary::default());
+        let large = vec![7; 2 * BLOCK_BYTES + 1];
+        let line = b"a reading with no repetition in itself";
+        let mut writer = Dictionary::default();
+        let mut reader = Dictionary::default();
         let sizes = [&large[..], &noise[..], &line[..], &line[..]].map(|text| {
-            let (mut wire, mut plain) = (BytesMut::new(), BytesMut::new());
+            let mut wire = BytesMut::new();
+            let mut plain = BytesMut::new();
             writer.write(text, &mut wire);
             let size = wire.len();
             while !wire.is_empty() {
@@ -201,7 +205,8 @@ mod tests {
 
     #[test]
     fn block_above_the_limit_is_rejected_before_it_is_decoded() {
-        let (mut wire, mut plain) = (BytesMut::new(), BytesMut::new());
+        let mut wire = BytesMut::new();
+        let mut plain = BytesMut::new();
         write(&[0; 4096], &mut wire);
         assert!(read_chunk(&mut wire, &mut plain, 1024, None).is_err());
         assert!(plain.is_empty());

@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn ping_is_due_on_an_idle_a_waiting_or_a_busy_link() {
-        let (start, step) = (Instant::now(), Duration::from_secs(10));
+        let start = Instant::now();
+        let step = Duration::from_secs(10);
         let at = |steps: u32| start + step * steps;
         let mut link = Keepalive::new(step * 4, Duration::ZERO);
         assert!(!link.is_due(at(3), at(0), step));

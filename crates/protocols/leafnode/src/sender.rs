@@ -109,7 +109,8 @@ impl Sender {
     /// Compresses everything after the current control lines.
     pub(crate) fn start_compression(&mut self, out: &mut Outbox) {
         self.flush_control(out);
-        (self.is_compressed, self.needs_identifier) = (true, true);
+        self.is_compressed = true;
+        self.needs_identifier = true;
     }
 
     /// Queues a message.
@@ -177,7 +178,9 @@ impl Sender {
         } else if 2 * self.in_flight() >= self.window {
             self.window = (self.window + bytes.min(self.window)).min(self.window_max);
         }
-        (self.acknowledged, self.extra, self.progress) = (position, 0, (now, 0));
+        self.acknowledged = position;
+        self.extra = 0;
+        self.progress = (now, 0);
         Some(rtt)
     }
 
@@ -204,7 +207,8 @@ impl Sender {
         {
             let rate = self.pacer.map_or(u64::MAX, |pacer| pacer.bytes_per_second / 4);
             let size = self.room().min(self.window / 8).min(rate);
-            let (block, before) = (self.take_block(size), self.sent);
+            let block = self.take_block(size);
+            let before = self.sent;
             self.write(&block, out);
             if let Some(pacer) = &mut self.pacer {
                 let micros = (self.sent - before) * 1_000_000 / pacer.bytes_per_second;
@@ -278,10 +282,13 @@ mod tests {
     /// the longest round trip of a ping.
     fn saturate(rate: u64, latency: Duration, limit: Option<u64>) -> (u64, Duration) {
         let start = Instant::now();
-        let (mut sender, mut out) = (Sender::new(start, limit, usize::MAX), Outbox::new());
+        let mut sender = Sender::new(start, limit, usize::MAX);
+        let mut out = Outbox::new();
         let payload = Bytes::from_static(&[0; 1000]);
         let message = Publish { subject: "a".into(), reply: None, headers: None, payload };
-        let (mut pongs, mut idle_at, mut longest) = (VecDeque::new(), start, Duration::ZERO);
+        let mut pongs = VecDeque::new();
+        let mut idle_at = start;
+        let mut longest = Duration::ZERO;
         let mut position = 0;
         sender.ping(start, &mut out);
         for now in (0..6000).map(|step| start + Duration::from_millis(10 * step)) {

@@ -234,7 +234,8 @@ impl LeafLinkSession {
     }
 
     fn read(&mut self, now: Now, wire: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
-        let (mut decompressed_bytes, mut operations) = (0, 0);
+        let mut decompressed_bytes = 0;
+        let mut operations = 0;
         while !self.is_blocked() {
             let (limits, block_max) = self.input_limits();
             let buffer = self.decompressed.as_mut().unwrap_or(&mut *wire);

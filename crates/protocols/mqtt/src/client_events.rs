@@ -20,7 +20,8 @@ pub(crate) fn message(ClientEvent { client, at_ms, change }: &ClientEvent) -> Op
         true => client.name.clone(),
         false => format!("{}:{:016x}", client.protocol, client.connection),
     };
-    let (event, node) = (change.kind().name(), client.node.to_string());
+    let event = change.kind().name();
+    let node = client.node.to_string();
     let subject = Subject::from_tokens(["$SYS", "brokers", &node, "clients", &id, event]).ok()?;
     let mut body = json!({
         "event": event,
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn client_without_a_session_cannot_choose_its_subject() {
-        let (name, protocol) = ("pump-7".to_owned(), "nats".to_owned());
+        let name = "pump-7".to_owned();
+        let protocol = "nats".to_owned();
         let client = KnownClient { name, protocol, connection: 255, ..Default::default() };
         assert_eq!(subject_of(client), "$SYS/brokers/0/clients/nats:00000000000000ff/disconnected");
     }

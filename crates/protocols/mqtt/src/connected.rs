@@ -141,7 +141,8 @@ impl Connected {
 
     #[inline(always)]
     fn outbound(&mut self) -> &mut Outbound {
-        let (window, durable) = (self.window, self.expiry.is_durable());
+        let window = self.window;
+        let durable = self.expiry.is_durable();
         self.outbound.get_or_insert_with(|| Box::new(Outbound::new(window, durable, None)))
     }
 
@@ -307,7 +308,8 @@ impl Connected {
         limits: &Limits,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        let (writer, durable) = (self.writer, self.durable());
+        let writer = self.writer;
+        let durable = self.durable();
         self.inbound().publish(publish, writer, durable, limits, cx)
     }
 
@@ -333,7 +335,8 @@ impl Connected {
         replies: &[(RequestId, Published)],
         cx: &mut Context<'_>,
     ) {
-        let (writer, inbound) = (self.writer, self.inbound());
+        let writer = self.writer;
+        let inbound = self.inbound();
         for (id, published) in replies {
             if let Some((RequestKind::Publish, number)) = RequestKind::of(*id) {
                 inbound.complete(number, success_code(*published), None, writer);
@@ -506,7 +509,8 @@ impl Connected {
     /// Persists the client's offsets in its stream subscriptions.
     fn save_offsets(&self, cx: &mut Context<'_>) {
         let row = |stream: &StreamSubscription| {
-            let (number, offsets) = (stream.number, stream.offsets.clone());
+            let number = stream.number;
+            let offsets = stream.offsets.clone();
             let reached = match &self.outbound {
                 Some(outbound) => outbound.acked_offsets(number, offsets),
                 None => offsets,
@@ -643,7 +647,8 @@ impl Connected {
             TakeoverState { streams, ..takeover }
         });
         let handover = handover.and_then(|state| state.encode());
-        let (expiry, discard_will) = (Some(self.expiry), self.has_discarded_will());
+        let expiry = Some(self.expiry);
+        let discard_will = self.has_discarded_will();
         let detach = Request::Session(SessionRequest::Detach(DetachSession {
             expiry,
             discard_will,

@@ -197,7 +197,9 @@ pub(crate) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(crate) fn new(now: Now, out: &'a mut Outbox) -> Self {
-        let (settled, unsubscribed, deleted_rows) = (Vec::new(), Vec::new(), Vec::new());
+        let settled = Vec::new();
+        let unsubscribed = Vec::new();
+        let deleted_rows = Vec::new();
         Self { now, out, send_failed: false, settled, unsubscribed, deleted_rows }
     }
 

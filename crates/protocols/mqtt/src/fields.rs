@@ -99,7 +99,8 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
         if take_field(name, value, &mut neutral, record) {
             lossy = true;
         } else {
-            let (name, value) = (name.clone().into_bytes(), value.clone().into_bytes());
+            let name = name.clone().into_bytes();
+            let value = value.clone().into_bytes();
             record.headers.push(Header { name, value: Some(value) });
         }
     }

@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn outbound_row_yields_its_delivery_tag() {
-        let (id, tag) = (PacketId::new(7).unwrap(), DeliveryTag { source: 1, offset: 2 });
+        let id = PacketId::new(7).unwrap();
+        let tag = DeliveryTag { source: 1, offset: 2 };
         let (key, value) = resume::outbound_row(id, Some(tag), false);
         assert_eq!(Mqtt::default().inflight_delivery(&key, &value.unwrap()), Some(tag));
         let (key, value) = resume::inbound_row(id, 0);

@@ -289,7 +289,8 @@ pub(crate) fn send_once(
 /// a small packet, converting the properties is the dominant cost.
 fn is_shared(message: &Message, options: &DeliveryOptions) -> bool {
     let record = &message.record;
-    let (inner, payload) = (record.properties.as_deref(), record.value.as_ref());
+    let inner = record.properties.as_deref();
+    let payload = record.value.as_ref();
     options.ids.is_empty()
         && options.stream_offset.is_none()
         && inner.is_none_or(|inner| inner.expires_at_ms.is_none() && inner.reply_to.is_none())
@@ -443,7 +444,8 @@ impl Outbound {
         known.delivery_seen = true;
         if known.state == SendState::Expected {
             known.state = SendState::Resend;
-            let (qos, shared) = (known.qos, known.shared);
+            let qos = known.qos;
+            let shared = known.shared;
             let none = || DeliveryOptions {
                 qos,
                 retain: false,
@@ -636,7 +638,8 @@ impl Outbound {
 
     #[inline(always)]
     fn start(&mut self, outgoing: Outgoing, writer: PacketWriter, cx: &mut Context<'_>) {
-        let (id, tag) = (self.free_id(cx), outgoing.tag);
+        let id = self.free_id(cx);
+        let tag = outgoing.tag;
         let DeliveryOptions { qos, shared, .. } = outgoing.options;
         let state = if qos == Qos::ExactlyOnce && self.durable {
             SendState::Storing
@@ -868,7 +871,10 @@ impl Outbound {
         // A QoS 0 message would overtake the messages that the broker redelivers.
         let is_kept = |next: &Outgoing| !(next.is_live() && next.options.is_unacknowledged());
         pending.retain(|pending| pending.tag.is_none() && is_kept(pending));
-        (self.window_used, self.window_bytes, self.storing, self.inherited) = (0, 0, 0, 0);
+        self.window_used = 0;
+        self.window_bytes = 0;
+        self.storing = 0;
+        self.inherited = 0;
         TakeoverState { in_flight, pending, last_id: self.last_id, streams: Vec::new() }
     }
 
@@ -881,7 +887,8 @@ impl Outbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
-        (self.last_id, self.unused_ids) = (takeover.last_id, 0);
+        self.last_id = takeover.last_id;
+        self.unused_ids = 0;
         self.in_flight = takeover.in_flight.into();
         self.pending = takeover.pending;
         // Sort by tag: identifiers restart after a crash, so they do not reflect the message order.
@@ -907,7 +914,9 @@ impl Outbound {
             if self.find(id).is_none() {
                 let state = if released { SendState::Released } else { SendState::Expected };
                 let qos = Qos::ExactlyOnce;
-                let (inherited, delivery_seen, shared) = (true, false, false);
+                let inherited = true;
+                let delivery_seen = false;
+                let shared = false;
                 let sent = InFlight {
                     id,
                     state,
@@ -971,8 +980,10 @@ impl InFlight {
                 SendState::Resend
             }
         };
-        (self.inherited, self.delivery_seen, self.bytes, self.row) =
-            (true, false, 0, RowState::Idle);
+        self.inherited = true;
+        self.delivery_seen = false;
+        self.bytes = 0;
+        self.row = RowState::Idle;
         Some(self)
     }
 }

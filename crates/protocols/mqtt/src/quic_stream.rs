@@ -88,7 +88,9 @@ fn derive_connect(first: Bytes) -> Result<(BytesMut, Version), Close> {
     };
     let connect = decode_connect(&mut BytesMut::from(first), &Limits::default());
     let mut connect = connect.ok().flatten().ok_or_else(violation)?;
-    (connect.clean_start, connect.keep_alive_secs, connect.will) = (true, 0, None);
+    connect.clean_start = true;
+    connect.keep_alive_secs = 0;
+    connect.will = None;
     if let Some(properties) = &mut connect.properties {
         if properties.authentication_method.is_some() {
             // The exchange cannot be replayed, and the client expects no challenge on this stream.
@@ -108,7 +110,8 @@ impl broker_api::Session for DataStreamSession {
         let outcome = match (&mut self.state, input) {
             (State::AwaitingData(origin), Input::Bytes(bytes)) if !bytes.is_empty() => {
                 if bytes[0] >> 4 == CONNECT {
-                    (self.state, self.is_client) = (State::Established, true);
+                    self.state = State::Established;
+                    self.is_client = true;
                     return self.session.handle(now, Input::Bytes(bytes), out);
                 }
                 let (mut connect, version) = derive_connect(std::mem::take(&mut origin.first))?;

@@ -169,7 +169,9 @@ impl Rule {
 
 /// Parses a destination template with the placeholders `$1`, `%c` and `%u`.
 fn parts(text: &str) -> Vec<TemplatePart> {
-    let (mut parts, mut plain, mut rest) = (Vec::new(), String::new(), text);
+    let mut parts = Vec::new();
+    let mut plain = String::new();
+    let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let digits = rest
             .strip_prefix('$')
@@ -203,7 +205,8 @@ fn covers(filter: &str, topic: &str) -> bool {
     if topic.starts_with('$') && filter.starts_with(['+', '#']) {
         return false;
     }
-    let (mut wanted, mut levels) = (filter.split('/'), topic.split('/'));
+    let mut wanted = filter.split('/');
+    let mut levels = topic.split('/');
     loop {
         match (wanted.next(), levels.next()) {
             (Some("#"), _) | (None, None) => return true,

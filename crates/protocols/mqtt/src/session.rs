@@ -652,7 +652,8 @@ impl Attaching {
         self.step = HandshakeStep::Attach;
         let Negotiated { expiry, window, .. } = self.negotiated;
         let name = self.name.clone();
-        let (clean, will) = (self.clean, self.will.take());
+        let clean = self.clean;
+        let will = self.will.take();
         let attach =
             AttachSession { name, clean, expiry, window: u32::from(window), will, claim: None };
         cx.out.send_request(RequestKind::Attach.request_id(0), SessionRequest::Attach(attach));

@@ -13,7 +13,9 @@ pub(crate) fn certificate(birth: &Message) -> Option<Publish> {
     let guarantee = DeliveryGuarantee::AtMostOnce;
     let mut record = Record { retain: true, guarantee, ..birth.record.clone() };
     if let Some(properties) = &mut record.properties {
-        (properties.reply_to, properties.forwarded, properties.sender) = (None, None, None);
+        properties.reply_to = None;
+        properties.forwarded = None;
+        properties.sender = None;
     }
     Some(Publish::new(fields::address(topic.into()).ok()?, record))
 }

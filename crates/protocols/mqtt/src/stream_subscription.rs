@@ -149,7 +149,8 @@ impl StreamSubscription {
 
     /// Records a batch and the offsets after it. Returns `true` if the offsets should be stored.
     pub(crate) fn on_batch(&mut self, messages: usize, offsets: Vec<PartitionOffset>) -> bool {
-        (self.offsets, self.is_requested) = (offsets, false);
+        self.offsets = offsets;
+        self.is_requested = false;
         self.unsaved += messages;
         let due = self.unsaved >= SAVE_INTERVAL;
         if due {

@@ -141,7 +141,10 @@ impl PendingSubAcks {
     ) {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
-        let (mut items, mut rows, mut outstanding, mut reason) = (Vec::new(), Rows::new(), 0, None);
+        let mut items = Vec::new();
+        let mut rows = Rows::new();
+        let mut outstanding = 0;
+        let mut reason = None;
         for subscription in subscriptions {
             let result = match stream_subscription::is_stream(subscription.filter.as_bytes()) {
                 true => stream_request(subscription, properties, table, scope, &mut rows, cx),
@@ -183,7 +186,9 @@ impl PendingSubAcks {
     ) {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
-        let (mut items, mut rows, mut outstanding) = (Vec::new(), Rows::new(), 0);
+        let mut items = Vec::new();
+        let mut rows = Rows::new();
+        let mut outstanding = 0;
         let mut ending = BTreeMap::new();
         for filter in &packet.filters {
             let is_stream = stream_subscription::is_stream(filter.as_bytes());
@@ -252,7 +257,8 @@ impl PendingSubAcks {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
-        let (number, item) = (token >> 16, (token & 0xFFFF) as usize);
+        let number = token >> 16;
+        let item = (token & 0xFFFF) as usize;
         let found = self.pending.iter().position(|suback| u64::from(suback.number) == number);
         let Some(index) = found else {
             debug_assert!(false, "reply to an unknown request: {reply:?}");

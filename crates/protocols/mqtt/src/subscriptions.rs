@@ -111,7 +111,8 @@ impl ParsedFilter {
             (None, text)
         };
         let stripped = filter.strip_prefix(EXCLUSIVE_PREFIX).filter(|_| group.is_none());
-        let (exclusive, filter) = (stripped.is_some(), stripped.unwrap_or(filter));
+        let exclusive = stripped.is_some();
+        let filter = stripped.unwrap_or(filter);
         if stream_subscription::is_stream(filter) {
             return None; // A stream subscription cannot be shared or exclusive.
         }
@@ -369,7 +370,9 @@ impl Subscriptions {
 
     fn take(&mut self, slot: u32) -> Option<(u32, GrantedOptions)> {
         let found = self.at(slot)?;
-        let (number, grant, hashed) = (found.number, found.grant, hash(&found.text));
+        let number = found.number;
+        let grant = found.grant;
+        let hashed = hash(&found.text);
         if let Some(index) = &mut self.index {
             if let Ok(entry) = index.by_filter.find_entry(hashed, |&other| other == slot) {
                 entry.remove();
@@ -410,7 +413,8 @@ impl Subscriptions {
         let record: &Record = &delivery.message.record;
         let mut granted = None;
         let mut retain = delivery.retained;
-        let (mut ids, mut shared) = (Vec::new(), false);
+        let mut ids = Vec::new();
+        let mut shared = false;
         for &number in delivery.matched.as_slice() {
             let is_tagged = delivery.tag.is_some();
             let found = self.get(number).map(|subscription| {

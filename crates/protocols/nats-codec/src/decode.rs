@@ -47,8 +47,8 @@ impl ClientDecoder {
             return self.decode_any(buffer, limits);
         };
         let mut payload = line.take_frame(buffer);
-        let (subject, reply) =
-            (payload.slice(line.subject), line.reply.map(|at| payload.slice(at)));
+        let subject = payload.slice(line.subject);
+        let reply = line.reply.map(|at| payload.slice(at));
         payload.advance(line.payload.start);
         Ok(Some(ClientOp::Publish(Publish { subject, reply, headers: None, payload })))
     }
@@ -187,12 +187,14 @@ impl UsualPublish {
         const VERB: &[u8] = b"PUB ";
         let (subject, rest) = split_token(buffer.strip_prefix(VERB)?)?;
         let (mut size, mut rest) = split_token(rest.strip_prefix(b" ")?)?;
-        let (subject, mut reply) = (VERB.len()..VERB.len() + subject.len(), None);
+        let subject = VERB.len()..VERB.len() + subject.len();
+        let mut reply = None;
         if let [b' ', third @ ..] = rest {
             reply = Some(subject.end + 1..subject.end + 1 + size.len());
             (size, rest) = split_token(third)?;
         }
-        let (size, body) = (usize::try_from(number(size)?).ok()?, rest.strip_prefix(b"\r\n")?);
+        let size = usize::try_from(number(size)?).ok()?;
+        let body = rest.strip_prefix(b"\r\n")?;
         let line = buffer.len() - body.len();
         let is_within_limits = line <= limits.control_line_max && size <= limits.payload_max;
         if !is_within_limits || !body.get(size..)?.starts_with(b"\r\n") {
@@ -292,7 +294,8 @@ impl ServerDecoder {
         buffer: &mut BytesMut,
     ) -> Result<Option<ServerOp>, DecodeError> {
         if let Some(raw) = sizes.take_message(line, buffer)? {
-            let (subject, sid) = (raw.token(tokens, 0), raw.token(tokens, 1));
+            let subject = raw.token(tokens, 0);
+            let sid = raw.token(tokens, 1);
             let reply = reply.then(|| raw.token(tokens, 2));
             let (headers, payload) = raw.into_body();
             let message = Message { subject, sid, reply, headers, payload };

@@ -183,10 +183,12 @@ pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
     }
     // Six digits and CRLF fit in a word, which is written without a call of `memcpy`.
     let mut word = u64::from(u16::from_le_bytes(*b"\r\n"));
-    let (mut rest, mut end) = (body as u64, out.len() + 2);
+    let mut rest = body as u64;
+    let mut end = out.len() + 2;
     loop {
         word = word << 8 | (u64::from(b'0') + rest % 10);
-        (rest, end) = (rest / 10, end + 1);
+        rest = rest / 10;
+        end += 1;
         if rest == 0 {
             break;
         }
@@ -198,15 +200,20 @@ pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
 /// Writes a number in decimal.
 pub fn put_number(out: &mut BytesMut, value: u64) {
     // Eight digits fit in a word, which is written without a call of `memcpy`.
-    let (high, mut rest) = (value / 100_000_000, value % 100_000_000);
-    let (mut word, mut digits) = (0_u64, 0_usize);
+    let high = value / 100_000_000;
+    let mut rest = value % 100_000_000;
+    let mut word = 0_u64;
+    let mut digits = 0_usize;
     while rest != 0 {
-        (word, rest, digits) = (word << 8 | (rest % 10), rest / 10, digits + 1);
+        word = word << 8 | (rest % 10);
+        rest = rest / 10;
+        digits += 1;
     }
     digits = digits.max(1);
     if high != 0 {
         put_number(out, high);
-        (word, digits) = (word << (8 * (8 - digits)), 8);
+        word = word << (8 * (8 - digits));
+        digits = 8;
     }
     let end = out.len() + digits;
     out.extend_from_slice(&(word | u64::from_le_bytes([b'0'; 8])).to_le_bytes());

@@ -312,7 +312,9 @@ fn message_head(
     if queues.len() > QUEUES_MAX {
         return Err(DecodeError::BadArguments);
     }
-    let (subject, reply, queues) = (subject.clone(), reply.cloned(), queues.to_vec());
+    let subject = subject.clone();
+    let reply = reply.cloned();
+    let queues = queues.to_vec();
     Ok(MessageHead { subject, reply, queues, sizes })
 }
 
@@ -368,7 +370,8 @@ mod tests {
 
     /// Decodes the text one byte at a time, and encodes its operations again.
     fn reencode(text: &str) -> Result<BytesMut, DecodeError> {
-        let (mut decoder, mut buffer) = (LeafDecoder::default(), BytesMut::new());
+        let mut decoder = LeafDecoder::default();
+        let mut buffer = BytesMut::new();
         let mut out = BytesMut::new();
         for byte in text.bytes() {
             buffer.put_u8(byte);

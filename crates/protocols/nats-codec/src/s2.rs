@@ -22,9 +22,11 @@ pub fn take_size(block: &mut &[u8]) -> Option<usize> {
 /// Decodes the elements of a block. Returns `None` unless they are valid and fill `out` exactly.
 pub fn decode(mut elements: &[u8], out: &mut [u8]) -> Option<()> {
     let input = &mut elements;
-    let (mut written, mut offset) = (0, 0);
+    let mut written = 0;
+    let mut offset = 0;
     while let Some(tag) = take_number(input, 1) {
-        let (kind, bits) = (tag & 3, tag >> 2);
+        let kind = tag & 3;
+        let bits = tag >> 2;
         if kind == 0 {
             let last = if bits < 60 { bits } else { take_number(input, bits - 59)? };
             let literal = input.split_off(..last.checked_add(1)?)?;

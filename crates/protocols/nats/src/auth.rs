@@ -27,7 +27,8 @@ pub(crate) fn credentials(
     };
     Some(if let Some(jwt) = given(&text.jwt).filter(|jwt| is_nats_jwt(jwt)) {
         let signature = decode(given(&text.sig).unwrap_or_default())?.into();
-        let (jwt, nonce) = (secret(jwt), nonce(peer).into());
+        let jwt = secret(jwt);
+        let nonce = nonce(peer).into();
         Credentials::UserJwt(Box::new(UserJwt { jwt, nonce, signature, connection }))
     } else if let Some(sig) = given(&text.sig) {
         let signature = decode(sig)?;

@@ -38,7 +38,8 @@ pub fn to_publish(
     let escaped = || render::nats::parse(&publish::escape_wildcards(&message.subject)).ok();
     let subject = plain.or_else(escaped)?;
     let reply = message.reply.as_ref().and_then(|name| publish::reply_address(name, private));
-    let (headers, payload) = (message.headers.as_ref(), message.payload.clone());
+    let headers = message.headers.as_ref();
+    let payload = message.payload.clone();
     let mut record = publish::record(headers, payload, reply, limits, now);
     record.properties_mut().unescaped_wildcards = is_escaped;
     let exchange = publish::exchange_of(&subject, private);

@@ -475,7 +475,8 @@ impl NatsSession {
         let second = ids.second().map(|number| {
             make(number, self.private.clone(), filter.with_scope(WildcardScope::All))
         });
-        let (number, subject) = (ids.first(), op.subject.clone());
+        let number = ids.first();
+        let subject = op.subject.clone();
         self.submit(
             PendingReply::Subscribe { number, subject, queue: op.queue.clone() },
             first,

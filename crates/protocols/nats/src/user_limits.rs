@@ -34,7 +34,8 @@ impl UserLimits {
     /// Returns the state for a login with a JWT, and lowers the limits in the connection's [`Peer`].
     pub fn of_login(login: &Authenticated, peer: &mut Peer) -> Option<Box<Self>> {
         let identity = &login.login.as_ref()?.identity;
-        let (user, server) = (identity.account_user.as_ref()?, peer.node.clone());
+        let user = identity.account_user.as_ref()?;
+        let server = peer.node.clone();
         let lower = |own: usize, limit: Option<u64>| {
             limit.and_then(|limit| usize::try_from(limit).ok()).map_or(own, |limit| limit.min(own))
         };
@@ -48,7 +49,8 @@ impl UserLimits {
             let stream_limits = of_account.unwrap_or(&server.stream_limits).clone();
             peer.node = Arc::new(Node { limits, stream_limits, ..Node::clone(&server) });
         }
-        let (identity, requests) = (identity.clone(), OpenRequests::default());
+        let identity = identity.clone();
+        let requests = OpenRequests::default();
         Some(Box::new(Self { identity, permissions: None, requests }))
     }
 
@@ -139,7 +141,8 @@ fn is_acknowledgement(subject: &[u8]) -> bool {
 fn without_domain(subject: &[u8]) -> Option<Vec<u8>> {
     let (prefix, short_tokens) =
         if subject.starts_with(b"$JS.ACK.") { (&b"$JS.ACK."[..], 7) } else { (&b"$JS.FC."[..], 3) };
-    let (tokens, is_dot) = (subject.strip_prefix(prefix)?, |byte: &u8| *byte == b'.');
+    let tokens = subject.strip_prefix(prefix)?;
+    let is_dot = |byte: &u8| *byte == b'.';
     tokens.split(is_dot).nth(short_tokens)?;
     Some([prefix, tokens.splitn(3, is_dot).nth(2)?].concat())
 }
@@ -173,7 +176,8 @@ struct OpenRequest {
 impl OpenRequests {
     fn insert(&mut self, unix_ms: i64, reply: &[u8], permission: ResponsePermission) {
         self.remove(reply);
-        let (reply, number) = (Bytes::copy_from_slice(reply), self.next_number);
+        let reply = Bytes::copy_from_slice(reply);
+        let number = self.next_number;
         self.next_number += 1;
         self.bytes += OPEN_REQUEST_BYTES + heap_bytes(reply.len());
         let remaining = permission.max_messages.unwrap_or(u64::MAX);

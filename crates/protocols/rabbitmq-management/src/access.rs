@@ -29,9 +29,11 @@ pub(crate) async fn vhost_definition(admin: Admin<'_>, name: &str) -> ApiResult<
 
 /// Lists the given virtual host, or else all that the caller can use.
 pub(crate) async fn vhosts(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
-    let (mut all, totals) = (Vec::new(), Totals::new(admin).await?);
+    let mut all = Vec::new();
+    let totals = Totals::new(admin).await?;
     for name in admin.vhosts(only).await? {
-        let (mut view, traffic) = (vhost_definition(admin, &name).await?, totals.of(&name).await?);
+        let mut view = vhost_definition(admin, &name).await?;
+        let traffic = totals.of(&name).await?;
         view["tracing"] = false.into();
         let view = extended(view, stats::queue_totals(&traffic));
         all.push(stats::with_stats(view, &traffic.message_stats, Subject::Queues));
@@ -132,7 +134,8 @@ async fn role_of(admin: Admin<'_>, tag: &str) -> ApiResult<String> {
     } else if tag == "policymaker" {
         grants.push("allow all admin policies".to_owned());
     }
-    let (name, path) = (format!("{TAG_ROLE}{tag}"), format!("roles/{TAG_ROLE}{}", encode(tag)));
+    let name = format!("{TAG_ROLE}{tag}");
+    let path = format!("roles/{TAG_ROLE}{}", encode(tag));
     if found(admin.get::<Role>(GLOBAL, path.clone()).await)?.is_none() {
         admin.put(GLOBAL, path, json!({ "grants": grants })).await?;
     }
@@ -161,7 +164,8 @@ pub(crate) fn password_hash(body: &Value) -> ApiResult<Option<String>> {
 /// Sets the tags of a user, and the password if one is given. An empty `password_hash` removes the
 /// password. Other roles and grants are kept.
 pub(crate) async fn put_user(admin: Admin<'_>, name: &str, body: &Value) -> ApiResult<Response> {
-    let (hash, path) = (password_hash(body)?, format!("users/{}", encode(name)));
+    let hash = password_hash(body)?;
+    let path = format!("users/{}", encode(name));
     let mut roles = Vec::new();
     for tag in given_tags(body) {
         roles.push(role_of(admin, tag).await?);

@@ -106,7 +106,8 @@ impl<'a> Admin<'a> {
         path: &str,
     ) -> ApiResult<Vec<T>> {
         let separator = if path.contains('?') { '&' } else { '?' };
-        let (mut items, mut after) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut after = String::new();
         loop {
             let page: Page<T> =
                 self.get(vhost, format!("{path}{separator}limit=1000{after}")).await?;

@@ -91,7 +91,8 @@ pub(crate) async fn import(
     let caller = admin.whoami().await?.user;
     let mut import = Import { admin, caller, connection: None, omitted: Vec::new() };
     let mut report = ImportReport::default();
-    let (mut skipped, mut failed) = (Problems::default(), Problems::default());
+    let mut skipped = Problems::default();
+    let mut failed = Problems::default();
     let sections = file.as_object().into_iter().flat_map(serde_json::Map::keys);
     let others = sections.map(String::as_str).filter(|name| !DEFINITION_SECTIONS.contains(name));
     let names: Vec<&str> = DEFINITION_SECTIONS.into_iter().chain(others).collect();
@@ -179,7 +180,9 @@ impl Import<'_> {
     async fn item(&mut self, section: &str, vhost: &str, item: &Value) -> ApiResult<bool> {
         // The name of the virtual host is repeated in each request that an object causes.
         amqp::admin::short(vhost)?;
-        let (admin, name, user) = (self.admin, text(item, "name"), text(item, "user"));
+        let admin = self.admin;
+        let name = text(item, "name");
+        let user = text(item, "user");
         match (section, text(item, "component")) {
             ("vhosts", _) => drop(access::put_vhost(admin, name, item).await?),
             ("users", _) => return self.user(name, item).await,
@@ -232,8 +235,8 @@ impl Import<'_> {
                 topology::declare_queue(&connection, text(item, "name"), &queue).await?
             }
             _ => {
-                let (kind, name) =
-                    (required(item, "destination_type")?, required(item, "destination")?);
+                let kind = required(item, "destination_type")?;
+                let name = required(item, "destination")?;
                 topology::bind(&connection, required(item, "source")?, kind, name, item).await?;
             }
         }

@@ -55,7 +55,8 @@ impl Query<'_> {
 
     /// Returns the filter on the names of a page as a regular expression.
     pub(crate) fn name_regex(self) -> Option<String> {
-        let (mut regex, is_literal) = ("(?i)".to_owned(), !self.is_set("use_regex"));
+        let mut regex = "(?i)".to_owned();
+        let is_literal = !self.is_set("use_regex");
         for character in self.get("name")?.chars() {
             if is_literal && r"\.+*?()|[]{}^$".contains(character) {
                 regex.push('\\');
@@ -90,7 +91,8 @@ impl Query<'_> {
         if window.start >= filtered.max(1) {
             return Err(ApiError::invalid("page_out_of_range"));
         }
-        let (columns, size) = (self.columns()?, window.len());
+        let columns = self.columns()?;
+        let size = window.len();
         let items: Vec<_> =
             items.take(size).map(|item| select_columns(item, columns.as_deref())).collect();
         Ok(json!({
@@ -139,7 +141,8 @@ pub(crate) async fn yield_now() {
 }
 
 fn compare(one: Option<&Value>, other: Option<&Value>) -> Ordering {
-    let (one, other) = (one.unwrap_or(&Value::Null), other.unwrap_or(&Value::Null));
+    let one = one.unwrap_or(&Value::Null);
+    let other = other.unwrap_or(&Value::Null);
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
     let rest = (one.as_bool(), one.as_str()).cmp(&(other.as_bool(), other.as_str()));
     number(one).total_cmp(&number(other)).then(rest)

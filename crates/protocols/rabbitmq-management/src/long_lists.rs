@@ -113,7 +113,8 @@ pub(crate) async fn get(
         ["consumers"] if is_plain_page => &[Part::Consumers],
         _ => return Ok(None),
     };
-    let (window, is_reversed) = (query.window()?, query.is_set("sort_reverse"));
+    let window = query.window()?;
+    let is_reversed = query.is_set("sort_reverse");
     let field = match (query.get("sort").as_deref(), path[0], &window) {
         (None, ..) if !is_reversed => Some("key".to_owned()),
         (Some("name"), "queues" | "exchanges" | "users", Some(_)) => Some("key".to_owned()),
@@ -150,7 +151,8 @@ async fn whole(
     sources: &[(String, Part)],
     query: Query<'_>,
 ) -> ApiResult<Response> {
-    let (columns, mut json) = (query.columns()?, "[".to_owned());
+    let columns = query.columns()?;
+    let mut json = "[".to_owned();
     let mut push = |item| {
         json.extend((json.len() > 1).then_some(','));
         json += &select_columns(item, columns.as_deref()).to_string();
@@ -180,7 +182,9 @@ async fn page(
 ) -> ApiResult<Value> {
     // Without an order, the sources follow each other. With one, each can have items of any page.
     let must_merge = sources.len() > 1 && query.get("sort").is_some();
-    let (mut items, mut total, mut matched) = (Vec::new(), 0, 0);
+    let mut items = Vec::new();
+    let mut total = 0;
+    let mut matched = 0;
     for (vhost, part) in sources {
         let wanted = match must_merge {
             true => 0..window.end,
@@ -208,7 +212,8 @@ async fn read(
     sort: &str,
     wanted: Range<usize>,
 ) -> ApiResult<SortedPage<Value>> {
-    let (mut items, regex) = (Vec::new(), query.name_regex());
+    let mut items = Vec::new();
+    let regex = query.name_regex();
     if part == Part::DefaultExchange {
         let regex = regex.as_deref().map(NameRegex::parse_small).transpose();
         let is_match = regex.map_err(ApiError::invalid)?.is_none_or(|regex| regex.is_match(b""));

@@ -32,7 +32,8 @@ pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
     let name = node_name(&node.name);
     let listener = |(protocol, at): (&str, SocketAddr)| json!({ "node": name, "protocol": protocol, "ip_address": at.ip(), "port": at.port() });
     let listeners: Vec<_> = listeners.into_iter().map(listener).collect();
-    let (totals, mut sum) = (Totals::new(admin).await?, TenantTraffic::default());
+    let totals = Totals::new(admin).await?;
+    let mut sum = TenantTraffic::default();
     for vhost in admin.vhosts(None).await? {
         stats::add(&mut sum, totals.of(&vhost).await?);
     }

@@ -168,8 +168,8 @@ async fn replace(
     if remove.is_empty() && add.is_empty() {
         return Err(ApiError::not_found());
     }
-    let (path, body) =
-        (format!("users/{}/grants", encode(name)), json!({ "add": add, "remove": remove }));
+    let path = format!("users/{}/grants", encode(name));
+    let body = json!({ "add": add, "remove": remove });
     admin.0.call("POST", GLOBAL, path, Some(body)).await.map(|_| remove.is_empty())
 }
 
@@ -181,7 +181,8 @@ pub(crate) async fn set(target: Target<'_>, body: Option<&Value>) -> ApiResult<R
 }
 
 pub(crate) async fn put_topic(target: Target<'_>, body: &Value) -> ApiResult<Response> {
-    let (add, exchange) = (topic_grants(target.vhost, body)?, required(body, "exchange")?);
+    let add = topic_grants(target.vhost, body)?;
+    let exchange = required(body, "exchange")?;
     let selects = |grant: &Grant| topic_exchange(grant).is_some_and(|name| name == exchange);
     replace(target, selects, add).await.map(Response::stored)
 }

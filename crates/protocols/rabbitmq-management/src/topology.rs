@@ -41,7 +41,8 @@ pub(crate) fn queue_view(queue: &Queue, vhost: &str, node: &str) -> Value {
 }
 
 pub(crate) async fn queues(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
-    let (mut all, node) = (Vec::new(), node_name(&admin.0.state().node.name));
+    let mut all = Vec::new();
+    let node = node_name(&admin.0.state().node.name);
     for vhost in admin.vhosts(only).await? {
         let queues: Vec<Queue> = admin.list(&vhost, "queues").await?;
         check_count(all.len() + queues.len())?;
@@ -83,7 +84,8 @@ pub(crate) async fn put_queue(target: Target<'_>, body: &Value) -> ApiResult<Res
 pub(crate) async fn delete_queue(target: Target<'_>, query: Query<'_>) -> ApiResult<()> {
     let Target { admin, vhost, name } = target;
     queue(admin, vhost, name).await?;
-    let (if_unused, if_empty) = (query.is_set("if-unused"), query.is_set("if-empty"));
+    let if_unused = query.is_set("if-unused");
+    let if_empty = query.is_set("if-empty");
     let delete = queue::Delete { queue: short(name)?, if_unused, if_empty, ..Default::default() };
     let connection = Connection::open(admin, vhost).await?;
     Ok(connection.client().execute(delete.into()).await?)
@@ -113,7 +115,8 @@ fn default_exchange(vhost: &str, stats: &MessageStats) -> Value {
 }
 
 pub(crate) async fn exchanges(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
-    let (mut all, totals) = (Vec::new(), Totals::new(admin).await?);
+    let mut all = Vec::new();
+    let totals = Totals::new(admin).await?;
     for vhost in admin.vhosts(only).await? {
         let exchanges: Vec<Exchange> = admin.list(&vhost, "exchanges").await?;
         check_count(all.len() + exchanges.len())?;
@@ -153,7 +156,8 @@ pub(crate) async fn put_exchange(target: Target<'_>, body: &Value) -> ApiResult<
 pub(crate) async fn delete_exchange(target: Target<'_>, query: Query<'_>) -> ApiResult<()> {
     let Target { admin, vhost, name } = target;
     exchange(admin, vhost, name).await?;
-    let (exchange, if_unused) = (short(exchange_name(name))?, query.is_set("if-unused"));
+    let exchange = short(exchange_name(name))?;
+    let if_unused = query.is_set("if-unused");
     let delete = exchange::Delete { exchange, if_unused, ..Default::default() };
     let connection = Connection::open(admin, vhost).await?;
     Ok(connection.client().execute(delete.into()).await?)

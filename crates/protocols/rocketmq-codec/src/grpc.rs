@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn frame_round_trips() {
-        let (status, mut buffer) =
-            (Status { code: 20_000, message: "OK".to_owned() }, BytesMut::new());
+        let status = Status { code: 20_000, message: "OK".to_owned() };
+        let mut buffer = BytesMut::new();
         put_frame(&mut buffer, &status);
         assert_eq!(&buffer[..], b"\0\0\0\0\x08\x08\xa0\x9c\x01\x12\x02OK");
         assert_eq!(take_frame(&mut buffer, 7), Err(DecodeError::TooLarge(7)));

@@ -181,9 +181,11 @@ impl Command {
     fn from_binary(mut header: Bytes) -> Result<Self, DecodeError> {
         let code = header.try_get_u16()?.into();
         let library = Library { language: header.try_get_u8()?, version: header.try_get_u16()? };
-        let (opaque, flag) = (header.try_get_i32()?, header.try_get_i32()?);
+        let opaque = header.try_get_i32()?;
+        let flag = header.try_get_i32()?;
         let remark = text(&take_long(&mut header)?)?;
-        let (mut block, mut fields) = (take_long(&mut header)?, BTreeMap::new());
+        let mut block = take_long(&mut header)?;
+        let mut fields = BTreeMap::new();
         while !block.is_empty() && fields.len() <= FIELDS_MAX {
             fields.insert(text(&take_short(&mut block)?)?, text(&take_long(&mut block)?)?);
         }
@@ -207,8 +209,10 @@ impl Command {
             self.encode_binary(out);
         } else {
             let Self { code, opaque, flag, .. } = *self;
-            let (language, version) = (self.library.language(), self.library.version);
-            let (remark, ext_fields) = (self.remark.as_str(), &self.fields);
+            let language = self.library.language();
+            let version = self.library.version;
+            let remark = self.remark.as_str();
+            let ext_fields = &self.fields;
             let header =
                 OutgoingHeader { code, language, version, opaque, flag, remark, ext_fields };
             // Writing text and numbers to memory does not fail.

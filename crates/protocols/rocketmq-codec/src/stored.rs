@@ -49,7 +49,8 @@ pub struct PulledMessage<'a> {
 impl PulledMessage<'_> {
     /// Appends the message.
     pub fn encode(&self, out: &mut BytesMut) {
-        let (start, short) = (out.len(), i8::try_from(self.topic.len()).ok());
+        let start = out.len();
+        let short = i8::try_from(self.topic.len()).ok();
         let mut crc = flate2::Crc::new();
         crc.update(self.body);
         out.put_u32(0);
@@ -109,7 +110,8 @@ pub fn decode_batch(mut batch: Bytes, count_max: usize) -> Result<Vec<BatchEntry
             return Err(DecodeError::Malformed("batch: it has too many messages"));
         }
         take(&mut batch, 12)?;
-        let (flag, body) = (batch.try_get_i32()?, take_long(&mut batch)?);
+        let flag = batch.try_get_i32()?;
+        let body = take_long(&mut batch)?;
         entries.push(BatchEntry { flag, body, properties: text(&take_short(&mut batch)?)? });
     }
     Ok(entries)

@@ -146,8 +146,8 @@ impl Connection {
             }
         }
         if deadline > self.now().instant {
-            let (timer, (sender, receiver)) =
-                (Timer(self, (deadline, self.next_id())), oneshot::channel());
+            let timer = Timer(self, (deadline, self.next_id()));
+            let (sender, receiver) = oneshot::channel();
             self.buffers().timers.insert(timer.1, sender);
             let _ = receiver.await;
         }

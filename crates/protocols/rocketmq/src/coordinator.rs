@@ -549,7 +549,8 @@ impl Coordinator for GroupCoordinator {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let (now, (due_ms, _)) = (self.now?, self.due.first()?);
+        let now = self.now?;
+        let (due_ms, _) = self.due.first()?;
         let wait_ms = due_ms.saturating_sub(now.unix_ms).clamp(0, CHECK_INTERVAL_MS);
         Some(now.instant + Duration::from_millis(wait_ms.unsigned_abs()))
     }
@@ -637,8 +638,8 @@ mod tests {
         /// Returns the answers that a command of a connection causes.
         fn send(&mut self, slot: u32, command: &Command) -> Vec<Bytes> {
             let conn = ConnId { worker: 0, slot, generation: 0 };
-            let (from, mut out) =
-                (Requester { conn, request_id: RequestId(0) }, Effects::default());
+            let from = Requester { conn, request_id: RequestId(0) };
+            let mut out = Effects::default();
             self.0.on_command(self.1, from, "g".into(), json(command), &mut out);
             out.replies.into_iter().map(|(_, answer)| answer).collect()
         }
@@ -656,7 +657,8 @@ mod tests {
 
     #[test]
     fn offset_is_restored_when_its_write_is_refused() {
-        let (mut fixture, queue) = (Fixture::new(), Queue::new(b"s", 0));
+        let mut fixture = Fixture::new();
+        let queue = Queue::new(b"s", 0);
         fixture.send(0, &Command::Commit(queue.clone(), 2));
         fixture.0.revert(fixture.1, &offset_key("g", &queue), Some(&1_u64.to_be_bytes()[..]));
         assert_eq!(fixture.send(0, &Command::Offset(queue)), [r#"{"Ok":1}"#]);
@@ -664,7 +666,8 @@ mod tests {
 
     #[test]
     fn old_commit_is_ignored_for_a_while_after_a_shared_consumer_has_taken_a_reset() {
-        let (mut fixture, queue) = (Fixture::new(), Queue::new(b"s", 0));
+        let mut fixture = Fixture::new();
+        let queue = Queue::new(b"s", 0);
         let commit = Command::Commit(queue.clone(), 8);
         fixture.send(0, &commit);
         fixture.send(0, &Command::Reset(vec![(queue.clone(), 0)]));
@@ -679,7 +682,8 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.send(0, &Command::Open { stream: None });
         let before = fixture.0.memory_bytes();
-        let (client, details) = ("a".to_owned(), Some(ClientDetails::default()));
+        let client = "a".to_owned();
+        let details = Some(ClientDetails::default());
         let (remark, fields, body) = Default::default();
         let frame = Frame { code: 307, remark, fields, body };
         let owner = client.clone();
@@ -713,7 +717,9 @@ mod tests {
             client: client.to_owned(),
             queues: vec![Queue::new(b"s", 0)],
         };
-        let (mut old, mut new, mut out) = (Fixture::new(), Fixture::new(), Effects::default());
+        let mut old = Fixture::new();
+        let mut new = Fixture::new();
+        let mut out = Effects::default();
         let conn = ConnId { worker: 0, slot: 0, generation: 0 };
         old.0.execute(old.1, conn, "g", lock("a"), &mut out).unwrap();
         for (key, row) in out.best_effort_rows {
@@ -732,7 +738,9 @@ mod tests {
         for (id, owner, is_accepted) in
             [(1, "a", true), (2, "a", true), (3, "a", false), (4, "b", true)]
         {
-            let (topic, queue, owner) = ("t".to_owned(), Queue::new(b"t", 0), owner.to_owned());
+            let topic = "t".to_owned();
+            let queue = Queue::new(b"t", 0);
+            let owner = owner.to_owned();
             let begin = Command::Begin(
                 id,
                 Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
@@ -744,7 +752,9 @@ mod tests {
     #[test]
     fn transaction_is_checked_only_by_its_owner() {
         let mut fixture = Fixture::new();
-        let (topic, queue, owner) = ("t".to_owned(), Queue::new(b"t", 0), "ada".to_owned());
+        let topic = "t".to_owned();
+        let queue = Queue::new(b"t", 0);
+        let owner = "ada".to_owned();
         fixture.send(
             0,
             &Command::Begin(

@@ -60,7 +60,8 @@ impl DeadLetter {
 
     fn copy_for(&self, topic: &str, original_topic: Option<String>) -> Option<(Bytes, Record)> {
         let mut message = self.message.clone();
-        (message.system.retries, message.system.original_topic) = (0, original_topic);
+        message.system.retries = 0;
+        message.system.original_topic = original_topic;
         Some((stream_of(topic).ok()?.0, message.into_record()))
     }
 }

@@ -145,7 +145,9 @@ impl MessageFilter {
 /// property can have a name such as `order` or `date`.
 fn tokenize(expression: &str) -> Result<Vec<Token>> {
     let tokens = Tokenizer::new(&AnsiDialect {}, expression).tokenize().map_err(invalid)?;
-    let (mut accepted, mut operators, mut depth) = (Vec::new(), 0, 0_usize);
+    let mut accepted = Vec::new();
+    let mut operators = 0;
+    let mut depth = 0_usize;
     let mut tokens =
         tokens.into_iter().filter(|token| !matches!(token, Token::Whitespace(_))).peekable();
     while let Some(mut token) = tokens.next() {
@@ -413,7 +415,8 @@ mod tests {
 
     #[test]
     fn sql_outside_the_subset_is_rejected() {
-        let (deep, long) = ("NOT (".repeat(100), "a = 1 AND ".repeat(200) + "TRUE");
+        let deep = "NOT (".repeat(100);
+        let long = "a = 1 AND ".repeat(200) + "TRUE";
         for expression in
             ["", "a", "a = ", "a + 1 = 2", "f(a) = 1", "a = 1 b", &deep, &long, &"NOT ".repeat(200)]
         {

@@ -85,8 +85,8 @@ pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup
     for stream in &state.streams {
         let (consumers, _) = in_each_queue(broker, group, stream, Call::describe_consumer).await;
         for status in consumers.into_iter().filter(|status| status.config.metadata == METADATA) {
-            let (key, next) =
-                ((stream.clone(), status.consumer.partition), status.delivered.offset);
+            let key = (stream.clone(), status.consumer.partition);
+            let next = status.delivered.offset;
             // The shared consumer moves to such an offset before its next delivery.
             let is_ahead = |committed: &RocketMqPosition| is_passed(&status, committed.offset);
             if !positions.get(&key).is_some_and(is_ahead) {
@@ -105,7 +105,8 @@ pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup
     }
     let positions: Vec<_> = positions.into_values().collect();
     let GroupSettings { fifo, max_retries, retry_delays_ms, .. } = state.settings;
-    let (name, lag) = (group.to_owned(), positions.iter().map(|position| position.lag).sum());
+    let name = group.to_owned();
+    let lag = positions.iter().map(|position| position.lag).sum();
     Ok(RocketMqGroup {
         name,
         fifo,
@@ -256,12 +257,14 @@ async fn in_each_queue<T>(
     stream: &str,
     operation: fn(ConsumerName) -> Call<T>,
 ) -> (Vec<T>, RequestError) {
-    let (stream, name) = (Bytes::from(stream.to_owned()), Bytes::from(group.to_owned()));
+    let stream = Bytes::from(stream.to_owned());
+    let name = Bytes::from(group.to_owned());
     let call = |partition| {
         let consumer = ConsumerName { stream: stream.clone(), partition, name: name.clone() };
         broker.call(operation(consumer))
     };
-    let (mut replies, mut first) = (Vec::new(), 0_u32);
+    let mut replies = Vec::new();
+    let mut first = 0_u32;
     loop {
         // The number of queues is unknown, so the batches start small and double.
         let end = first + first.clamp(2, CONCURRENT_QUEUES_MAX);

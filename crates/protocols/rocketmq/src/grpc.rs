@@ -197,7 +197,8 @@ async fn identify(caller: &mut Caller, headers: &HeaderMap) -> Result<()> {
     let renamed = [("GOLANG", "GO"), ("DOT_NET", "DOTNET")];
     let language = renamed.iter().find(|names| names.0 == language).map_or(language, |it| it.1);
     caller.library = Library::new(language, VERSION);
-    let (date_time, now) = (header("x-mq-date-time"), caller.client.now().unix_ms / 1000);
+    let date_time = header("x-mq-date-time");
+    let now = caller.client.now().unix_ms / 1000;
     let signature = signature(header("authorization"), date_time);
     let is_recent = |signed: i64| signed.abs_diff(now) <= CLOCK_DIFFERENCE_MAX;
     if signature.is_some() && !unix_seconds(date_time).is_some_and(is_recent) {
@@ -232,9 +233,11 @@ fn unix_seconds(text: &str) -> Option<i64> {
     }
     let text = text.replace(['-', ':'], "");
     let (date, time) = text.split_once('T')?;
-    let (date, time) = (date.parse::<u32>().ok()?, time.get(..6)?.parse::<u32>().ok()?);
+    let date = date.parse::<u32>().ok()?;
+    let time = time.get(..6)?.parse::<u32>().ok()?;
     let split = |number: u32| [number / 10_000, number / 100 % 100, number % 100].map(i64::from);
-    let ([year, month, day], [hour, minute, second]) = (split(date), split(time));
+    let [year, month, day] = split(date);
+    let [hour, minute, second] = split(time);
     // The years of this calculation start in March, so that a leap day is the last day.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let leap_days = year / 4 - year / 100 + year / 400;

@@ -41,7 +41,8 @@ pub(crate) struct PullOutput<'a> {
 impl Inbox {
     pub(crate) async fn open<'a>(&'a self, connection: &'a Connection) -> Result<PullOutput<'a>> {
         let name = self.name.get_or_try_init(|| Box::pin(subscribe(connection))).await?;
-        let (token, (sender, messages)) = (connection.next_id(), mpsc::unbounded_channel());
+        let token = connection.next_id();
+        let (sender, messages) = mpsc::unbounded_channel();
         let subject = Subject::from_canonical(format!("_INBOX/{name}/{token}").into());
         let subject = subject.map_err(|_| Error::internal())?;
         lock(&self.pulls).insert(token, OpenPull { sender, is_accepted: false });

@@ -60,7 +60,8 @@ impl Receipt {
     pub(crate) fn parse(handle: &str, unix_ms: i64) -> Result<Self> {
         let parse = || {
             let mut parts = handle.splitn(3, '-');
-            let (queue, offset) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+            let queue = parts.next()?.parse().ok()?;
+            let offset = parts.next()?.parse().ok()?;
             Some(Self { queue, offset, expires_ms: parts.next()?.parse().ok()? })
         };
         Self::check(parse(), unix_ms)
@@ -267,7 +268,8 @@ async fn take(
     queue: u32,
     wait: Duration,
 ) -> Result<(Vec<Popped>, bool)> {
-    let (topic, name) = (&*group.topic, consumer(&group.name, &group.topic, queue));
+    let topic = &*group.topic;
+    let name = consumer(&group.name, &group.topic, queue);
     let mut output = client.inbox.open(client).await?;
     let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).ok().filter(|ms| *ms > 0);
     let request = PullRequest {
@@ -282,7 +284,9 @@ async fn take(
     accepted.map_err(|error| failed(client, &group.name, topic, &error))?;
     output.set_accepted();
     let mut until = client.now().instant + wait + END_GRACE;
-    let (mut found, mut exhausted, mut has_skipped) = (Vec::new(), Vec::new(), false);
+    let mut found = Vec::new();
+    let mut exhausted = Vec::new();
+    let mut has_skipped = false;
     let settle =
         |offset, outcome| client.send_oneway(settle_request(name.clone(), offset, outcome, false));
     let mut is_next_too_large = false;
@@ -292,7 +296,8 @@ async fn take(
         is_next_too_large =
             matches!(event, Some(ConsumerOutput::PullEnded { reason: PullEnd::TooLarge, .. }));
         let Some(ConsumerOutput::Record(record)) = event else { break };
-        let (now, offset) = (client.now(), record.offset);
+        let now = client.now();
+        let offset = record.offset;
         until = until.min(now.instant + END_GRACE);
         let stored = StoredMessage::of(&topic.stream, queue, offset, &message.record);
         if !pop.filter.matches(&stored.message) {
@@ -311,8 +316,8 @@ async fn take(
             }
             let expires_ms =
                 pop.invisible_ms.map_or(0, |ms| now.unix_ms.saturating_add_unsigned(ms));
-            let (receipt, _charge) =
-                (Receipt { queue, offset, expires_ms }, client.charge(message.memory()));
+            let receipt = Receipt { queue, offset, expires_ms };
+            let _charge = client.charge(message.memory());
             found.push(Popped { stored, attempt: record.deliveries, receipt, _charge });
         }
     }

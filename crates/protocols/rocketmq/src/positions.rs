@@ -66,7 +66,8 @@ impl<B: Broker> GroupQueue<'_, B> {
     }
 
     fn failed(&self, error: &RequestError) -> Error {
-        let (group, topic) = (self.group, &self.topic.name);
+        let group = self.group;
+        let topic = &self.topic.name;
         Error::rejected(
             format_args!("access the position of group {group} in topic {topic}"),
             error,

@@ -172,8 +172,8 @@ pub(crate) fn write_request(
     messages: Vec<Message>,
     checkpoint: Option<Checkpoint>,
 ) -> Result<Call<Written>> {
-    let (to, partition) =
-        (address(topic)?, PartitionRef { stream: topic.stream_ref(), partition: queue });
+    let to = address(topic)?;
+    let partition = PartitionRef { stream: topic.stream_ref(), partition: queue };
     let records =
         messages.into_iter().map(|message| NewRecord::new(to.clone(), message.into_record()));
     let target = WriteTarget::Publish(Some(partition));
@@ -202,7 +202,8 @@ pub(crate) async fn dead_letter(
 ) -> Result<()> {
     let topic = topic::open(client, &[DEAD_LETTER_PREFIX, group].concat(), Some(1)).await?;
     message.system.original_topic.get_or_insert_with(|| from.to_owned());
-    (message.system.deliver_at_ms, message.system.delay_level) = (None, None);
+    message.system.deliver_at_ms = None;
+    message.system.delay_level = None;
     let id = message.id.clone();
     send(client, &topic, message).await?;
     client.shared.count(Counter::DeadLettered);

@@ -86,7 +86,8 @@ pub(crate) async fn tail(
             });
         }
     }
-    let (number, filter) = (connection.next_subscription(), Filter::everything(WildcardScope::All));
+    let number = connection.next_subscription();
+    let filter = Filter::everything(WildcardScope::All);
     let mut reader = Reader(connection, Some(number));
     let reply = connection
         .call(Call::tail(Tail {
@@ -150,7 +151,8 @@ pub(crate) async fn get(
     queue: u32,
     offset: u64,
 ) -> Result<StoredMessage> {
-    let (stream, selector) = (topic.stream_ref(), RecordSelector::Offset(offset));
+    let stream = topic.stream_ref();
+    let selector = RecordSelector::Offset(offset);
     let get =
         GetRecords { stream, partition: queue, selector, batch: None, max_bytes: 1, direct: false };
     let found = match client.call(Call::get_records(get)).await {

@@ -81,7 +81,8 @@ pub(crate) async fn join(
     rebalances: bool,
     details: Option<ClientDetails>,
 ) -> Result<()> {
-    let (group, id) = (group.to_owned(), id.to_owned());
+    let group = group.to_owned();
+    let id = id.to_owned();
     register(client, Registration::Member { group, client: id, rebalances }, details).await
 }
 

@@ -114,7 +114,8 @@ impl FrontEnd for Frames {
         mut tasks: usize,
     ) -> std::result::Result<bool, Close> {
         let client = &self.0.client;
-        let (limits, is_trusted) = (&client.peer.node.limits, client.is_trusted());
+        let limits = &client.peer.node.limits;
+        let is_trusted = client.is_trusted();
         let body_max = limits.max_message_bytes.min(if is_trusted {
             usize::MAX
         } else {
@@ -130,8 +131,8 @@ impl FrontEnd for Frames {
                 Ok(Some(request)) if request.flag & RESPONSE == 0 => {
                     let fields =
                         request.fields.iter().map(|(name, value)| 128 + name.len() + value.len());
-                    let (charge, caller) =
-                        (client.charge(request.body.len() + fields.sum::<usize>()), self.0.clone());
+                    let charge = client.charge(request.body.len() + fields.sum::<usize>());
+                    let caller = self.0.clone();
                     client.spawn(async move {
                         answer(&caller, request).await;
                         drop(charge);

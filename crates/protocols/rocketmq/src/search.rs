@@ -62,7 +62,8 @@ impl Search<'_> {
     /// A client derives the start of the time range from an id, so a search for an id reads forward
     /// and ends with the first match. The other searches read backward.
     pub(crate) async fn run(&self, client: &Client) -> Result<(Vec<StoredMessage>, bool)> {
-        let (mut found, deadline) = (Vec::new(), client.now().instant + SEARCH_TIME_MAX);
+        let mut found = Vec::new();
+        let deadline = client.now().instant + SEARCH_TIME_MAX;
         let ended = client.until(deadline, self.collect(client, &mut found)).await.transpose()?;
         Ok((found, ended.is_some()))
     }
@@ -129,7 +130,8 @@ impl Search<'_> {
         queue: u32,
         offsets: &Range<u64>,
     ) -> Result<Vec<FoundRecord>> {
-        let (all, from) = (Filter::everything(WildcardScope::All), offsets.start);
+        let all = Filter::everything(WildcardScope::All);
+        let from = offsets.start;
         let get = GetRecords {
             stream: self.topic.stream_ref(),
             partition: queue,

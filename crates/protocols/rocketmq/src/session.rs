@@ -53,7 +53,8 @@ pub(crate) struct TaskSession<F> {
 
 impl<F: FrontEnd> TaskSession<F> {
     pub(crate) fn new(client: Arc<Client>, front_end: F) -> Self {
-        let (opened, tasks) = (client.now().instant, FuturesUnordered::new());
+        let opened = client.now().instant;
+        let tasks = FuturesUnordered::new();
         Self { front_end, client, tasks, flag: Arc::default(), opened, last_input: opened }
     }
 

@@ -110,7 +110,8 @@ async fn forget(client: &Client, id: u64) {
 
 /// Reads a half message. Returns `None` if its transaction has ended.
 async fn read(client: &Client, id: u64, open: &Transaction) -> Result<Option<HalfMessage>> {
-    let (topic, queue) = (topic::open(client, &open.topic, None).await?, open.queue.queue);
+    let topic = topic::open(client, &open.topic, None).await?;
+    let queue = open.queue.queue;
     let partition = PartitionRef { stream: topic.stream_ref(), partition: queue };
     let reply = client
         .call(Call::read_checkpoint(ReadCheckpoint {
@@ -191,7 +192,8 @@ pub(crate) async fn check(
             return Some(half);
         }
         Ok(Some(half)) => {
-            let (message, topic) = (&half.stored.message.id, &open.topic);
+            let message = &half.stored.message.id;
+            let topic = &open.topic;
             tracing::warn!(
                 "discarding transactional message {message:?} of topic {topic} after {CHECKS_MAX} checks without an outcome"
             );

@@ -33,7 +33,8 @@ pub(crate) async fn any_available(
     client: &Arc<Client>,
     consumers: Vec<ConsumerName>,
 ) -> Option<u32> {
-    let (mut waits, mut is_complete) = (Vec::new(), true);
+    let mut waits = Vec::new();
+    let mut is_complete = true;
     for consumer in consumers {
         let queue = consumer.partition;
         match join(client, consumer) {
@@ -62,7 +63,8 @@ fn join(client: &Arc<Client>, consumer: ConsumerName) -> Option<watch::Receiver<
     if waits.len() >= WAITS_MAX || waits.contains_key(&consumer) {
         return waits.get(&consumer).cloned();
     }
-    let ((sender, wait), own) = (watch::channel(()), client.clone());
+    let (sender, wait) = watch::channel(());
+    let own = client.clone();
     waits.insert(consumer.clone(), wait.clone());
     client.spawn(async move {
         let request =

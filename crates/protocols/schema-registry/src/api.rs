@@ -218,7 +218,8 @@ impl<'a> Api<'a> {
     /// Applies `offset` and `limit`. A negative limit is no limit.
     fn page<T>(&self, all: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
         let number = |name| self.parameter(name).and_then(|value| value.parse::<usize>().ok());
-        let (offset, limit) = (number("offset").unwrap_or(0), number("limit"));
+        let offset = number("offset").unwrap_or(0);
+        let limit = number("limit");
         all.into_iter().skip(offset).take(limit.unwrap_or(usize::MAX))
     }
 
@@ -281,7 +282,8 @@ impl<'a> Api<'a> {
     }
 
     fn list_subjects(&self) -> Result<Outcome> {
-        let (deleted, only_deleted) = (self.flag("deleted"), self.flag("deletedOnly"));
+        let deleted = self.flag("deleted");
+        let only_deleted = self.flag("deletedOnly");
         let all = self.subjects(if self.context.is_empty() { ALL_CONTEXTS } else { "" });
         let listed = all.filter(|(_, subject)| match subject.list(false).next() {
             Some(_) => !only_deleted,
@@ -376,13 +378,14 @@ impl<'a> Api<'a> {
     }
 
     fn list_schemas(&self) -> Result<Outcome> {
-        let (deleted, count) =
-            (self.flag("deleted"), if self.flag("latestOnly") { 1 } else { usize::MAX });
+        let deleted = self.flag("deleted");
+        let count = if self.flag("latestOnly") { 1 } else { usize::MAX };
         let all = self.subjects("").flat_map(|(name, subject)| {
             let skipped = subject.list(deleted).count().saturating_sub(count);
             subject.list(deleted).skip(skipped).map(move |(number, it)| (name, number, it))
         });
-        let (mut listed, mut bytes) = (Vec::new(), 0);
+        let mut listed = Vec::new();
+        let mut bytes = 0;
         for (name, number, version) in self.page(all) {
             listed.push(self.describe(version, Some((name, number)))?);
             bytes += listed.last().map_or(0, |item| item.to_string().len());
@@ -483,8 +486,9 @@ impl<'a> Api<'a> {
             let reference = Reference { subject, version: number.into(), ..reference };
             references.push((reference, version.key()));
         }
-        let (format, metadata, rule_set) =
-            (body.schema_type.unwrap_or_default(), body.metadata, body.rule_set);
+        let format = body.schema_type.unwrap_or_default();
+        let metadata = body.metadata;
+        let rule_set = body.rule_set;
         let definition = Definition {
             format,
             text: body.schema,
@@ -504,7 +508,8 @@ impl<'a> Api<'a> {
 
     /// Returns the version of a subject that is closest to a definition, among those that equal it.
     fn find(&self, name: &str, new: &Definition, deleted: bool) -> Result<Option<(u32, Version)>> {
-        let (normalize, mut equal) = (self.normalizes(name), BTreeMap::new());
+        let normalize = self.normalizes(name);
+        let mut equal = BTreeMap::new();
         for (number, version) in
             self.state.subjects.get(name).iter().flat_map(|it| it.list(deleted))
         {
@@ -553,7 +558,8 @@ impl<'a> Api<'a> {
         let source = |definition: &Definition| {
             self.state.source(definition).map_err(ApiError::invalid_schema)
         };
-        let (mut versions, mut bytes) = (Vec::new(), 0);
+        let mut versions = Vec::new();
+        let mut bytes = 0;
         for &(number, version) in compared {
             let old = source(self.definition(version)?)?;
             bytes += old.bytes();
@@ -566,11 +572,13 @@ impl<'a> Api<'a> {
             }
             versions.push((number, old));
         }
-        let (level, normalize) = (self.state.level(name).to_owned(), self.normalizes(name));
+        let level = self.state.level(name).to_owned();
+        let normalize = self.normalizes(name);
         let is_import = self.flag("import");
         let job = AnalysisJob { schema: source(new)?, is_import, normalize, level, versions };
         let analysis = (self.analyzer)(job)?;
-        (new.canonical, new.forms) = (analysis.canonical, Some(analysis.forms));
+        new.canonical = analysis.canonical;
+        new.forms = Some(analysis.forms);
         new.estimate_memory(analysis.validator_bytes);
         Ok(analysis.incompatibility)
     }
@@ -692,7 +700,9 @@ impl<'a> Api<'a> {
         new: &Definition,
         wanted_id: Option<u32>,
     ) -> Result<(Version, Vec<Row>)> {
-        let (state, context, normalize) = (self.state, context_of(name), self.normalizes(name));
+        let state = self.state;
+        let context = context_of(name);
+        let normalize = self.normalizes(name);
         let version = |id, key| {
             let key = (key != id).then_some(key);
             Version { id, key, is_deleted: false, is_confined: false }
@@ -767,8 +777,8 @@ impl<'a> Api<'a> {
 
     /// Deletes one version or all. A permanent deletion must follow a soft one.
     fn delete(&self, name: &str, version: Option<&str>) -> Result<Outcome> {
-        let (mut subject, is_permanent) =
-            (self.editable(Action::Delete, name)?, self.flag("permanent"));
+        let mut subject = self.editable(Action::Delete, name)?;
+        let is_permanent = self.flag("permanent");
         let mut chosen: Vec<(u32, Version)> = match version {
             Some(version) => {
                 vec![self.version(name, version, is_permanent || version != "latest")?]
@@ -813,7 +823,9 @@ impl<'a> Api<'a> {
             }
         }
         if subject.list(false).next().is_none() {
-            (subject.compatibility, subject.mode, subject.normalize) = (None, None, None);
+            subject.compatibility = None;
+            subject.mode = None;
+            subject.normalize = None;
         }
         rows.push(subject.row(name));
         let numbers: Vec<u32> = chosen.iter().map(|(number, _)| *number).collect();
@@ -854,7 +866,10 @@ impl<'a> Api<'a> {
         match (method, is_mode) {
             ("PUT", _) => current = change_setting(&mut subject, is_mode, self.request.body)?,
             (_, true) => subject.mode = None,
-            (_, false) => (subject.compatibility, subject.normalize) = (None, None),
+            (_, false) => {
+                subject.compatibility = None;
+                subject.normalize = None;
+            }
         }
         self.write(name, Operation::AlterSchema, &[subject.row(name)], &current)
     }
@@ -876,7 +891,8 @@ fn change_setting(subject: &mut Subject, is_mode: bool, body: &[u8]) -> Result<V
     for (name, value) in &mut given {
         let word = value.as_str().unwrap_or_default().to_ascii_uppercase();
         if name == field && allowed.contains(&word.as_str()) {
-            (*value, *target) = (word.as_str().into(), Some(word));
+            *value = word.as_str().into();
+            *target = Some(word);
         } else if name == "normalize" && !is_mode && value.is_boolean() {
             subject.normalize = value.as_bool();
         } else {

@@ -249,7 +249,9 @@ fn normalize(value: &mut Value, namespace: &str, declared: &BTreeSet<&str>) {
 impl AvroSchema {
     /// Builds the types of a registered schema in linear time, without the library.
     pub(crate) fn build(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
-        let (mut builder, mut root, mut memory) = (Builder::default(), Type::Union(Vec::new()), 0);
+        let mut builder = Builder::default();
+        let mut root = Type::Union(Vec::new());
+        let mut memory = 0;
         for text in imports.iter().map(|(_, text)| *text).chain([text]) {
             root = builder.build(&parse_json(text)?, "")?;
             // Each type, name and symbol has a string in the text.
@@ -263,7 +265,8 @@ impl AvroSchema {
         imports: &[(&str, &str)],
         checks_defaults: bool,
     ) -> Result<Self, String> {
-        let (schema, mut fields) = (Self::build(text, imports)?, Vec::new());
+        let schema = Self::build(text, imports)?;
+        let mut fields = Vec::new();
         for text in imports.iter().map(|(_, text)| *text).chain([text]) {
             let mut value = parse_json(text)?;
             simplify(&mut value, checks_defaults);
@@ -288,7 +291,8 @@ impl AvroSchema {
 
     /// Checks that the writer's schema resolves to this one ("Schema Resolution").
     pub(crate) fn can_read(&self, writer: &Self) -> Result<(), String> {
-        let (assumed, steps) = (BTreeSet::new(), Steps::for_comparison());
+        let assumed = BTreeSet::new();
+        let steps = Steps::for_comparison();
         Resolution { reader: self, writer, assumed, steps }.check(&self.root, &writer.root, 0)
     }
 
@@ -357,8 +361,8 @@ impl Resolution<'_> {
     }
 
     fn check_named(&mut self, to: usize, from: usize, depth: usize) -> Result<(), String> {
-        let ((names, reader), (written, writer)) =
-            (&self.reader.named[to], &self.writer.named[from]);
+        let (names, reader) = &self.reader.named[to];
+        let (written, writer) = &self.writer.named[from];
         self.steps.take(names.len(), depth)?;
         if split_name(&names[0]).1 != split_name(&written[0]).1 && !names.contains(&written[0]) {
             return Err(format!("the type {} was renamed to {}", written[0], names[0]));

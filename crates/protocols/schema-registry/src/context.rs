@@ -23,7 +23,8 @@ pub(crate) fn context_of(name: &str) -> &str {
 pub(crate) fn qualify(context: &str, name: &str) -> String {
     // A result that began with this prefix would hide the subject that follows it.
     let rest = name.trim_start_matches(DEFAULT_CONTEXT);
-    let (context, name) = (if rest == name { context } else { "" }, rest);
+    let context = if rest == name { context } else { "" };
+    let name = rest;
     match name.strip_prefix(":.").map(|rest| rest.split_once(':').unwrap_or((rest, ""))) {
         Some(("", subject)) => subject.to_owned(),
         Some((own, subject)) => format!(":.{own}:{subject}"),

@@ -215,7 +215,8 @@ impl Parsed {
 
     /// Checks a payload, and returns its JSON form.
     fn to_json(&self, payload: &[u8], is_framed: bool) -> Result<String, String> {
-        let (steps, mut json) = (&mut Steps::for_payload(payload.len()), String::new());
+        let steps = &mut Steps::for_payload(payload.len());
+        let mut json = String::new();
         match self {
             Self::Avro(schema) => schema.read(payload, steps, Some(&mut json)).map(|()| json),
             Self::Json(schema) => schema.read(payload, steps).map(|value| value.to_string()),

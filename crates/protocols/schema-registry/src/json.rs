@@ -181,7 +181,8 @@ impl JsonSchema {
         compiler.set_default_draft(boon::Draft::V7);
         let mut rewriter =
             Rewriter { imports, own: (0, String::new()), automata_bytes: Ok(0), weight: 0 };
-        let (mut documents, mut memory) = (Vec::new(), 0);
+        let mut documents = Vec::new();
+        let mut memory = 0;
         for (index, text) in imports.iter().map(|(_, text)| *text).chain([text]).enumerate() {
             let mut document = parse_json(text)?;
             let id = document["$id"].as_str().unwrap_or_default().trim_end_matches('#');
@@ -199,13 +200,15 @@ impl JsonSchema {
             Ok(bytes) => memory += MATCHING_THREADS * bytes + rewriter.weight.min(WEIGHT_MAX),
             Err(reason) => return Ok(Self { documents, compiled: Err(reason), memory }),
         }
-        let (root, silent) = (format!("{BASE}{}", imports.len()), format!("{BASE}silent"));
+        let root = format!("{BASE}{}", imports.len());
+        let silent = format!("{BASE}silent");
         let negated = serde_json::json!({ "not": { "not": { "$ref": root } } });
         compiler.add_resource(&silent, negated).map_err(|error| error.to_string())?;
         let mut schemas = boon::Schemas::new();
         let mut compile =
             |address| compiler.compile(address, &mut schemas).map_err(|error| format!("{error:#}"));
-        let (root, silent) = (compile(&root)?, compile(&silent)?);
+        let root = compile(&root)?;
+        let silent = compile(&silent)?;
         Ok(Self { documents, compiled: Ok(Compiled { schemas, root, silent }), memory })
     }
 

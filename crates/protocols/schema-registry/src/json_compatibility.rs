@@ -32,7 +32,8 @@ type Verdict = Result<(), String>;
 
 /// Checks that `reader` is compatible with the documents of `writer`.
 pub(crate) fn check(reader: &JsonSchema, writer: &JsonSchema) -> Verdict {
-    let (assumed, steps) = (HashSet::new(), Steps::for_comparison());
+    let assumed = HashSet::new();
+    let steps = Steps::for_comparison();
     let mut comparison = Comparison { assumed, patterns: HashMap::new(), steps };
     let verdict = comparison.schemas(Subschema::root(reader), Subschema::root(writer), 0);
     // A comparison that has run out of steps must not blame an alternative.
@@ -100,7 +101,8 @@ impl<'a> Subschema<'a> {
     }
 
     fn split(self) -> Result<Part<'a>, String> {
-        let (value, mut parts) = (self.value, Vec::new());
+        let value = self.value;
+        let mut parts = Vec::new();
         if *value == false {
             return Ok(Part::Nothing);
         }
@@ -260,7 +262,8 @@ impl<'a> Comparison<'a> {
         writer: Subschema<'a>,
         depth: usize,
     ) -> Verdict {
-        let (new, old) = (reader.value, writer.value);
+        let new = reader.value;
+        let old = writer.value;
         match kind {
             "integer" | "number" => check_numbers(new, old),
             "string" => {
@@ -327,12 +330,15 @@ impl<'a> Comparison<'a> {
         writer: Subschema<'a>,
         depth: usize,
     ) -> Verdict {
-        let (new, old) = (reader.value, writer.value);
-        let (required, was_required) = (strings(&new["required"]), strings(&old["required"]));
+        let new = reader.value;
+        let old = writer.value;
+        let required = strings(&new["required"]);
+        let was_required = strings(&old["required"]);
         self.steps.take(required.len() + was_required.len(), depth)?;
         let declared = members(&new["properties"]).chain(members(&old["properties"]));
         for name in declared.map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>() {
-            let (to, from) = (self.property(reader, name)?, self.property(writer, name)?);
+            let to = self.property(reader, name)?;
+            let from = self.property(writer, name)?;
             self.schemas(to, from, depth).map_err(|reason| format!("property {name}: {reason}"))?;
             let is_new = required.contains(name)
                 && !was_required.contains(name)
@@ -465,8 +471,8 @@ mod tests {
 
     #[test]
     fn json_tuples_and_dependencies_are_compared_entry_by_entry() {
-        let (flag, draft) =
-            (json!({ "type": "boolean" }), "https://json-schema.org/draft/2020-12/schema");
+        let flag = json!({ "type": "boolean" });
+        let draft = "https://json-schema.org/draft/2020-12/schema";
         assert_widened([
             (json!({ "items": [flag, flag, flag] }), json!({ "items": [flag] })),
             (

@@ -22,7 +22,8 @@ const CASE_FOLDING_COST: usize = 200_000;
 
 /// Spells out the escapes that cover only ASCII in ECMA 262, but all of Unicode in the matcher.
 pub(crate) fn with_ascii_escapes(pattern: &str) -> String {
-    let (mut out, mut letters) = (String::new(), pattern.chars());
+    let mut out = String::new();
+    let mut letters = pattern.chars();
     while let Some(letter) = letters.next() {
         match if letter == '\\' { letters.next() } else { None } {
             None => out.push(letter),
@@ -89,7 +90,8 @@ pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
 fn dfa_bytes(nfa: NFA, limit: usize) -> Option<usize> {
     // Building a state takes time for each class of bytes, so many classes count more.
     let weight = nfa.byte_classes().alphabet_len().div_ceil(64);
-    let (nfa_bytes, is_reverse) = (nfa.memory_usage(), nfa.is_reverse());
+    let nfa_bytes = nfa.memory_usage();
+    let is_reverse = nfa.is_reverse();
     let config = DFA::config()
         .match_kind(if is_reverse { MatchKind::All } else { MatchKind::LeftmostFirst })
         .cache_capacity(limit.checked_sub(nfa_bytes)? / weight)
@@ -98,7 +100,8 @@ fn dfa_bytes(nfa: NFA, limit: usize) -> Option<usize> {
     let mut cache = dfa.create_cache();
     let anchored = if is_reverse { Anchored::Yes } else { Anchored::No };
     let first = dfa.start_state(&mut cache, &start::Config::new().anchored(anchored)).ok()?;
-    let (mut seen, mut open) = (BTreeSet::from([first]), vec![first]);
+    let mut seen = BTreeSet::from([first]);
+    let mut open = vec![first];
     while let Some(state) = open.pop() {
         for byte in dfa.byte_classes().representatives(..).filter_map(|unit| unit.as_u8()) {
             let next = dfa.next_state(&mut cache, state, byte).ok()?;

@@ -103,7 +103,8 @@ impl PayloadSchema {
         }
         match definition.validator.get().ok_or_else(missing)?.as_ref()? {
             Validator::Avro(schema) => {
-                let (steps, mut json) = (&mut Steps::for_payload(data.len()), String::new());
+                let steps = &mut Steps::for_payload(data.len());
+                let mut json = String::new();
                 schema.read(data, steps, Some(&mut json)).map_err(invalid)?;
                 Ok(json.into_bytes().into())
             }

@@ -24,7 +24,9 @@ pub(crate) struct ProtobufSchema {
 
 /// Limits the nesting of brackets and of dotted names, because option values are parsed recursively.
 fn check_nesting(text: &str) -> Result<(), String> {
-    let (mut bytes, mut depth, mut dots) = (text.bytes().peekable(), 0_usize, 0);
+    let mut bytes = text.bytes().peekable();
+    let mut depth = 0_usize;
+    let mut dots = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' | b'\'' => {

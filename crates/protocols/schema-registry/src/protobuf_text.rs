@@ -39,7 +39,8 @@ struct Field {
 
 impl Field {
     fn of(field: &FieldDescriptor) -> Self {
-        let (proto, kind) = (field.field_descriptor_proto().clone(), field.kind());
+        let proto = field.field_descriptor_proto().clone();
+        let kind = field.kind();
         let is_entry = |message: &MessageDescriptor| {
             field.is_map()
                 && message.parent_message().as_ref() == Some(field.parent_message())
@@ -51,7 +52,8 @@ impl Field {
     }
 
     fn of_extension(field: &ExtensionDescriptor) -> Self {
-        let (proto, kind) = (field.field_descriptor_proto().clone(), field.kind());
+        let proto = field.field_descriptor_proto().clone();
+        let kind = field.kind();
         let implied = kind.as_message().filter(|_| field.is_group()).cloned();
         Self { proto, kind, options: field.options(), default: field.default_value(), implied }
     }
@@ -246,7 +248,8 @@ impl Printer<'_> {
     }
 
     fn print_file(&mut self) -> Result {
-        let (file, proto) = (self.file, self.file.file_descriptor_proto());
+        let file = self.file;
+        let proto = self.file.file_descriptor_proto();
         let version = if file.syntax() == Syntax::Proto3 { 3 } else { 2 };
         self.line(&format!("syntax = \"proto{version}\";"))?;
         if !file.package_name().is_empty() {
@@ -332,7 +335,9 @@ impl Printer<'_> {
 
     fn print_field(&mut self, field: &Field, is_in_oneof: bool) -> Result {
         let Field { proto, kind, options, default, implied } = field;
-        let (name, number, mut first) = (identifier(proto.name())?, proto.number(), Vec::new());
+        let name = identifier(proto.name())?;
+        let number = proto.number();
+        let mut first = Vec::new();
         if proto.default_value.is_some() {
             first.push(format!("default = {}", literal(default, kind)?));
         }
@@ -523,7 +528,8 @@ service Orders {
     #[test]
     fn protobuf_normalization_keeps_the_positions_of_messages() {
         let normalized = |body: &str| print(&format!("message M {{ {body} }}"), true);
-        let (a, b) = ("map<bool, bool> a = 1;", "map<bool, bool> b = 2;");
+        let a = "map<bool, bool> a = 1;";
+        let b = "map<bool, bool> b = 2;";
         let between = normalized(&format!("{b} message N {{}} {a}"));
         assert_eq!(between, normalized(&format!("{a} message N {{}} {b}")));
         assert_ne!(between, normalized(&format!("message N {{}} {a} {b}")));

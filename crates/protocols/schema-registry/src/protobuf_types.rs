@@ -88,7 +88,8 @@ impl MessageTypes {
             builder.declare(scope, &file.message_type);
         }
         let top = root.message_type.iter().map(|message| builder.index(message)).collect();
-        let (mut all, mut memory) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut memory = 0;
         while let Some(&message) = builder.used.get(all.len()) {
             let names: usize = message.field.iter().map(|field| field.name().len() + 16).sum();
             let built = builder.build(message)?;
@@ -139,9 +140,11 @@ impl<'a> Builder<'a> {
     }
 
     fn build(&mut self, message: &'a DescriptorProto) -> Result<MessageType, String> {
-        let (mut fields, mut required) = (Vec::with_capacity(message.field.len()), Vec::new());
+        let mut fields = Vec::with_capacity(message.field.len());
+        let mut required = Vec::new();
         for field in &message.field {
-            let (number, kind) = (field.number().cast_unsigned(), field.r#type());
+            let number = field.number().cast_unsigned();
+            let kind = field.r#type();
             let is_message = matches!(kind, Type::Message | Type::Group);
             let message = is_message.then(|| self.resolve(field.type_name())).transpose()?;
             let is_repeated = field.label() == Label::Repeated;

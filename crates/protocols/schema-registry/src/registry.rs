@@ -78,8 +78,10 @@ impl Registry {
         payloads: &[Option<Bytes>],
         can_read: impl Fn(&str) -> bool,
     ) -> Option<DecodeJob> {
-        let (state, required) = (self.snapshot(), required.filter(|subject| can_read(subject)));
-        let (mut by_schema, mut room) = (BTreeMap::<_, Vec<_>>::new(), JOB_PAYLOAD_BYTES_MAX);
+        let state = self.snapshot();
+        let required = required.filter(|subject| can_read(subject));
+        let mut by_schema = BTreeMap::<_, Vec<_>>::new();
+        let mut room = JOB_PAYLOAD_BYTES_MAX;
         let ids = payloads.iter().filter_map(|payload| Some(split_frame(payload.as_deref()?)?.0));
         let subjects = subjects_by_id(&state, &ids.collect(), stream, required, &can_read);
         for (index, payload) in payloads.iter().enumerate() {
@@ -207,7 +209,8 @@ pub(crate) fn write_request(
     rows: &[Row],
 ) -> CoordinatorCommand {
     let command = serde_json::to_vec(&(state.revision, rows)).unwrap_or_default().into();
-    let (coordinator, key) = (MODULE.into(), Bytes::copy_from_slice(subject.as_bytes()));
+    let coordinator = MODULE.into();
+    let key = Bytes::copy_from_slice(subject.as_bytes());
     CoordinatorCommand { coordinator, key, operation, command }
 }
 
@@ -247,7 +250,8 @@ impl Coordinator for RegistryCoordinator {
     }
 
     fn restore(&mut self, key: &[u8], value: &[u8]) {
-        let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
+        let key = String::from_utf8_lossy(key);
+        let value = String::from_utf8_lossy(value);
         self.registry.update(|state| state.apply(&key, Some(&value)));
         self.memory_bytes = self.registry.snapshot().memory;
     }
@@ -285,7 +289,8 @@ impl Coordinator for RegistryCoordinator {
 
     /// Sets a row. A data shard keeps its copy of the schemas current in this way.
     fn revert(&mut self, _: Now, key: &[u8], stored: Option<&[u8]>) {
-        let (key, value) = (String::from_utf8_lossy(key), stored.map(String::from_utf8_lossy));
+        let key = String::from_utf8_lossy(key);
+        let value = stored.map(String::from_utf8_lossy);
         self.registry.update(|state| state.apply(&key, value.as_deref()));
         self.memory_bytes = self.registry.snapshot().memory;
     }

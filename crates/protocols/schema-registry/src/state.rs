@@ -73,7 +73,8 @@ impl Definition {
     /// Returns `true` if both have the same format, references and data contract. The order of the
     /// references counts unless `normalize` is `true`.
     fn is_comparable(&self, other: &Self, normalize: bool) -> bool {
-        let (own, others) = (&self.references, &other.references);
+        let own = &self.references;
+        let others = &other.references;
         (self.format, &self.metadata, &self.rule_set)
             == (other.format, &other.metadata, &other.rule_set)
             && (own == others

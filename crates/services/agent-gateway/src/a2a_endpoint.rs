@@ -61,7 +61,8 @@ pub(crate) async fn call(
         Ok(found) => found,
         Err(error) => return failed(request.id, error),
     };
-    let (agents, caller) = (&session.tenant.agents, &session.caller);
+    let agents = &session.tenant.agents;
+    let caller = &session.caller;
     let outcome = Call { agents, caller, agent, version, headers }.execute(method, &request).await;
     let is_streaming = matches!(method, Method::SendStreaming | Method::Subscribe);
     Answer { id: request.id, outcome, expects_events: is_streaming && version == Version::V03 }
@@ -161,8 +162,8 @@ impl Call<'_> {
 
     /// Starts or continues a task. A repeated message gets the task that has taken it.
     async fn send(&self, params: SendParams, is_streaming: bool) -> Result<Outcome> {
-        let (message, metadata) =
-            (params.message.validated()?, params.metadata.unwrap_or_default());
+        let message = params.message.validated()?;
+        let metadata = params.metadata.unwrap_or_default();
         let mut configuration = params.configuration.unwrap_or_default();
         let push = configuration.task_push_notification_config.take();
         let webhook = push.map(|config| self.webhook(config)).transpose()?;
@@ -273,7 +274,8 @@ impl Call<'_> {
 
     async fn configure_push(&self, method: Method, request: &Request) -> Result<RawJson> {
         self.require_push()?;
-        let (version, webhooks) = (self.version, self.agents.webhooks());
+        let version = self.version;
+        let webhooks = self.agents.webhooks();
         let params: PushParams = request.params()?;
         let (task_id, id) = match version {
             Version::V1 => (params.task_id, params.id),

@@ -81,7 +81,8 @@ impl Gateway {
             let charged =
                 request.try_add(REQUEST_OVERHEAD + model::json_memory::parsed_bytes(body));
             charged.map_err(Rejection::OutOfMemory)?;
-            let (response, admin) = (ResponseCharge::new(&session.caller), session.admin.clone());
+            let response = ResponseCharge::new(&session.caller);
+            let admin = session.admin.clone();
             Ok(Admission {
                 _call: call,
                 request,

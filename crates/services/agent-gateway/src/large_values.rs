@@ -36,10 +36,12 @@ impl Position {
             _ if self.is_escaped => self.is_escaped = false,
             (true, b'\\') => self.is_escaped = true,
             (false, b'"' | b'[' | b'{') => {
-                (self.depth, self.in_string) = (self.depth + 1, byte == b'"')
+                self.depth += 1;
+                self.in_string = byte == b'"';
             }
             (true, b'"') | (false, b']' | b'}') => {
-                (self.depth, self.in_string) = (self.depth.saturating_sub(1), false);
+                self.depth = self.depth.saturating_sub(1);
+                self.in_string = false;
             }
             _ => {}
         }
@@ -97,7 +99,8 @@ impl RequestBody {
                 self.open = self.value_at(byte);
                 continue;
             };
-            let (has_ended, length) = (self.position.depth < *depth, self.json.len() - *start);
+            let has_ended = self.position.depth < *depth;
+            let length = self.json.len() - *start;
             if has_ended || length >= CHUNK_BYTES {
                 let is_large = self.json.len() > INLINE_BYTES_MAX && length > SMALL_BYTES_MAX;
                 if is_large || !stored.chunks.is_empty() {
@@ -178,7 +181,8 @@ impl ValueReader {
 
     /// Inserts the values that the caller can read into a whole JSON value or event.
     pub(crate) fn expand(&self, json: &Bytes) -> Parts {
-        let (mut replaced, mut end) = (Vec::new(), 0);
+        let mut replaced = Vec::new();
+        let mut end = 0;
         for (found, reference) in Reference::find_all(json) {
             if let Some((range, is_quoted)) = replaced_range(json, found, reference.content)
                 && range.start >= end
@@ -241,7 +245,8 @@ fn replaced_range(
     found: Range<usize>,
     content: Content,
 ) -> Option<(Range<usize>, bool)> {
-    let (before, after) = (&json[..found.start], &json[found.end..]);
+    let before = &json[..found.start];
+    let after = &json[found.end..];
     let is_quoted = before.ends_with(b"\\\"") && after.starts_with(b"\\\"");
     if content == Content::Text {
         return Some((found, is_quoted));

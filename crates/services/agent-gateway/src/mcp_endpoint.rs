@@ -64,7 +64,8 @@ impl Handler {
         stats: Arc<Stats>,
         version: &'static str,
     ) -> Self {
-        let (call, result) = (Call::default(), ExactResult::default());
+        let call = Call::default();
+        let result = ExactResult::default();
         Self { session, tools, memory, stats, version, call, result }
     }
 
@@ -85,7 +86,8 @@ impl Handler {
             .with_legacy_session_mode(false)
             .with_json_response(true)
             .with_sse_keep_alive(Some(heartbeat::INTERVAL));
-        let (sessions, result) = (Arc::new(NeverSessionManager::default()), self.result.clone());
+        let sessions = Arc::new(NeverSessionManager::default());
+        let result = self.result.clone();
         let service = StreamableHttpService::new(move || Ok(self.clone()), sessions, config);
         let request = Request::from_parts(head, Body::from(body));
         let response = async move {
@@ -149,14 +151,16 @@ impl ServerHandler for Handler {
         }
         let (kind, result) = self.run_tool(&context).await;
         let result = result.inspect_err(|_| self.stats.count(kind, false))?;
-        let (mut json, mut is_ok) = (RawJson::of(&result), !result.is_error());
+        let mut json = RawJson::of(&result);
+        let mut is_ok = !result.is_error();
         if matches!(kind, Counted::BuiltinTool) && !(is_ok && builtin::returns_tasks(&request.name))
         {
             json = escape_references(&json);
         }
         if let Err(error) = self.memory.reserve_for(&json) {
             let message = format!("the tool has run, but its result is omitted: {error}");
-            (json, is_ok) = (RawJson::of(&ToolResult::error(&message)), false);
+            json = RawJson::of(&ToolResult::error(&message));
+            is_ok = false;
         }
         self.stats.count(kind, is_ok);
         self.result.set(json.fields().unwrap_or_default());

@@ -57,7 +57,8 @@ impl<'a> AmqpSink<'a> {
     fn properties(&self, record: &Record) -> Properties {
         let message = Message::new(Address::Queue(bytes::Bytes::new()), record.clone(), None);
         let original = ::amqp::to_properties(&message, now_ms());
-        let (view, mut headers) = (original.view(), TableWriter::new());
+        let view = original.view();
+        let mut headers = TableWriter::new();
         let own = view.headers.into_iter().flatten();
         own.filter(|(name, _)| *name != hops::HEADER.as_bytes())
             .for_each(|(name, value)| headers.push(name, value));
@@ -71,7 +72,8 @@ impl<'a> AmqpSink<'a> {
     }
 
     async fn publish_all(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let (mut unconfirmed, mut rejections) = (BTreeSet::new(), Vec::new());
+        let mut unconfirmed = BTreeSet::new();
+        let mut rejections = Vec::new();
         for (index, Outgoing { input, topic, .. }) in batch.iter().enumerate() {
             let properties = self.properties(&input.record);
             if properties.as_bytes().len() + HEADER_OVERHEAD > self.client.frame_max as usize {
@@ -79,7 +81,8 @@ impl<'a> AmqpSink<'a> {
                 rejections.push((index, Rejection::Invalid(reason)));
                 continue;
             }
-            let (exchange, routing_key) = (self.exchange.clone(), short(topic)?);
+            let exchange = self.exchange.clone();
+            let routing_key = short(topic)?;
             let publish = basic::Publish { exchange, routing_key, ..Default::default() };
             self.client.publish(publish, &properties, &input.record.payload());
             self.published += 1;
@@ -169,7 +172,8 @@ fn subject_of(routing_key: &[u8]) -> String {
 
 impl Source for AmqpSource<'_> {
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         if !std::mem::replace(&mut self.has_started, true) {
             return Ok(batch);
         }

@@ -111,7 +111,8 @@ impl Connector {
     }
 
     async fn run(&self, client: Arc<LocalClient>, is_paused: bool) -> Result<(), TaskError> {
-        let (definition, monitor) = (self.definition.clone(), self.monitor.clone());
+        let definition = self.definition.clone();
+        let monitor = self.monitor.clone();
         let memory = self.context.memory(&definition.tenant);
         let local = &mut ConnectorClient::open(definition, monitor, client).await?;
         let Definition { kind, remote, batch_size, .. } = &*self.definition;
@@ -154,7 +155,8 @@ impl Connector {
                 sink::run(local, reader, sink, memory).await
             }
             Kind::AmqpSource { from, to, queue } => {
-                let (id, queue) = (&local.client_id, queue.as_deref());
+                let id = &local.client_id;
+                let queue = queue.as_deref();
                 let source = AmqpSource::connect(remote, id, from, queue, *batch_size).await?;
                 source::run(local, to, source, memory).await
             }
@@ -175,8 +177,9 @@ async fn open_reader(
     local: &mut ConnectorClient,
     input: &Input,
 ) -> Result<StreamReader, TaskError> {
-    let (client, monitor, position) =
-        (local.client.clone(), local.monitor.clone(), local.position()?);
+    let client = local.client.clone();
+    let monitor = local.monitor.clone();
+    let position = local.position()?;
     let mut reader = StreamReader::open(client, monitor, input.clone(), position, false).await?;
     let commits = sink::stored_commits(local)?;
     local.save(&sink::Checkpoint { position: &reader.position(), commits }).await?;

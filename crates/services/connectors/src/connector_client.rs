@@ -70,7 +70,8 @@ impl ConnectorClient {
     /// commit fails.
     pub(crate) fn commit(&mut self, position: Bytes) -> Option<Commit<'_>> {
         let has_changed = self.stored.replace(position.clone()).as_ref() != Some(&position);
-        let (client, slot) = (&*self.system, &mut self.slot);
+        let client = &*self.system;
+        let slot = &mut self.slot;
         has_changed.then(|| Commit { client, slot, origin: None, records: Vec::new(), position })
     }
 

@@ -80,8 +80,9 @@ impl<'a> MqttSink<'a> {
         range: Range<usize>,
         rejections: &mut Rejections,
     ) -> Result<(), TaskError> {
-        let (remote, version, granted) =
-            (self.client.remote, self.client.version, &self.client.granted);
+        let remote = self.client.remote;
+        let version = self.client.version;
+        let granted = &self.client.granted;
         let has_acks = granted.maximum_qos.or(self.qos) != Some(Qos::AtMostOnce);
         let can_retain = granted.retain_available != Some(false);
         let bytes_max = granted.maximum_packet_size.map_or(256 << 20, |max| max.get() as usize);
@@ -169,13 +170,16 @@ impl Sink for MqttSink<'_> {
     }
 
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let (remote, mut range, mut rejections) = (self.client.remote, 0..batch.len(), Vec::new());
+        let remote = self.client.remote;
+        let mut range = 0..batch.len();
+        let mut rejections = Vec::new();
         let mut has_reconnected = false;
         while range.start < batch.len() {
             let attempt = self.publish(batch, range.clone(), &mut rejections).map(Ok);
             let (error, mut is_outage) = match remote.within_timeout(attempt).await {
                 Ok(Ok(())) => {
-                    (range, has_reconnected) = (range.end..range.end + 1, false);
+                    range = range.end..range.end + 1;
+                    has_reconnected = false;
                     continue;
                 }
                 Ok(Err(error)) => (error, self.client.is_unavailable),
@@ -186,7 +190,8 @@ impl Sink for MqttSink<'_> {
             if self.qos.is_none() && !self.client.version.is_v5() {
                 self.qos = remote.within_timeout(self.granted_qos(&batch[next].topic)).await.ok();
                 if self.qos == Some(Qos::AtMostOnce) {
-                    (is_outage, has_reconnected) = (false, false);
+                    is_outage = false;
+                    has_reconnected = false;
                 }
             }
             if is_outage {
@@ -203,7 +208,8 @@ impl Sink for MqttSink<'_> {
             } else {
                 self.monitor.report_failure(error, RECONNECT_DELAY);
             }
-            (range, has_reconnected) = (next..next + 1, true);
+            range = next..next + 1;
+            has_reconnected = true;
         }
         Ok(rejections)
     }
@@ -272,7 +278,9 @@ impl<'a> MqttSource<'a> {
 
 impl Source for MqttSource<'_> {
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
-        let (mut batch, mut bytes, mut packet) = (Vec::new(), 0, self.client.next().await?);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut packet = self.client.next().await?;
         loop {
             if let Packet::SubAck(suback) = &packet
                 && let Some(code) = suback.codes.iter().find(|code| code.is_failure())
@@ -284,8 +292,8 @@ impl Source for MqttSource<'_> {
                 bytes += publish.parts().size(self.client.version);
                 self.unacknowledged.extend(publish.qos.packet_id());
                 let topic = publish.topic.as_str().to_owned();
-                let (subject, can_repeat) =
-                    (self.subject(&topic), publish.qos.packet_id().is_some());
+                let subject = self.subject(&topic);
+                let can_repeat = publish.qos.packet_id().is_some();
                 let record = from_publish(publish);
                 batch.push(Incoming { topic, subject, position: None, record, can_repeat });
             }

@@ -50,7 +50,8 @@ impl Version {
 
     /// Registers the version, or checks that the local one is the same.
     async fn import(&self, local: &dyn LocalRegistry) -> Result<(), ApiError> {
-        let (subject, body) = (path("subjects", &self.subject), self.body.clone());
+        let subject = path("subjects", &self.subject);
+        let body = self.body.clone();
         let target = format!("{subject}/versions/{}?deleted=true", self.number);
         let stored = match local.call(Method::GET, target, String::new()).await {
             Err(ApiError { code: UNKNOWN_SUBJECT | UNKNOWN_VERSION, .. }) => {
@@ -105,14 +106,16 @@ async fn read<T: DeserializeOwned>(remote: &Endpoint<'_>, target: &str) -> Resul
 
 /// Returns all versions in the order of their ids, in which a schema follows those that it refers to.
 async fn read_versions(remote: &Endpoint<'_>) -> Result<Vec<Version>, TaskError> {
-    let (mut versions, mut bytes) = (Vec::new(), 0);
+    let mut versions = Vec::new();
+    let mut bytes = 0;
     for subject in read::<Vec<String>>(remote, "/subjects?deleted=true").await? {
         let list = path("subjects", &subject) + "/versions";
         let numbers: Vec<u32> = read(remote, &format!("{list}?deleted=true")).await?;
         let active: Vec<u32> = find(remote, &list).await?.unwrap_or_default();
         for number in numbers {
             let found: Value = read(remote, &format!("{list}/{number}?deleted=true")).await?;
-            let (id, body) = (found["id"].as_u64().unwrap_or(0), found.to_string());
+            let id = found["id"].as_u64().unwrap_or(0);
+            let body = found.to_string();
             bytes += VERSION_BYTES + subject.len() + body.len();
             if bytes > SCHEMAS_BYTES_MAX {
                 return Err(remote.error("read the schemas", "they exceed 32 MiB"));

@@ -146,7 +146,8 @@ pub(crate) async fn resume(
     // position. A former leader would take a position after its end for a restore, and move it back.
     local.rewrite().await?;
     if stored.is_some() && sink.commits() != stored_commits(local)? {
-        let (client, monitor) = (local.client.clone(), local.monitor.clone());
+        let client = local.client.clone();
+        let monitor = local.monitor.clone();
         reader = StreamReader::open(client, monitor, input.clone(), stored, false).await?;
         // After a restore of the remote system, the next commit can get the number of the local checkpoint.
         local.save(&Checkpoint { position: &reader.position(), commits: sink.commits() }).await?;
@@ -170,7 +171,8 @@ pub(crate) async fn run(
     if reader.is_caught_up().await? {
         local.monitor.set_state(StreamTaskState::Running);
     }
-    let (refusals, position) = (Refusals::new(&local.monitor), reader.position());
+    let refusals = Refusals::new(&local.monitor);
+    let position = reader.position();
     let mut task = SinkTask { local, reader, sink, refusals, position, collected: 0 };
     let Err(error) = copy(&mut task, memory).await;
     Err(error)
@@ -225,7 +227,8 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
     async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let Self { local, reader, sink, refusals, position, collected } = self;
         let mut places: Vec<RecordLocation> = refusals.open().filter_map(|one| one.place).collect();
-        let (mut outgoing, mut rejected) = (Vec::new(), Vec::new());
+        let mut outgoing = Vec::new();
+        let mut rejected = Vec::new();
         batch.expired = refusals.remove_expired(now_ms());
         for (place, mut input) in std::mem::take(&mut batch.inputs) {
             places.extend(place);
@@ -290,7 +293,8 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
 
 /// Returns the next dead letters of a replay.
 fn replayed_batch(local: &ConnectorClient) -> Option<SinkBatch> {
-    let (input, mut replay) = (local.definition.input()?, local.monitor.replays().take()?);
+    let input = local.definition.input()?;
+    let mut replay = local.monitor.replays().take()?;
     let mut batch = SinkBatch::default();
     for letter in std::iter::from_fn(|| replay.pop()).take(local.definition.batch_size) {
         batch.bytes += letter.record.size();
@@ -308,7 +312,8 @@ async fn next_batch(
     reader: &mut StreamReader,
     due_at: Option<Instant>,
 ) -> Result<SinkBatch, TaskError> {
-    let (mut batch, mut deadline) = (SinkBatch::default(), None);
+    let mut batch = SinkBatch::default();
+    let mut deadline = None;
     while reader.fill(deadline.or(due_at)).await? {
         while let Some(size) = reader.peek().map(|next| next.record.size()) {
             if !batch.inputs.is_empty() && batch.bytes + size > BATCH_BYTES_MAX {

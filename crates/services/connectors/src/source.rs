@@ -242,7 +242,8 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
     }
 
     async fn write(&mut self, batch: &mut SourceBatch) -> Result<Option<Commit<'_>>, TaskError> {
-        let (mut routed, mut rejected) = (Vec::new(), Vec::new());
+        let mut routed = Vec::new();
+        let mut rejected = Vec::new();
         for mut incoming in std::mem::take(&mut batch.records) {
             let number = self.repeatable;
             self.repeatable += u64::from(incoming.can_repeat);
@@ -290,7 +291,8 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
 /// Publishes a record as a persistent message. A queue must exist.
 fn store(client: &LocalClient, Routed { incoming, to, .. }: &Routed) -> PendingReply {
     let record = Record { guarantee: DeliveryGuarantee::AtLeastOnce, ..incoming.record.clone() };
-    let (publish, mandatory) = (Publish::new(to.clone(), record), matches!(to, Address::Queue(_)));
+    let publish = Publish::new(to.clone(), record);
+    let mandatory = matches!(to, Address::Queue(_));
     client.send(Request::Publish(Publish { ack_level: AckLevel::Stored, mandatory, ..publish }))
 }
 

@@ -111,10 +111,12 @@ pub(crate) async fn run(
     table: &Table,
 ) -> Result<(), TaskError> {
     let definition = local.definition.clone();
-    let (remote, memory) = (&definition.remote, context.memory(&definition.tenant));
+    let remote = &definition.remote;
+    let memory = context.memory(&definition.tenant);
     // Several servers and tenants can have connectors of one name with the same target.
     let id = format!("{}-{}", definition.state_name, local.server_id);
-    let (system, client) = (local.system.clone(), local.client.clone());
+    let system = local.system.clone();
+    let client = local.client.clone();
     let origin = SchemaOrigin { input: input.clone(), system, client };
     let mapper = Mapper::open(&table.columns, origin).await?;
     match &table.target {
@@ -142,8 +144,9 @@ pub(crate) async fn run(
 
 /// Checks the credentials and the table, and stores nothing.
 pub(crate) async fn probe(definition: &Definition, table: &Table) -> Result<(), TaskError> {
-    let (remote, name, mapper) =
-        (&definition.remote, &table.name, Mapper::new(&table.columns, None)?);
+    let remote = &definition.remote;
+    let name = &table.name;
+    let mapper = Mapper::new(&table.columns, None)?;
     match &table.target {
         Target::Postgres { upsert } => {
             PostgresSink::connect(remote, String::new(), name, upsert, mapper).await.map(drop)

@@ -89,8 +89,10 @@ impl Forwarder {
         node: &Arc<Node>,
         entry: &Arc<ImportEntry>,
     ) -> Option<Self> {
-        let (import, route) = (&entry.import, entry.route.as_ref().ok()?);
-        let (mapping, charge) = (&route.mapping, || context.memory(&import.tenant));
+        let import = &entry.import;
+        let route = entry.route.as_ref().ok()?;
+        let mapping = &route.mapping;
+        let charge = || context.memory(&import.tenant);
         let messages = Arc::new(Backlog::new(entry.clone(), charge()?));
         let responses = Arc::new(Backlog::new(entry.clone(), charge()?));
         let requests = PendingRequests::new(entry.clone(), route.response_threshold, charge()?)?;
@@ -196,7 +198,8 @@ impl Forwarder {
                 let Some((number, inbox)) = added else {
                     return self.entry.count_drops(DropCause::Overload, 1, "the memory is full");
                 };
-                (requester.number, requester.invalid) = (Some(number), invalid);
+                requester.number = Some(number);
+                requester.invalid = invalid;
                 let properties = publish.record.properties_mut();
                 properties.reply_to = Some(Address::Subject(Exchange::SHARED, inbox));
                 properties.wants_no_responders = requester.wants_no_responders;

@@ -105,7 +105,8 @@ fn reference(token: &str) -> Option<usize> {
 /// Replaces the references with `*`, and returns the number of the wildcard that each stands for.
 /// Other functions cannot be reversed, so they get the invalid number 0.
 fn wildcards_of(to: &str) -> (String, Vec<usize>) {
-    let (mut tokens, mut order) = (Vec::new(), Vec::new());
+    let mut tokens = Vec::new();
+    let mut order = Vec::new();
     for token in to.split('.') {
         let number = match token {
             "*" => Some(order.len() + 1),
@@ -132,7 +133,9 @@ mod tests {
     use super::*;
 
     fn mapping(kind: Kind, subject: &str, to: &str, prefix: &str) -> Result<Mapping, String> {
-        let (subject, to, prefix) = (subject.to_owned(), to.to_owned(), prefix.to_owned());
+        let subject = subject.to_owned();
+        let to = to.to_owned();
+        let prefix = prefix.to_owned();
         Mapping::new(&Import { kind, subject, to, prefix, ..Import::default() })
     }
 

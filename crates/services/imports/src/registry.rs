@@ -69,7 +69,8 @@ impl Registry {
             let kept =
                 old.get(&key).filter(|old| old.import == import && old.route == route).cloned();
             if let (None, Err(reason)) = (&kept, &route) {
-                let (tenant, import) = (key.0.as_str(), key.1.as_str());
+                let tenant = key.0.as_str();
+                let import = key.1.as_str();
                 tracing::warn!(tenant, import, "rejected an import: {reason}");
             }
             entries.insert(key, kept.unwrap_or_else(|| Arc::new(ImportEntry::new(import, route))));

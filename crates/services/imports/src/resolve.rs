@@ -104,7 +104,8 @@ impl<'a> Resolver<'a> {
         let (source, destination) = import.source_and_destination();
         let others = self.permitted.entry((source, import.kind)).or_default();
         others.push((destination, mapping.clone()));
-        let (response_type, response_threshold) = (export.response_type, export.threshold());
+        let response_type = export.response_type;
+        let response_threshold = export.threshold();
         Ok(Route { mapping, response_type, response_threshold })
     }
 
@@ -127,7 +128,8 @@ impl<'a> Resolver<'a> {
     /// Returns `true` if imports of the same kind can lead from the destination back to the source.
     fn forms_cycle(&self, import: &'a Import, mapping: &Mapping) -> bool {
         let (source, destination) = import.source_and_destination();
-        let (mut open, mut seen) = (vec![(destination, &mapping.destination)], HashSet::new());
+        let mut open = vec![(destination, &mapping.destination)];
+        let mut seen = HashSet::new();
         while let Some((tenant, subjects)) = open.pop() {
             if tenant == source && subjects.overlaps(&mapping.source) {
                 return true;

@@ -56,8 +56,10 @@ impl PendingRequests {
         threshold: Duration,
         charge: MemoryCharge,
     ) -> Option<Self> {
-        let (high, low) = (getrandom::u64().ok()?, getrandom::u64().ok()?);
-        let (prefix, key) = (format!("_INBOX/_R_{high:016x}{low:016x}/"), RandomState::new());
+        let high = getrandom::u64().ok()?;
+        let low = getrandom::u64().ok()?;
+        let prefix = format!("_INBOX/_R_{high:016x}{low:016x}/");
+        let key = RandomState::new();
         Some(Self {
             entry,
             prefix,
@@ -112,7 +114,8 @@ impl PendingRequests {
         if now.saturating_duration_since(request.active_at) >= self.threshold {
             return None;
         }
-        (request.active_at, request.is_answered) = (now, true);
+        request.active_at = now;
+        request.is_answered = true;
         let reply_to = request.reply_to.clone();
         if is_last {
             self.remove(number);
@@ -165,7 +168,8 @@ mod tests {
 
     #[test]
     fn each_response_restarts_the_time_limit() {
-        let ((mut table, account, to), start) = (table(1 << 30), Instant::now());
+        let (mut table, account, to) = table(1 << 30);
+        let start = Instant::now();
         let (answered, _) = table.insert(to.clone(), start).unwrap();
         let (silent, _) = table.insert(to.clone(), start).unwrap();
         assert_eq!(table.answer(answered, false, start + THRESHOLD / 2), Some(to.clone()));
@@ -187,7 +191,8 @@ mod tests {
 
     #[test]
     fn table_is_limited_by_count_and_by_memory() {
-        let ((mut large, _, to), now) = (table(1 << 30), Instant::now());
+        let (mut large, _, to) = table(1 << 30);
+        let now = Instant::now();
         assert!((0..=PENDING_REQUESTS_MAX).all(|_| large.insert(to.clone(), now).is_some()));
         let status = large.entry.describe();
         assert_eq!(status.pending_requests, PENDING_REQUESTS_MAX as u64);

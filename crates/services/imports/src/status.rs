@@ -53,13 +53,15 @@ impl ImportEntry {
         if count > 0
             && let Some(suppressed) = THROTTLE.admit(service::now_ms())
         {
-            let (tenant, import) = (self.import.tenant.as_str(), self.import.name.as_str());
+            let tenant = self.import.tenant.as_str();
+            let import = self.import.name.as_str();
             tracing::warn!(tenant, import, suppressed, "dropped a message of an import: {reason}");
         }
     }
 
     pub(crate) fn describe(&self) -> TenantImport {
-        let (import, read) = (&self.import, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+        let import = &self.import;
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let dropped = |cause: DropCause| read(&self.dropped[cause as usize]);
         TenantImport {
             tenant: import.tenant.clone(),

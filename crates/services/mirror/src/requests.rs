@@ -93,7 +93,8 @@ pub(crate) fn selects_all(filters: &[Filter], stream: &StreamDeclaration) -> boo
 /// counts as covering the MQTT filter `a/#`, although it does not match the subject `a`.
 pub(crate) fn covers(outer: &Filter, inner: &Filter) -> bool {
     use FilterToken::{Literal, One, TailOne, TailZero};
-    let (mut outer, mut inner) = (outer.tokens(), inner.tokens());
+    let mut outer = outer.tokens();
+    let mut inner = inner.tokens();
     loop {
         match (outer.next(), inner.next()) {
             (None, None) | (Some(TailZero), _) | (Some(TailOne), Some(_)) => return true,

@@ -178,7 +178,8 @@ impl SourceService {
     /// Refreshes a stream after a delay, unless that is planned already.
     fn postpone(self: &Arc<Self>, key: &StreamKey) {
         if lock(&self.postponed).insert(key.clone()) {
-            let (service, key) = (self.clone(), key.clone());
+            let service = self.clone();
+            let key = key.clone();
             self.context.spawn(async move {
                 tokio::time::sleep(REFRESH_DELAY).await;
                 lock(&service.postponed).remove(&key);
@@ -213,7 +214,9 @@ impl SourceService {
 
     fn spawn(self: &Arc<Self>, key: &StreamKey, plan: Plan) -> RunningSource {
         let copier = Arc::new(Copier::new(self.context.clone(), plan, self.counters.clone()));
-        let (own, service, key) = (copier.clone(), self.clone(), key.clone());
+        let own = copier.clone();
+        let service = self.clone();
+        let key = key.clone();
         let task = self.context.for_tenant(&key.0).spawn(async move {
             own.run().await;
             // The stream was deleted by a protocol that does not tell this service.

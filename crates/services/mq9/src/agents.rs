@@ -222,7 +222,8 @@ impl Agents {
     /// Returns the current numbers for the metrics.
     pub fn stats(&self) -> AgentStats {
         let (agents, online) = self.registry.counts();
-        let (tasks, runs) = (self.tasks.count() as u64, self.runs.count() as u64);
+        let tasks = self.tasks.count() as u64;
+        let runs = self.runs.count() as u64;
         AgentStats { agents: agents as u64, online: online as u64, tasks, runs }
     }
 
@@ -249,7 +250,8 @@ impl Agents {
         action: String,
         change: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let (context, caller) = (self.env.context.clone(), caller.clone());
+        let context = self.env.context.clone();
+        let caller = caller.clone();
         let recorded =
             async move { change.await.inspect(|_| context.audit_change(&caller, action)) };
         self.env.complete(recorded).await
@@ -257,13 +259,15 @@ impl Agents {
 
     async fn put(&self, caller: &Caller, noun: &str, new: Registration) -> Result<()> {
         self.admit(caller, &new)?;
-        let (registry, own) = (self.registry.clone(), caller.clone());
+        let registry = self.registry.clone();
+        let own = caller.clone();
         let action = format!("register {noun} {}", new.name);
         self.audited(caller, action, async move { registry.register(&own, new).await }).await
     }
 
     async fn remove(&self, caller: &Caller, action: String, target: Target) -> Result<()> {
-        let (registry, own) = (self.registry.clone(), caller.clone());
+        let registry = self.registry.clone();
+        let own = caller.clone();
         self.audited(caller, action, async move { registry.deregister(&own, &target).await }).await
     }
 
@@ -397,7 +401,8 @@ impl Agents {
     /// or at a limit.
     pub async fn invoke(&self, caller: &Caller, invocation: Invocation) -> Result<TaskHandle> {
         self.admit(caller, &invocation)?;
-        let (tasks, caller) = (self.tasks.clone(), caller.clone());
+        let tasks = self.tasks.clone();
+        let caller = caller.clone();
         self.env.complete(async move { tasks.invoke(&caller, invocation).await }).await
     }
 
@@ -407,7 +412,9 @@ impl Agents {
     ///
     /// Fails if the caller cannot read the task, if it has not ended, or as [`Self::invoke`] does.
     pub async fn retry(&self, caller: &Caller, id: &str) -> Result<TaskHandle> {
-        let (tasks, caller, id) = (self.tasks.clone(), caller.clone(), id.to_owned());
+        let tasks = self.tasks.clone();
+        let caller = caller.clone();
+        let id = id.to_owned();
         self.env.complete(async move { tasks.retry(&caller, &id).await }).await
     }
 
@@ -498,7 +505,8 @@ impl Agents {
     /// Fails if the definition is invalid, if the caller lacks a permission, or at a limit.
     pub async fn put_workflow(&self, caller: &Caller, new: Workflow) -> Result<Workflow> {
         self.admit(caller, &new)?;
-        let (workflows, own) = (self.workflows.clone(), caller.clone());
+        let workflows = self.workflows.clone();
+        let own = caller.clone();
         let action = format!("save workflow {}", new.name);
         self.audited(caller, action, async move { workflows.put(&own, new).await }).await
     }
@@ -510,7 +518,9 @@ impl Agents {
     /// Fails if the workflow does not exist or the caller cannot delete it.
     pub async fn delete_workflow(&self, caller: &Caller, name: &str) -> Result<()> {
         let action = format!("delete workflow {name}");
-        let (workflows, own, name) = (self.workflows.clone(), caller.clone(), name.to_owned());
+        let workflows = self.workflows.clone();
+        let own = caller.clone();
+        let name = name.to_owned();
         self.audited(caller, action, async move { workflows.delete(&own, &name).await }).await
     }
 
@@ -542,7 +552,8 @@ impl Agents {
     ) -> Result<WorkflowRun> {
         let definition = self.workflows.find(caller, Action::Publish, workflow)?;
         self.admit(caller, &(&definition, &new))?;
-        let (runs, caller) = (self.runs.clone(), caller.clone());
+        let runs = self.runs.clone();
+        let caller = caller.clone();
         self.env.complete(async move { runs.start(&caller, definition, new).await }).await
     }
 
@@ -592,8 +603,10 @@ impl Agents {
         id: &str,
         retry: RunRetry,
     ) -> Result<WorkflowRun> {
-        let (runs, workflows) = (self.runs.clone(), self.workflows.clone());
-        let (caller, id) = (caller.clone(), id.to_owned());
+        let runs = self.runs.clone();
+        let workflows = self.workflows.clone();
+        let caller = caller.clone();
+        let id = id.to_owned();
         self.env.complete(async move { runs.retry(&caller, &workflows, &id, retry).await }).await
     }
 

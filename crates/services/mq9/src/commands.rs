@@ -38,7 +38,9 @@ pub(crate) async fn call(
     record: Record,
 ) -> Result<Record> {
     let mut tokens = operation.splitn(3, '.');
-    let (area, command, rest) = (tokens.next(), tokens.next(), tokens.next());
+    let area = tokens.next();
+    let command = tokens.next();
+    let rest = tokens.next();
     let done = || response(&json!({ "error": "" }));
     match (area.unwrap_or_default(), command.unwrap_or_default(), rest) {
         ("MAILBOX", "CREATE", None) => create(mailboxes, caller, &record).await,

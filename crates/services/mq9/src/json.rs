@@ -21,7 +21,8 @@ pub fn page<T: Serialize>(
     limit: usize,
     name: fn(&T) -> &str,
 ) -> Page<T> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     for item in all {
         if items.len() == limit || bytes >= PAGE_BYTES {
             return Page { next: items.last().map(|last| name(last).to_owned()), items };

@@ -60,8 +60,8 @@ impl Mq9 {
             tenants,
             is_loaded,
         });
-        let (resumed, is_loaded) =
-            (context.spawn(service.clone().resume()), service.is_loaded.clone());
+        let resumed = context.spawn(service.clone().resume());
+        let is_loaded = service.is_loaded.clone();
         context.spawn(async move {
             if tokio::time::timeout(LOADING_MAX, resumed).await.is_err() {
                 tracing::warn!("the mailboxes are still loading, so their requests wait");
@@ -143,7 +143,8 @@ impl Mq9 {
         let tenant = Box::pin(self.open(name)).await?;
         *open = Some(tenant.clone());
         // The memory of a deleted tenant is freed without another call.
-        let (mailboxes, slot) = (tenant.mailboxes.clone(), slot.clone());
+        let mailboxes = tenant.mailboxes.clone();
+        let slot = slot.clone();
         self.context.spawn(async move {
             mailboxes.closed().await;
             slot.lock().await.take_if(|tenant| tenant.mailboxes.is_closed());
@@ -163,7 +164,8 @@ impl Mq9 {
 
     /// Fails if the caller is forbidden to publish to the subject of a request.
     fn check_denies(&self, caller: &Caller, operation: &str) -> Result<()> {
-        let (action, kind) = (Action::Publish, ResourceKind::Subject);
+        let action = Action::Publish;
+        let kind = ResourceKind::Subject;
         if !caller.permissions.has_deny(action, kind) && !caller.permissions.is_explicit() {
             return Ok(());
         }

@@ -136,7 +136,8 @@ impl InternalStream {
         selector: RecordSelector,
         batch: Option<u32>,
     ) -> Result<Vec<FoundRecord>> {
-        let (stream, max_bytes) = (self.reference(), PAGE_BYTES);
+        let stream = self.reference();
+        let max_bytes = PAGE_BYTES;
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
         Ok(client.send(Call::get_records(get)).await?.records)
     }

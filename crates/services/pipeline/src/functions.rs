@@ -126,7 +126,8 @@ fn redirect(call: &mut CallExpr, function: &str) {
 /// Checks that a function exists and accepts the literals of a call. The library has no type checker and
 /// does not list its functions, so this tries the call with a value of each type for the other operands.
 fn check(call: &CallExpr) -> Result<(), String> {
-    let (name, context) = (&call.func_name, Context::with_env(ENVIRONMENT.clone()));
+    let name = &call.func_name;
+    let context = Context::with_env(ENVIRONMENT.clone());
     let operands: Vec<&IdedExpr> = call.target.as_deref().into_iter().chain(&call.args).collect();
     let samples: [Box<dyn Val>; 7] = [
         // This text is valid as a pattern and as a time zone.
@@ -180,7 +181,8 @@ fn invoke<'v>(
     is_method: bool,
     operands: Vec<Box<dyn Val + 'v>>,
 ) -> Result<Box<dyn Val + 'v>, ExecutionError> {
-    let (mut context, mut args) = (Context::with_env(ENVIRONMENT.clone()), Vec::new());
+    let mut context = Context::with_env(ENVIRONMENT.clone());
+    let mut args = Vec::new();
     for (index, operand) in operands.into_iter().enumerate() {
         context.add_variable_as_val(index.to_string(), operand);
         args.push(IdedExpr { id: 0, expr: Expr::Ident(index.to_string()) });

@@ -228,7 +228,8 @@ fn compile_window(
     require("window", panes <= PANES_MAX, message)?;
     let message = "expected 1 to 64 aggregates, as in { mean = \"mean(value.temp)\" }";
     require("aggregate", (1..=FIELDS_MAX).contains(&window.aggregates.len()), message)?;
-    let (mut fields, mut functions) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut functions = Vec::new();
     for (name, source) in &window.aggregates {
         let message = "the names group, start and end are reserved";
         require("aggregate", !WINDOW_FIELDS.contains(&name.as_str()), message)?;

@@ -106,13 +106,15 @@ pub(crate) struct Processor {
 
 impl Processor {
     pub(crate) fn new(plan: Arc<Plan>, clock: InputClock, memory: Option<MemoryCharge>) -> Self {
-        let (state, changes) = (State { clock, ..State::default() }, Changes::default());
+        let state = State { clock, ..State::default() };
+        let changes = Changes::default();
         Self { plan, state, timers: BTreeSet::new(), state_bytes: 0, changes, memory }
     }
 
     /// Adds a stored entry, before the first record. Returns `None` if it is invalid.
     pub(crate) fn restore(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
-        let (kind, name) = (*name.first()?, str::from_utf8(&name[1..]).ok()?);
+        let kind = *name.first()?;
+        let name = str::from_utf8(&name[1..]).ok()?;
         match kind {
             GROUP => {
                 self.state.groups.insert(name.to_owned(), serde_json::from_slice(value).ok()?);
@@ -254,7 +256,8 @@ impl Processor {
         let Some(for_each) = &plan.for_each else {
             return self.apply(&scope, input, now_ms, output);
         };
-        let (mut outcome, mut failures) = (Outcome::Filtered, FailedItems::default());
+        let mut outcome = Outcome::Filtered;
+        let mut failures = FailedItems::default();
         for (index, item) in for_each.items(&scope)?.into_iter().enumerate() {
             if only.is_some_and(|only| !only.contains(index)) {
                 continue;
@@ -351,7 +354,8 @@ impl Processor {
         subject: &Subject,
         record: &Record,
     ) -> Result<(), String> {
-        let (subject, mut growth) = (subject.to_string(), Growth::NewKey);
+        let subject = subject.to_string();
+        let mut growth = Growth::NewKey;
         if let Some(old) = self.state.births.0.remove(&subject) {
             self.state_bytes -= old.bytes(&subject);
             self.changes.note(BIRTH, &subject, entry_bytes(&subject));
@@ -431,7 +435,8 @@ impl Processor {
     }
 
     fn has_changed(&mut self, name: &str, value: String) -> Result<bool, String> {
-        let (clock_ms, room) = (self.state.clock.ms, self.check_room(Growth::ExistingKey, 0));
+        let clock_ms = self.state.clock.ms;
+        let room = self.check_room(Growth::ExistingKey, 0);
         let repeat_after_ms = self.plan.definition.repeat_after_ms.map_or(i64::MAX, |ms| ms as i64);
         let group = self.group(name)?;
         if group.last.as_ref().is_some_and(|(last, _)| value.len() > last.len()) {
@@ -479,7 +484,8 @@ impl Processor {
             room?;
         }
         let windows = group.windows.get_or_insert_default();
-        let (is_late, mut closed) = (windows.is_late(plan.geometry, time), Vec::new());
+        let is_late = windows.is_late(plan.geometry, time);
+        let mut closed = Vec::new();
         let remedy = GroupClock::observe(&mut group.clock, steps, input, is_late);
         let time = if remedy == Some(StepRemedy::UseCurrentWindow) {
             windows.current_time()

@@ -23,7 +23,8 @@ pub fn run_samples(
 ) -> Result<PipelineTestResult, &'static str> {
     const TOO_LARGE: &str = "the output exceeds 2000 records or 1 MiB; use fewer samples";
     let mut processor = Processor::new(plan.clone(), InputClock::default(), None);
-    let (mut output, mut result) = (Output::default(), PipelineTestResult::default());
+    let mut output = Output::default();
+    let mut result = PipelineTestResult::default();
     result.samples = samples.len() as u64;
     for sample in samples {
         if !plan.definition.input.filter.matches(&sample.subject) {

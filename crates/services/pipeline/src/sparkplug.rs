@@ -108,7 +108,9 @@ impl Birth {
     /// Reads the metrics of a payload one by one and without their values, so that it can be large.
     pub(crate) fn parse(payload: &[u8]) -> Result<Self, String> {
         let payload = decompress(payload, BIRTH_BYTES_MAX)?;
-        let (mut rest, mut birth, mut bytes) = (&payload[..], Self::default(), 0);
+        let mut rest = &payload[..];
+        let mut birth = Self::default();
+        let mut bytes = 0;
         while !rest.is_empty() {
             let (tag, kind) = decode_key(&mut rest).map_err(malformed)?;
             if (tag, kind) != METRICS_KEY {
@@ -149,9 +151,11 @@ impl Births {
         let topic = Topic::parse(subject)?;
         // The payload of a STATE message is JSON.
         let payload = if topic.kind == "STATE" { Payload::default() } else { parse(payload)? };
-        let (birth, mut converter) = (self.0.get(&topic.birth()), Converter::default());
+        let birth = self.0.get(&topic.birth());
+        let mut converter = Converter::default();
         converter.count(payload.metrics.len() * VALUES_PER_METRIC)?;
-        let (mut metrics, mut values) = (Vec::new(), Map::new());
+        let mut metrics = Vec::new();
+        let mut values = Map::new();
         for mut metric in payload.metrics {
             let name = metric.name.take().filter(|name| !name.is_empty());
             let name = name.or_else(|| birth?.names.get(&metric.alias?).cloned());
@@ -226,7 +230,8 @@ mod tests {
 
     #[test]
     fn birth_gives_an_alias_its_name_and_its_sign() {
-        let (mut births, alias) = (Births::default(), Some(1));
+        let mut births = Births::default();
+        let alias = Some(1);
         let declared = Metric { name: Some("t".into()), alias, datatype: 2, ..Metric::default() };
         births
             .0

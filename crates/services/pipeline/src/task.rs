@@ -71,10 +71,13 @@ impl Pipeline {
         let monitor = TaskMonitor::new(context, "pipeline", status, state_name, creator);
         monitor.capture(&definition.input, plan.needs_sender());
         let pipeline = Self { plan, monitor, key: format!("pipeline/{state_name}").into() };
-        let (own, own_context) = (pipeline.clone(), context.clone());
+        let own = pipeline.clone();
+        let own_context = context.clone();
         let attempt = move |client, is_paused| {
-            let (pipeline, tenant) = (own.clone(), &own.plan.definition.tenant);
-            let (state_memory, memory) = (own_context.memory(tenant), own_context.memory(tenant));
+            let pipeline = own.clone();
+            let tenant = &own.plan.definition.tenant;
+            let state_memory = own_context.memory(tenant);
+            let memory = own_context.memory(tenant);
             async move {
                 let mut attempt = Box::pin(Attempt::open(pipeline, client, state_memory)).await?;
                 if is_paused {
@@ -193,7 +196,8 @@ impl Attempt {
         let layout = plan.state_layout();
         let (processor, position) =
             Box::pin(restore(&plan, &monitor, &system, &mut slot, stored, memory)).await?;
-        let (input, by_time) = (definition.input.clone(), plan.window.is_some());
+        let input = definition.input.clone();
+        let by_time = plan.window.is_some();
         let reader =
             StreamReader::open(client.clone(), monitor.clone(), input, position, by_time).await?;
         let letters = find_partition(&system, &definition.dead_letter).await?;
@@ -310,7 +314,8 @@ impl Attempt {
 
     /// Returns the wall clock, and tells the processor about its steps.
     fn read_clock(&mut self) -> i64 {
-        let (now_ms, now) = (now_ms(), Instant::now());
+        let now_ms = now_ms();
+        let now = Instant::now();
         let previous = self.clock.replace((now_ms, now));
         let expected_ms = previous.map(|(ms, at)| ms + (now - at).as_millis() as i64);
         self.processor.observe_clock(expected_ms, now_ms);
@@ -326,8 +331,11 @@ impl Attempt {
 
     /// Processes the records of the reader. Returns `false` if the output must be committed first.
     async fn process_buffered(&mut self) -> bool {
-        let (now_ms, mut began) = (self.read_clock(), Instant::now());
-        let (mut received, mut filtered, mut late) = (0, 0, 0);
+        let now_ms = self.read_clock();
+        let mut began = Instant::now();
+        let mut received = 0;
+        let mut filtered = 0;
+        let mut late = 0;
         while let Some(timestamp_ms) = self.reader.peek().map(|next| next.record.timestamp_ms) {
             // The position of a commit at this point must not include the next record.
             if !self.advance(timestamp_ms.min(now_ms)) {
@@ -367,7 +375,8 @@ impl Attempt {
         if !self.processor.needs_certificate(&birth, certificate.timestamp_ms, message_ms) {
             return None;
         }
-        let (stream, filter) = (default_partition().stream, Filter::literal(&birth));
+        let stream = default_partition().stream;
+        let filter = Filter::literal(&birth);
         self.client
             .with_handle(|handle, conn| handle.check_reads_all(conn, &stream, &filter))
             .ok()?;
@@ -418,7 +427,8 @@ impl Attempt {
             self.check_target().await?;
             if self.processor.is_commit_full(&self.output, 1) && tried == self.output.records.len()
             {
-                (self.output, tried) = (Output::default(), 0);
+                self.output = Output::default();
+                tried = 0;
                 // The attempt ends without a further commit.
                 drop(self.processor.take_changes());
                 self.refusals.skip();
@@ -444,16 +454,19 @@ impl CopyTask for Attempt {
         if self.committed.is_some() {
             self.process().await?;
         }
-        let (began, mut output) = (Instant::now(), std::mem::take(&mut self.output));
+        let began = Instant::now();
+        let mut output = std::mem::take(&mut self.output);
         self.processor.charge_memory(&self.output);
         self.dead_letters.drop_repeated(&mut output.rejected);
-        let (position, layout) = (self.reader.position(), self.layout.clone());
+        let position = self.reader.position();
+        let layout = self.layout.clone();
         let changes = self.processor.take_changes();
         let (clock, entries) =
             changes.map_err(|error| TaskError::failed("encode the state", error))?;
         let saved = Saved { position, layout, clock };
         let checkpoint = encode_position(&saved)?;
-        let (position, has_separate_letters) = (saved.position, !self.commits_dead_letters);
+        let position = saved.position;
+        let has_separate_letters = !self.commits_dead_letters;
         Ok(PipelineBatch { output, position, checkpoint, entries, has_separate_letters, began })
     }
 
@@ -462,7 +475,8 @@ impl CopyTask for Attempt {
     }
 
     async fn write(&mut self, batch: &mut PipelineBatch) -> Result<Option<Commit<'_>>, TaskError> {
-        let (Output { records, rejected, .. }, letters) = (&mut batch.output, &self.dead_letters);
+        let Output { records, rejected, .. } = &mut batch.output;
+        let letters = &self.dead_letters;
         if batch.has_separate_letters {
             letters.publish(&self.client, std::mem::take(rejected)).await?;
         }
@@ -477,7 +491,8 @@ impl CopyTask for Attempt {
         let all = records.iter().cloned().chain(letters);
         let records = all.map(|(to, record)| NewRecord::new(Address::shared(to), record)).collect();
         self.slot.stage(batch.entries.clone());
-        let (slot, position) = (&mut self.slot, batch.checkpoint.clone());
+        let slot = &mut self.slot;
+        let position = batch.checkpoint.clone();
         Ok(Some(Commit { client, slot, origin: None, records, position }))
     }
 
@@ -500,7 +515,8 @@ impl CopyTask for Attempt {
         }
         for (removed, (index, rejection)) in refused.into_iter().enumerate() {
             let (to, record) = records.remove(index - removed);
-            let (subject, reason) = (to.to_string(), rejection.describe());
+            let subject = to.to_string();
+            let reason = rejection.describe();
             rejected.push(Rejected { subject, is_remote: false, position: None, record, reason });
         }
         batch.has_separate_letters = true;
@@ -519,7 +535,8 @@ impl CopyTask for Attempt {
         let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
         let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
         let pause = Duration::from_secs_f64(bytes as f64 / CHECKPOINT_BYTES_PER_SECOND);
-        (self.pause, self.committed_at) = (pause.min(COMMIT_INTERVAL_MAX), batch.began);
+        self.pause = pause.min(COMMIT_INTERVAL_MAX);
+        self.committed_at = batch.began;
         if self.committed.replace(batch.position).is_none() {
             self.reader.count_gaps();
             self.monitor.set_state(StreamTaskState::Running);
@@ -551,8 +568,8 @@ async fn restore(
         let groups = slot.remove_entries(client, &[GROUP], Some(stored)).await.map_err(failed)?;
         tracing::warn!("{} has changed; discarded the state of {groups} groups", monitor.label());
     }
-    let (mut processor, mut from) =
-        (Processor::new(plan.clone(), saved.clock, memory), Bytes::new());
+    let mut processor = Processor::new(plan.clone(), saved.clock, memory);
+    let mut from = Bytes::new();
     loop {
         let page = slot.read_entries(client, &mut from).await.map_err(failed)?;
         if page.is_empty() {

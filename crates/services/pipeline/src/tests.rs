@@ -408,7 +408,8 @@ fn functions_cannot_multiply_the_size_of_a_payload() {
 
 #[test]
 fn failed_item_gives_one_dead_letter_and_keeps_the_other_results() {
-    let (for_each, filter) = (Some("value".to_owned()), Some("item.v > 1".to_owned()));
+    let for_each = Some("value".to_owned());
+    let filter = Some("item.v > 1".to_owned());
     let items = json!([{ "v": 1 }, { "v": 2 }, {}, {}, { "v": 3 }]);
     let (results, errors) =
         run(Definition { for_each, filter, ..plain() }, vec![record("a", 1, &items)]);
@@ -425,7 +426,8 @@ fn replay_takes_only_the_failed_items() {
     let each = || Definition { for_each: Some("value".to_owned()), ..plain() };
     let input = || record("a", 1, &json!([0, true, 2, 3, true]));
     let errors = run(Definition { filter: Some("item".to_owned()), ..each() }, vec![input()]).1;
-    let (items, mut output) = (FailedItems::parse(&errors[0]), Output::default());
+    let items = FailedItems::parse(&errors[0]);
+    let mut output = Output::default();
     processor(each()).push_items(input(), items.as_ref(), NOW_MS, &mut output);
     assert_eq!(Vec::from_iter(output.records.iter().map(|one| one.1.payload())), ["0", "2", "3"]);
 }
@@ -436,7 +438,8 @@ fn later_certificate_invalidates_aliases_unless_the_input_has_the_births() {
     for (from, certificate_ms, letters) in cases {
         let text = Some("sparkplug.values".to_owned());
         let mut processor = processor(Definition { text, ..definition(from, "out") });
-        let (birth, mut output) = (subject("spBv1.0/g/NBIRTH/n"), Output::default());
+        let birth = subject("spBv1.0/g/NBIRTH/n");
+        let mut output = Output::default();
         // The metric T has the alias 1 and the type Int32.
         let declaration = record("a", 1, &"\x12\x07\x0a\x01T\x10\x01\x20\x03").record;
         processor.remember_birth(&birth, &declaration).unwrap();

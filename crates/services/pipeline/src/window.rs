@@ -47,7 +47,8 @@ impl Accumulator {
     fn merge(&mut self, other: &Self, function: Function) {
         match (&*self, other) {
             (Self::Number(one), Self::Number(other)) => {
-                let (one, other) = (f64::from_bits(*one), f64::from_bits(*other));
+                let one = f64::from_bits(*one);
+                let other = f64::from_bits(*other);
                 *self = Self::number(match function {
                     Function::Min => one.min(other),
                     Function::Max => one.max(other),

@@ -71,7 +71,8 @@ mod tests {
 
     #[tokio::test]
     async fn task_does_not_wait_for_all_tasks_of_another_tenant() {
-        let (turns, order) = (RunQueues::default(), Arc::new(Mutex::new(Vec::new())));
+        let turns = RunQueues::default();
+        let order = Arc::new(Mutex::new(Vec::new()));
         let spawn = |number: usize| {
             let order = order.clone();
             let task = Box::pin(async move {

@@ -63,7 +63,9 @@ impl RawJson {
 
     /// Returns the number of nested arrays and objects at the deepest point.
     pub fn depth(&self) -> usize {
-        let (mut depth, mut deepest, mut in_string) = (0, 0, false);
+        let mut depth = 0;
+        let mut deepest = 0;
+        let mut in_string = false;
         let mut bytes = self.get().bytes();
         while let Some(byte) = bytes.next() {
             match byte {

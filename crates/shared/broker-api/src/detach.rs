@@ -9,7 +9,8 @@ use crate::Message;
 
 /// Returns a copy of a message that does not reference a read buffer.
 pub fn detached(message: &Message) -> Arc<Message> {
-    let (address, record) = (message.address.clone(), message.record.clone());
+    let address = message.address.clone();
+    let record = message.record.clone();
     let mut copy = Message::new(address, record, message.publisher);
     copy.reply_alias.clone_from(&message.reply_alias);
     copy.position.clone_from(&message.position);

@@ -48,7 +48,8 @@ impl wire::Wire for Handover {
     }
 
     fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
-        let (mut state, mut messages) = (None, None);
+        let mut state = None;
+        let mut messages = None;
         input.fields(&mut [("state", &mut state), ("messages", &mut messages)])?;
         Ok(Self::new(state.unwrap_or_default(), messages.unwrap_or_default()))
     }

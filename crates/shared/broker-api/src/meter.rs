@@ -78,7 +78,8 @@ impl Counter {
             return;
         }
         let is_next = interval.checked_sub(1) == Some(self.interval);
-        (self.previous, self.current) = (if is_next { self.current } else { 0 }, 0);
+        self.previous = if is_next { self.current } else { 0 };
+        self.current = 0;
         self.interval = interval;
     }
 }

@@ -260,7 +260,8 @@ impl Read {
     /// change of a group's offsets needs. [`crate::ReadOutcome::authorization`] gives the results.
     pub fn permission_check(streams: impl IntoIterator<Item = StreamRef>) -> Self {
         // The broker authorizes a read before it finds that the partition does not exist.
-        let (partition, isolation) = (u32::MAX, crate::Isolation::Committed);
+        let partition = u32::MAX;
+        let isolation = crate::Isolation::Committed;
         let item = |stream| ReadItem { stream, partition, offset: 0, isolation, max_bytes: 0 };
         let items = streams.into_iter().map(item).collect();
         Self { items, min_bytes: 0, max_bytes: 0, wait_ms: 0 }

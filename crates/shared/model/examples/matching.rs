@@ -16,7 +16,8 @@ const STRIDE: u64 = 7919;
 fn main() {
     let mut numbers = std::env::args().skip(1).map(|number| number.parse::<u64>());
     let mut number = || numbers.next().and_then(Result::ok).expect("two numbers");
-    let (filters, matches) = (number(), number());
+    let filters = number();
+    let matches = number();
     let mut index = FilterIndex::default();
     for number in 0..filters {
         let last = if number % 10 == 0 { "+" } else { "state" };

@@ -346,8 +346,8 @@ mod tests {
     #[test]
     fn accounts_add_up_and_release_on_drop() {
         let budget = Arc::new(MemoryBudget::default());
-        let (large, small) =
-            (MemoryAccount::new(budget.clone()), MemoryAccount::new(budget.clone()));
+        let large = MemoryAccount::new(budget.clone());
+        let small = MemoryAccount::new(budget.clone());
         large.set_usage(MemoryClass::Queues, 5000);
         small.set_usage(MemoryClass::Queues, 30);
         small.set_usage(MemoryClass::Queues, 10);
@@ -362,8 +362,8 @@ mod tests {
     #[test]
     fn account_pressure_follows_its_own_quota() {
         let budget = Arc::new(MemoryBudget::new(1000));
-        let (full, other) =
-            (MemoryAccount::new(budget.clone()), MemoryAccount::new(budget.clone()));
+        let full = MemoryAccount::new(budget.clone());
+        let other = MemoryAccount::new(budget.clone());
         full.set_quota(100);
         full.adjust(MemoryClass::Connections, 0, 120);
         full.adjust(MemoryClass::Connections, 120, 90);

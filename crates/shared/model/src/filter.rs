@@ -391,7 +391,8 @@ impl Filter {
                     || inner.scope == WildcardScope::Public
             }
         };
-        let (mut ours, mut theirs) = (self.levels(), inner.levels());
+        let mut ours = self.levels();
+        let mut theirs = inner.levels();
         loop {
             match (ours.next(), theirs.next()) {
                 (Some(Level::Any), _) => return is_in_scope && ours.next().is_none(),

@@ -29,7 +29,8 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
 
 /// Takes an integer that [`put_varint`] has written from the front of `bytes`.
 pub fn take_varint(bytes: &mut &[u8]) -> u64 {
-    let (mut value, mut shift) = (0, 0);
+    let mut value = 0;
+    let mut shift = 0;
     while let Some((byte, rest)) = bytes.split_first() {
         *bytes = rest;
         value |= u64::from(byte & 0x7f).wrapping_shl(shift);
@@ -147,7 +148,9 @@ impl PackedMap {
     pub fn remove(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         let page = self.page_mut(key)?;
         let KeyPosition::Found(entry) = find(page, key) else { return None };
-        let (old, mut span, mut encoded) = (entry.value.to_vec(), entry.span, Vec::new());
+        let old = entry.value.to_vec();
+        let mut span = entry.span;
+        let mut encoded = Vec::new();
         if let Some(next) = entry_at(page, span.end).filter(|next| next.shared > entry.shared) {
             let suffix = [&key[entry.shared..next.shared], next.suffix].concat();
             put_entry(&mut encoded, entry.shared, &suffix, next.value);
@@ -208,7 +211,8 @@ impl<'a> Cursor<'a> {
     /// Returns the next key and its value.
     pub fn advance(&mut self) -> Option<(&[u8], &'a [u8])> {
         if self.at == self.page.len() {
-            (self.page, self.at) = (self.pages.next()?.1, 0);
+            self.page = self.pages.next()?.1;
+            self.at = 0;
         }
         let entry = entry_at(self.page, self.at)?;
         self.at = entry.span.end;
@@ -229,7 +233,9 @@ fn put_entry(out: &mut Vec<u8>, shared: usize, suffix: &[u8], value: &[u8]) {
 fn entry_at(page: &[u8], at: usize) -> Option<Entry<'_>> {
     let mut rest = page.get(at..).filter(|rest| !rest.is_empty())?;
     let mut length = || usize::try_from(take_varint(&mut rest)).ok();
-    let (shared, suffix, value) = (length()?, length()?, length()?);
+    let shared = length()?;
+    let suffix = length()?;
+    let value = length()?;
     let (suffix, rest) = rest.split_at_checked(suffix)?;
     let (value, rest) = rest.split_at_checked(value)?;
     Some(Entry { shared, suffix, value, span: at..page.len() - rest.len() })
@@ -242,7 +248,8 @@ fn common_prefix(one: &[u8], other: &[u8]) -> usize {
 /// Searches a page without rebuilding its keys.
 fn find<'a>(page: &'a [u8], key: &[u8]) -> KeyPosition<'a> {
     // `matched` is the common prefix of `key` and the previous key, which is smaller.
-    let (mut at, mut matched) = (0, 0);
+    let mut at = 0;
+    let mut matched = 0;
     while let Some(entry) = entry_at(page, at) {
         // A key that shares more than that with the previous key is smaller as well.
         if entry.shared <= matched {
@@ -261,7 +268,8 @@ fn find<'a>(page: &'a [u8], key: &[u8]) -> KeyPosition<'a> {
 
 /// Replaces a part of a page, without keeping much spare capacity.
 fn replace(page: &mut Vec<u8>, span: Range<usize>, with: &[u8]) {
-    let (before, after) = (page.len(), page.len() - span.len() + with.len());
+    let before = page.len();
+    let after = page.len() - span.len() + with.len();
     page.reserve_exact(after.saturating_sub(before));
     page.resize(before.max(after), 0);
     page.copy_within(span.end..before, span.start + with.len());
@@ -274,7 +282,8 @@ fn replace(page: &mut Vec<u8>, span: Range<usize>, with: &[u8]) {
 
 /// Moves the upper half of a page with several entries into a new page. Returns it with its key.
 fn split(page: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
-    let (mut entry, mut previous) = (entry_at(page, 0)?, Vec::new());
+    let mut entry = entry_at(page, 0)?;
+    let mut previous = Vec::new();
     while entry.span.start == 0
         || (entry.span.start < page.len() / 2 && entry.span.end < page.len())
     {
@@ -301,7 +310,8 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             usize::try_from((state >> 33) % limit).unwrap()
         };
-        let (mut map, mut expected) = (PackedMap::default(), BTreeMap::new());
+        let mut map = PackedMap::default();
+        let mut expected = BTreeMap::new();
         for step in 0..40_000 {
             let mut key: Vec<u8> = (0..below(8)).map(|_| b"\0ab"[below(3)]).collect();
             if below(100) == 0 {

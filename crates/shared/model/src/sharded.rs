@@ -255,7 +255,8 @@ mod tests {
 
     #[test]
     fn insert_and_remove_rehash_a_bounded_number_of_entries() {
-        let (state, rehashed) = (FixedState::with_seed(7), Cell::new(0));
+        let state = FixedState::with_seed(7);
+        let rehashed = Cell::new(0);
         let hasher = |entry: &u32| {
             rehashed.set(rehashed.get() + 1);
             state.hash_one(entry)
@@ -276,7 +277,9 @@ mod tests {
     fn scan_by_shard_sees_all_old_entries_while_the_map_grows() {
         let mut map = ShardedMap::<u32, u32>::default();
         (0..5_000).for_each(|key| assert_eq!(map.insert(key, key), None));
-        let (mut seen, mut shard, mut new_keys) = (vec![false; 5_000], 0, 5_000..20_000);
+        let mut seen = vec![false; 5_000];
+        let mut shard = 0;
+        let mut new_keys = 5_000..20_000;
         while let Some(keys) = map.shard(shard).map(|all| all.map(|e| *e.0).collect::<Vec<_>>()) {
             keys.into_iter().filter(|key| *key < 5_000).for_each(|key| seen[key as usize] = true);
             new_keys.by_ref().take(3_000).for_each(|key| assert_eq!(map.insert(key, key), None));

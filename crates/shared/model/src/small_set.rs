@@ -105,7 +105,8 @@ mod tests {
         fn small_set_matches_reference_set_at_every_size(
             steps in prop::collection::vec((any::<bool>(), 0_u8..40), 0..400),
         ) {
-            let (mut members, mut model) = (SmallSet::None, BTreeSet::new());
+            let mut members = SmallSet::None;
+            let mut model = BTreeSet::new();
             for (add, item) in steps {
                 if add {
                     prop_assert_eq!(members.insert(item), model.insert(item));

@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn sorted_set_matches_reference_set_while_it_grows_and_shrinks() {
-        let (mut set, mut model) = (SortedSet::from_iter([]), BTreeSet::new());
+        let mut set = SortedSet::from_iter([]);
+        let mut model = BTreeSet::new();
         for step in 0..30_000_u32 {
             let item = step.wrapping_mul(2_654_435_761) % 4_001;
             if step < 10_000 && step % 5 != 0 {

@@ -93,7 +93,8 @@ impl SubjectTransform {
                 .filter(move |(_, token)| *token == wildcard)
                 .map(|(at, _)| at)
         };
-        let (wildcards, rest) = (positions("*").collect::<Vec<_>>(), positions(">").next());
+        let wildcards = positions("*").collect::<Vec<_>>();
+        let rest = positions(">").next();
         if rest.is_some() != (destination.rsplit('.').next() == Some(">")) {
             return Err(invalid("it must end with '>' exactly if the source does"));
         }

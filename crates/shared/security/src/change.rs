@@ -333,8 +333,8 @@ mod tests {
 
     #[test]
     fn self_lockout_is_rejected() {
-        let (alter_users, token) =
-            (grant("allow alter admin users"), Credential::token("", b"t", None));
+        let alter_users = grant("allow alter admin users");
+        let token = Credential::token("", b"t", None);
         let password = Credential::scram(Mechanism::Sha256, "secret", b"a salt of 8", 4096);
         let mut policy = AccessPolicy::default();
         policy

@@ -302,7 +302,8 @@ impl Credential {
     /// Creates the credential of a token. Tokens are long and random, so a fast digest is
     /// sufficient.
     pub fn token(name: &str, token: &[u8], expires_ms: Option<i64>) -> Self {
-        let (name, sha256) = (name.to_owned(), token_digest(token));
+        let name = name.to_owned();
+        let sha256 = token_digest(token);
         Self::Token { name, sha256, expires_ms, roles: None }
     }
 
@@ -455,7 +456,8 @@ mod tests {
 
     #[test]
     fn nkey_verifies_only_signatures_of_its_seed() {
-        let (ada, bob) = (KeyPair::new_user(), KeyPair::new_user());
+        let ada = KeyPair::new_user();
+        let bob = KeyPair::new_user();
         let nkey = Credential::nkey(&ada.public_key()).expect("a public key");
         let signed = |pair: &KeyPair, nonce| pair.sign(nonce).expect("a seed");
         assert!(nkey.is_signature(b"nonce", &signed(&ada, b"nonce")));

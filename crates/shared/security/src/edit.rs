@@ -81,8 +81,10 @@ impl Edit {
         };
         match self {
             Self::Permissions { enabled, tenant, roles, grants, nkeys } => {
-                (user.enabled, user.tenant) = (enabled, tenant);
-                (user.roles, user.grants) = (roles, grants);
+                user.enabled = enabled;
+                user.tenant = tenant;
+                user.roles = roles;
+                user.grants = grants;
                 if let Some(nkeys) = nkeys {
                     user.credentials.retain(|one| !matches!(one, Credential::Nkey { .. }));
                     user.credentials.extend(nkeys);

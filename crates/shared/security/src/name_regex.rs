@@ -312,7 +312,9 @@ fn build_measured(text: &str, size_limit: usize) -> Result<Automaton, RegexError
 
 /// Replaces the start of each capturing group with `(?:`, and returns the number of replacements.
 fn without_captures(mut rest: &str) -> (String, usize) {
-    let (mut plain, mut changed, mut classes) = (String::new(), 0, 0_usize);
+    let mut plain = String::new();
+    let mut changed = 0;
+    let mut classes = 0_usize;
     while let Some(letter) = rest.chars().next() {
         let mut after = rest[letter.len_utf8()..].chars();
         plain.push(letter);
@@ -336,7 +338,9 @@ fn without_captures(mut rest: &str) -> (String, usize) {
 /// Splits `^(?!A)B` into `A` and `B`, unless `B` has alternatives that the lookahead does not cover.
 fn split_lookahead(text: &str) -> Option<(&str, &str)> {
     let body = text.strip_prefix("^(?!")?;
-    let (mut depth, mut in_class, mut end) = (1_usize, false, None);
+    let mut depth = 1_usize;
+    let mut in_class = false;
+    let mut end = None;
     let mut bytes = body.bytes().enumerate();
     while let Some((at, byte)) = bytes.next() {
         match byte {

@@ -99,7 +99,8 @@ impl PasswordHash {
             _ => return None,
         };
         let base64 = if scheme == "argon2id" { &STANDARD_NO_PAD } else { &STANDARD };
-        let (salt, hash) = (base64.decode(parts.next()?).ok()?, base64.decode(parts.next()?).ok()?);
+        let salt = base64.decode(parts.next()?).ok()?;
+        let hash = base64.decode(parts.next()?).ok()?;
         let has_valid_length = match &algorithm {
             HashAlgorithm::SaltFirst(function) | HashAlgorithm::SaltLast(function) => {
                 hash.len() == (function.digest)(b"").len()
@@ -138,7 +139,8 @@ impl PasswordHash {
 
     /// Returns `true` if `password` matches. This deliberately takes several milliseconds.
     pub fn is_password(&self, password: &[u8]) -> bool {
-        let (salt, mut found) = (&self.salt[..], vec![0; self.hash.len()]);
+        let salt = &self.salt[..];
+        let mut found = vec![0; self.hash.len()];
         match &self.algorithm {
             HashAlgorithm::SaltFirst(hash) => found = (hash.digest)(&[salt, password].concat()),
             HashAlgorithm::SaltLast(hash) => found = (hash.digest)(&[password, salt].concat()),

@@ -434,7 +434,8 @@ impl Glob {
     /// Converts the glob to names with another separator. `convert` converts the literal text
     /// between two separators or wildcards.
     pub(crate) fn converted(&self, separator: u8, convert: impl Fn(&[u8]) -> Vec<u8>) -> Self {
-        let (mut atoms, mut text) = (Vec::new(), Vec::new());
+        let mut atoms = Vec::new();
+        let mut text = Vec::new();
         let prefix = self.prefix.iter().map(|byte| Atom::Byte(*byte));
         for atom in prefix.chain(self.atoms.iter().copied()).map(Some).chain([None]) {
             let boundary = match atom {
@@ -510,7 +511,8 @@ impl Glob {
     /// `*` never crosses a separator.
     #[inline(never)]
     fn matches_short(&self, name: &[u8]) -> bool {
-        let (mut at, mut atom) = (0, 0);
+        let mut at = 0;
+        let mut atom = 0;
         // The backtracking points: the atom after the wildcard and the name position last tried.
         let mut run: Option<(usize, usize)> = None;
         let mut all = run;
@@ -520,7 +522,8 @@ impl Glob {
                 (None, None) | (Some(Atom::Below), None) => return true,
                 (Some(Atom::Below), Some(byte)) if byte == self.separator => return true,
                 (Some(Atom::Byte(expected)), Some(byte)) if *expected == byte => {
-                    (at, atom) = (at + 1, atom + 1);
+                    at += 1;
+                    atom += 1;
                     continue;
                 }
                 (Some(Atom::Run), _) => {
@@ -530,7 +533,8 @@ impl Glob {
                 }
                 (Some(Atom::All), _) => {
                     atom += 1;
-                    (run, all) = (None, Some((atom, at)));
+                    run = None;
+                    all = Some((atom, at));
                     if atom == self.atoms.len() {
                         return true;
                     }
@@ -542,11 +546,14 @@ impl Glob {
             if let Some((follows, tried)) =
                 run.filter(|run| more(run).is_some_and(|byte| *byte != self.separator))
             {
-                (at, atom) = (tried + 1, follows);
+                at = tried + 1;
+                atom = follows;
                 run = Some((follows, at));
             } else if let Some((follows, tried)) = all.filter(|all| more(all).is_some()) {
-                (at, atom) = (tried + 1, follows);
-                (run, all) = (None, Some((follows, at)));
+                at = tried + 1;
+                atom = follows;
+                run = None;
+                all = Some((follows, at));
             } else {
                 return false;
             }
@@ -686,7 +693,8 @@ fn simulate(
 
 /// Returns the routing key of a subject, or the binding key of a filter.
 pub(crate) fn routing_key(symbols: impl Iterator<Item = Symbol>) -> String {
-    let (mut key, mut needs_dot) = (Vec::new(), false);
+    let mut key = Vec::new();
+    let mut needs_dot = false;
     for symbol in symbols {
         if std::mem::replace(&mut needs_dot, symbol == Symbol::Any) {
             key.push(b'.');

@@ -140,7 +140,8 @@ impl KindRules {
 
     /// Computes the bit sets from the rules.
     fn summarize(&mut self) {
-        (self.unrestricted, self.denied) = (0, 0);
+        self.unrestricted = 0;
+        self.denied = 0;
         for bit in 0..u8::BITS {
             let on = |rule: &Rule| rule.actions.has_bit(bit);
             if self.deny.iter().any(on) {

@@ -582,7 +582,9 @@ impl wire::Wire for AccessPolicy {
     }
 
     fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
-        let (mut users, mut roles, mut quotas) = (None::<Vec<_>>, None::<Vec<_>>, None::<Vec<_>>);
+        let mut users = None::<Vec<_>>;
+        let mut roles = None::<Vec<_>>;
+        let mut quotas = None::<Vec<_>>;
         input.fields(&mut [
             ("users", &mut users),
             ("roles", &mut roles),

@@ -127,8 +127,9 @@ mod tests {
     #[test]
     fn user_quota_overrides_highest_role_quota() {
         let quota_of = |connections, queues| Quota { connections, queues, ..Quota::default() };
-        let (user, one, other) =
-            (quota_of(None, Some(1)), quota_of(Some(5), Some(9)), quota_of(Some(7), None));
+        let user = quota_of(None, Some(1));
+        let one = quota_of(Some(5), Some(9));
+        let other = quota_of(Some(7), None);
         assert_eq!(
             user.or(one.or_max(other)).or(quota_of(Some(1), Some(2))),
             quota_of(Some(7), Some(1))

@@ -88,7 +88,8 @@ fn quota_denial<T>() -> Result<T, ChangeError> {
 /// Returns the part of a policy that a tenant's administrators see: its users, its roles, the roles of
 /// its users, and their quotas.
 fn view(policy: &AccessPolicy, tenant: &str) -> AccessPolicy {
-    let (mut view, mut assigned) = (AccessPolicy::default(), BTreeSet::new());
+    let mut view = AccessPolicy::default();
+    let mut assigned = BTreeSet::new();
     let mut grantees = vec![Grantee::Tenant(tenant.to_owned())];
     for user in policy.users_after("").filter(|user| user.tenant == tenant) {
         assigned.extend(&user.roles);
@@ -231,7 +232,8 @@ impl<'a> TenantAdministrator<'a> {
     pub fn of(policy: &'a AccessPolicy, identity: &'a Identity) -> Option<Self> {
         let tenant = Some(policy.tenant(identity)).filter(|tenant| !tenant.is_empty())?;
         let all = policy.identity_for_denies(identity);
-        let (mut roles, mut own) = (policy.roles_of(identity), &[][..]);
+        let mut roles = policy.roles_of(identity);
+        let mut own = &[][..];
         if identity.scope.is_none() {
             roles.push(EVERYONE.to_owned());
             own = if identity.builtin { &all.grants[..] } else { &identity.grants[..] };
@@ -595,7 +597,8 @@ mod tests {
     }
 
     fn is_denied(policy: &mut AccessPolicy, change: Change) -> bool {
-        let (before, identity) = (policy.clone(), Identity::builtin("boss"));
+        let before = policy.clone();
+        let identity = Identity::builtin("boss");
         let boss = TenantAdministrator::of(&before, &identity).expect("a user of a tenant");
         let result =
             boss.change(policy, change).and_then(|_| boss.check_limits(policy, u64::MAX, false));
@@ -666,7 +669,8 @@ mod tests {
 
     #[test]
     fn quota_cannot_be_shed() {
-        let (mut policy, quota) = (policy(&[]), Quota { queues: Some(1), ..Quota::default() });
+        let mut policy = policy(&[]);
+        let quota = Quota { queues: Some(1), ..Quota::default() };
         policy.change(role("slow", &[])).expect("valid");
         policy.put_user(User { roles: vec!["slow".to_owned()], ..user("a", &[]) }).expect("room");
         policy.put_quota(Grantee::Role("slow".to_owned()), quota);
@@ -677,8 +681,8 @@ mod tests {
 
     #[test]
     fn key_of_another_user_cannot_be_claimed() {
-        let (mut policy, credentials) =
-            (policy(&[]), vec![Credential::Nkey { key: "U".to_owned() }]);
+        let mut policy = policy(&[]);
+        let credentials = vec![Credential::Nkey { key: "U".to_owned() }];
         policy
             .put_user(User { credentials: credentials.clone(), ..User::new("root") })
             .expect("room");

@@ -16,7 +16,8 @@ pub fn derive_wire(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let is_inline = input.attrs.iter().any(|attribute| attribute.path().is_ident("wire"));
     let (encode, decode) = match &input.data {
         Data::Struct(data) => {
-            let (pattern, encode) = (pattern(&data.fields), encode(&data.fields, is_inline));
+            let pattern = pattern(&data.fields);
+            let encode = encode(&data.fields, is_inline);
             (
                 quote!(let Self #pattern = self; #encode),
                 decode(&quote!(Self), &data.fields, is_inline),
@@ -43,17 +44,21 @@ pub fn derive_wire(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
 
 /// Returns the bodies of `encode` and `decode` for an enum.
 fn variants(name: &Ident, data: &DataEnum, is_inline: bool) -> (TokenStream, TokenStream) {
-    let (mut encoders, mut decoders) = (Vec::new(), Vec::new());
+    let mut encoders = Vec::new();
+    let mut decoders = Vec::new();
     for variant in &data.variants {
-        let (ident, fields) = (&variant.ident, &variant.fields);
-        let (tag, has_content) = (ident.to_string(), !matches!(fields, Fields::Unit));
+        let ident = &variant.ident;
+        let fields = &variant.fields;
+        let tag = ident.to_string();
+        let has_content = !matches!(fields, Fields::Unit);
         let pattern = pattern(fields);
         let (encode, decode) = match has_content {
             true => (encode(fields, is_inline), decode(&quote!(Self::#ident), fields, is_inline)),
             false => (quote!(), quote!(Ok(Self::#ident))),
         };
         let head = if is_inline {
-            let (map, encoded) = (has_content.then(|| quote!(out.map(1);)), encoded_name(&tag));
+            let map = has_content.then(|| quote!(out.map(1);));
+            let encoded = encoded_name(&tag);
             quote!(#map out.encoded_name(#encoded);)
         } else {
             quote!(out.variant(#tag, #has_content);)
@@ -88,13 +93,15 @@ fn encoded_name(name: &str) -> Literal {
 
 /// Returns the pattern that binds the fields to their variables.
 fn pattern(fields: &Fields) -> TokenStream {
-    let (members, variables) = (fields.members(), variables(fields));
+    let members = fields.members();
+    let variables = variables(fields);
     quote!({ #(#members: #variables),* })
 }
 
 /// Returns the statement that encodes the variables of the fields.
 fn encode(fields: &Fields, is_inline: bool) -> TokenStream {
-    let (names, variables) = (names(fields), variables(fields));
+    let names = names(fields);
+    let variables = variables(fields);
     match (fields, &variables[..]) {
         (Fields::Unnamed(_), [only]) => quote!(::wire::Wire::encode(#only, out);),
         (Fields::Unnamed(_), _) => quote!(out.tuple(&[#(#variables),*]);),
@@ -114,7 +121,9 @@ fn encode(fields: &Fields, is_inline: bool) -> TokenStream {
 
 /// Returns the statements that decode the fields and pass them to `constructor`.
 fn decode(constructor: &TokenStream, fields: &Fields, is_inline: bool) -> TokenStream {
-    let (members, names, variables) = (fields.members(), names(fields), variables(fields));
+    let members = fields.members();
+    let names = names(fields);
+    let variables = variables(fields);
     let count = fields.len();
     match fields {
         Fields::Unnamed(_) => {

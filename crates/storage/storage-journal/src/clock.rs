@@ -62,7 +62,8 @@ impl Clock {
 
     /// Returns the engine clock and the trusted wall clock.
     pub(crate) fn now(&self) -> Clocks {
-        let (clocks, system_ms) = (self.extrapolate(), (self.system_clock)());
+        let clocks = self.extrapolate();
+        let system_ms = (self.system_clock)();
         if system_ms.abs_diff(clocks.wall_ms) <= DRIFT_MS && !self.is_faulty.load(Ordering::Relaxed)
         {
             return Clocks { wall_ms: system_ms, ..clocks };

@@ -93,7 +93,9 @@ impl JournalEngine {
         let OpenedDir { mut writer, read_state, mut maintenance, lock } =
             open(vfs.clone(), &options)?;
         maintenance.create_reserves();
-        let (status, pool, pins) = (writer.status(), writer.pool(), maintenance.pins());
+        let status = writer.status();
+        let pool = writer.pool();
+        let pins = maintenance.pins();
         let queue = Arc::new(WriteQueue::new(
             options,
             status.clone(),
@@ -110,7 +112,8 @@ impl JournalEngine {
         let thread_queue = queue.clone();
         let thread = thread::Builder::new().name("wal-writer".into());
         let writer = thread.spawn(move || thread_queue.run(writer)).map_err(OpenError::Thread)?;
-        let (thread_queue, thread_state) = (queue.clone(), read_state.clone());
+        let thread_queue = queue.clone();
+        let thread_state = read_state.clone();
         let thread = thread::Builder::new().name("maintenance".into());
         let maintain = move || maintain(&mut maintenance, &thread_queue, &thread_state);
         let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
@@ -136,7 +139,9 @@ impl JournalEngine {
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { full_retry_interval: Duration::ZERO, ..options };
         let OpenedDir { writer, read_state, maintenance, lock } = open(vfs.clone(), &options)?;
-        let (status, pool, pins) = (writer.status(), writer.pool(), maintenance.pins());
+        let status = writer.status();
+        let pool = writer.pool();
+        let pins = maintenance.pins();
         let writer = WriterMode::Inline(Mutex::new(writer), Mutex::new(maintenance));
         Ok(Self {
             read_state,
@@ -221,7 +226,8 @@ impl JournalEngine {
         for (group, writes) in groups.into_iter().enumerate() {
             let mut batch = WriteGroup { more: group + 1 < lengths.len(), ..WriteGroup::default() };
             for (index, write) in writes.into_iter().enumerate() {
-                let (class, results) = (WriteClass::of(&write), results.clone());
+                let class = WriteClass::of(&write);
+                let results = results.clone();
                 let callback: CommitCallback = Box::new(move |result| {
                     lock_mutex(&results).insert((group, index), result);
                 });

@@ -258,7 +258,8 @@ impl FileSet {
                 Ok(Some(at)) => return Some(format!("the header at byte {at} is corrupt")),
                 Err(error) => return Some(error.to_string()),
             }
-            let (mut position, mut lsn) = (FIRST_GROUP, segment.header.first_lsn);
+            let mut position = FIRST_GROUP;
+            let mut lsn = segment.header.first_lsn;
             while position < file.length {
                 match recovery::read_group(segment, position, lsn) {
                     Ok(GroupRead::Group(header, ..)) => position += header.padded(),

@@ -183,7 +183,8 @@ fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
         ),
         manifest::OpenError::OtherVersion { name, .. }
         | manifest::OpenError::UnknownEdit { name, .. } => {
-            let (file, reason) = (name.clone(), error.to_string());
+            let file = name.clone();
+            let reason = error.to_string();
             return Corruption { file, position: 0, reason, part: FileRole::OtherVersion };
         }
     };

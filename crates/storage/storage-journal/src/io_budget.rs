@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn pressure_rises_only_with_slow_syncs_during_background_io() {
-        let (mut budget, now) = (BudgetState::default(), Instant::now());
+        let mut budget = BudgetState::default();
+        let now = Instant::now();
         budget.record_sync(MS, now);
         budget.record_sync(10 * MS, now);
         assert_eq!(budget.note_background(now), 0, "the slow fsync had another cause");

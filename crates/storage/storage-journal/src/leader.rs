@@ -303,7 +303,8 @@ impl Leader {
         }
         flight.groups.push_back(group);
         drop(flight);
-        let (epoch, sequence) = (self.start.epoch, planner.sequence);
+        let epoch = self.start.epoch;
+        let sequence = planner.sequence;
         *planner = PlannerState { sequence: sequence + 1, pending: Some(pending) };
         let content = content.into_content(&header.encode());
         self.start.proposer.propose(PlannedGroup { epoch, sequence, content });
@@ -330,7 +331,8 @@ impl Leader {
         let results = writes.into_iter().map(plan).collect();
         let (plan, pending) = planner.finish_with_pending();
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
-        let (sequence, removals) = (previous.sequence, plan.removals);
+        let sequence = previous.sequence;
+        let removals = plan.removals;
         let planned_at = Instant::now();
         let group =
             ProposedGroup { sequence, steps: None, results, totals, removals, since, planned_at };

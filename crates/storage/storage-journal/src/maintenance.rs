@@ -372,7 +372,8 @@ impl Maintenance {
             DEDICATED_FILES_MAX,
             flush::measure,
         );
-        let (mut written, mut skipped) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut skipped = Vec::new();
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, ranges) in data_files {
             let id = self.next_id()?;
@@ -537,7 +538,8 @@ impl Maintenance {
         // The checkpoint can remove damaged records, so their report must be durable first.
         self.read_state.damage_list().save(self.vfs.as_ref())?;
         self.start_boot()?;
-        let (boot, sequence) = (self.boot, &mut self.sequence);
+        let boot = self.boot;
+        let sequence = &mut self.sequence;
         let next_id = || {
             *sequence += 1;
             FileId::new(boot, *sequence)
@@ -673,8 +675,8 @@ impl Maintenance {
         if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
             return None;
         }
-        let (mut data_files, damaged) =
-            (self.live_files(), self.read_state.damage_list().data_files());
+        let mut data_files = self.live_files();
+        let damaged = self.read_state.damage_list().data_files();
         data_files.retain(|it| !self.unmergeable.contains(&it.id) && !damaged.contains(&it.id));
         self.optional = true;
         if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
@@ -736,7 +738,8 @@ impl Maintenance {
             self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
             return Ok(true);
         }
-        let (mut written, known) = (Vec::new(), damaged.uploaded.clone());
+        let mut written = Vec::new();
+        let known = damaged.uploaded.clone();
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, sources) in parts {
             let id = self.next_id()?;
@@ -918,7 +921,8 @@ mod tests {
     fn file_that_is_removed_without_a_merge_leaves_no_merge_state() {
         let mut dir = open(Arc::new(SimFs::new(1)), &Options::default()).expect("an empty disk");
         let maintenance = &mut dir.maintenance;
-        let (removed, kept) = (FileId::new(1, 1), FileId::new(1, 2));
+        let removed = FileId::new(1, 1);
+        let kept = FileId::new(1, 2);
         for id in [removed, kept] {
             maintenance.live_records_after_merge.insert(id, 10);
             maintenance.unmergeable.insert(id);

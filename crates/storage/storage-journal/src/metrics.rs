@@ -40,7 +40,8 @@ impl Histogram {
 
     /// Returns the cumulative count for each of these powers of two, the total count and the sum.
     pub(crate) fn below(&self, powers: Range<u32>) -> (Vec<u64>, u64, u64) {
-        let (mut cumulative, mut count) = ([0; BUCKETS], 0);
+        let mut cumulative = [0; BUCKETS];
+        let mut count = 0;
         for (total, bucket) in cumulative.iter_mut().zip(&self.buckets) {
             count += bucket.load(Ordering::Relaxed);
             *total = count;
@@ -162,7 +163,8 @@ mod tests {
         if bucket < STEPS {
             return bucket;
         }
-        let (power, step) = (bucket / STEPS + 2, bucket % STEPS);
+        let power = bucket / STEPS + 2;
+        let step = bucket % STEPS;
         if power >= POWERS { u64::MAX } else { ((STEPS + step + 1) << (power - 3)) - 1 }
     }
 

@@ -221,7 +221,9 @@ pub(crate) fn recover(
     let mut uuids = Random::new(options.seed ^ 1 << 77);
     let dir_id = content.as_ref().map_or_else(|| uuids.uuid(), |content| content.dir_id);
     let recovered = RecoveredFiles { manifest, checkpoint };
-    let (segments, pool, status) = (writer.segments(), writer.pool(), writer.status());
+    let segments = writer.segments();
+    let pool = writer.pool();
+    let status = writer.status();
     let policy = options.maintenance();
     let maintenance = Maintenance::new(
         vfs,

@@ -82,8 +82,10 @@ impl Chunk {
         let range =
             RecordRange { log: LogId(fields.u64()?), offsets: fields.u64()?..fields.u64()? };
         let batches = fields.list(40, |fields| {
-            let (base, last) = (fields.u64()?, fields.u64()?);
-            let (max_timestamp_ms, appended_ms) = (fields.i64()?, fields.i64()?);
+            let base = fields.u64()?;
+            let last = fields.u64()?;
+            let max_timestamp_ms = fields.i64()?;
+            let appended_ms = fields.i64()?;
             let subjects = fields.list(4, |fields| {
                 Subject::from_canonical(fields.bytes()?).map_err(|_| EntryError("subject"))
             })?;

@@ -97,7 +97,8 @@ impl Quarantine {
     /// Adds and logs damage unless it is known. Adjacent losses in one file share an entry.
     pub(crate) fn record(&self, file: &str, reason: &str, lost: Option<LostOffsets>, wall_ms: i64) {
         let mut entries = lock(&self.entries);
-        let (file, reason) = (file.to_owned(), reason.to_owned());
+        let file = file.to_owned();
+        let reason = reason.to_owned();
         let mut damage = Damage { file, reason, lost, detected_ms: wall_ms };
         if entries.len() >= ENTRIES_MAX {
             damage = Damage { reason: OMITTED.to_owned(), lost: None, ..damage };
@@ -109,7 +110,8 @@ impl Quarantine {
         match (known, &damage.lost) {
             (None, _) => entries.push(damage.clone()),
             (Some(Damage { lost: Some(known), .. }), Some(lost)) => {
-                let (old, new) = (&known.offsets, &lost.offsets);
+                let old = &known.offsets;
+                let new = &lost.offsets;
                 let both = old.start.min(new.start)..old.end.max(new.end);
                 if both == known.offsets {
                     return;

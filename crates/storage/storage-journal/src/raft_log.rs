@@ -142,7 +142,8 @@ impl DecodedEntry {
 }
 
 fn decode_steps(content: &Bytes, clock_ms: i64) -> Result<Vec<EncodedStep>, EntryError> {
-    let (mut steps, mut start) = (Vec::new(), HEADER_BYTES);
+    let mut steps = Vec::new();
+    let mut start = HEADER_BYTES;
     while start < content.len() {
         let frame = frame::decode_unsealed(content, start).ok();
         let frame = frame.filter(|frame| frame.ext.is_empty()).ok_or(EntryError("frame"))?;
@@ -283,7 +284,8 @@ impl RaftLog {
             self.has_voted = false;
         }
         position.next_group = decoded.next_group().or(position.next_group);
-        (position.applied, position.lsn) = (Some(id), placement.lsn);
+        position.applied = Some(id);
+        position.lsn = placement.lsn;
         rows::put_position(state, position);
         Ok(())
     }

@@ -91,7 +91,8 @@ impl ReaderPool {
         let has_left = Rc::new(Cell::new(false));
         let wakeup = Arc::new(Condvar::new());
         while let Some(task) = self.next_task(&wakeup) {
-            let (pool, flag) = (self.clone(), has_left.clone());
+            let pool = self.clone();
+            let flag = has_left.clone();
             let task = || storage::on_remote_wait(move || flag.set(pool.leave()), task);
             // The requester would wait forever, so a panic ends the process, as on an I/O worker.
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
@@ -173,7 +174,8 @@ mod tests {
         let stalled = disk.write().unwrap();
         let (started, starts) = mpsc::channel();
         for _ in 0..2 * THREADS_MAX {
-            let (disk, started) = (disk.clone(), started.clone());
+            let disk = disk.clone();
+            let started = started.clone();
             pool.submit(Box::new(move || {
                 started.send(()).unwrap();
                 drop(disk.read());

@@ -233,7 +233,8 @@ fn write_directory(
         is_replicated: false,
     };
     segment::create(vfs.as_ref(), header, &[])?;
-    (content.lsn, content.wal_oldest) = (wal.last_lsn, header.sequence);
+    content.lsn = wal.last_lsn;
+    content.wal_oldest = header.sequence;
     let written = manifest::rewrite(vfs.as_ref(), &content)?;
     set_aside(vfs.as_ref(), findings, &content, &written);
     Ok(vfs.fsync_dir("")?)
@@ -247,21 +248,24 @@ fn write_files(
     read_state: &ReadState,
     mut content: ManifestState,
 ) -> io::Result<ManifestState> {
-    let (boot, mut sequence) = (content.boot, 0);
+    let boot = content.boot;
+    let mut sequence = 0;
     let mut next_id = || {
         sequence += 1;
         FileId::new(boot, sequence)
     };
     let ranges = flush::flush_ranges(read_state, u32::MAX);
     let dedicated_min_bytes = options.dedicated_file_min_bytes;
-    let (mut written, mut skipped) = (Vec::new(), Vec::new());
+    let mut written = Vec::new();
+    let mut skipped = Vec::new();
     for (kind, ranges) in flush::assign_files(
         ranges,
         dedicated_min_bytes,
         maintenance::DEDICATED_FILES_MAX,
         flush::measure,
     ) {
-        let (id, ranges) = (next_id(), ranges.as_slice());
+        let id = next_id();
+        let ranges = ranges.as_slice();
         written.push(flush::write(
             vfs,
             read_state,

@@ -157,7 +157,8 @@ impl Replica for JournalReplica {
 
     fn stats(&self) -> EngineStats {
         let front = self.shared.lock();
-        let (parts, leader) = (front.parts.clone(), front.leader.clone());
+        let parts = front.parts.clone();
+        let leader = front.leader.clone();
         let retained: u64 = front.retained_segments().iter().map(|(_, bytes)| bytes).sum();
         let queued: u64 = front.operations.iter().map(Operation::wal_bytes).sum();
         drop(front);
@@ -225,7 +226,8 @@ impl Replica for JournalReplica {
     fn lead(&self, epoch: u64, elapsed_ms: i64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine> {
         self.resign();
         let (shared, mut front) = (&self.shared, self.shared.lock());
-        let (parts, position) = (front.parts.clone(), front.view.position);
+        let parts = front.parts.clone();
+        let position = front.view.position;
         let is_usable = !front.is_closed && front.last_epoch.replace(epoch) != Some(epoch);
         let next = position.next_group.filter(|next| is_usable && next.epoch == epoch);
         let leader = next.and_then(|next| {
@@ -237,7 +239,8 @@ impl Replica for JournalReplica {
                 is_quorum_full: shared.is_quorum_full.clone(),
                 is_inline: shared.is_inline,
             };
-            let (read_state, status) = (parts.read_state.clone(), parts.status.clone());
+            let read_state = parts.read_state.clone();
+            let status = parts.status.clone();
             start_leader(shared, Leader::new(start, shared.options, read_state, status))
         });
         front.leader.clone_from(&leader);

@@ -142,7 +142,8 @@ impl Drop for UploaderHandle {
 impl Uploader {
     /// Returns `None` without an object tier.
     pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
-        let (tier, (pending, garbage, merges)) = (read_state.tier()?, Default::default());
+        let tier = read_state.tier()?;
+        let (pending, garbage, merges) = Default::default();
         Some(Self {
             tier,
             read_state,
@@ -237,7 +238,8 @@ impl Uploader {
         let copying = self.copy.as_ref().map(OriginCopy::describe);
         self.tier.set_warning(catalog_fault.or(held).or(copying));
         if result.is_err() {
-            (self.epoch, self.pending) = (None, pending);
+            self.epoch = None;
+            self.pending = pending;
         }
         result
     }
@@ -315,7 +317,8 @@ impl Uploader {
     ) -> Result<TierEpoch, UploadError> {
         let first = TierEpoch { namespace: self.tier.options.new_namespace, epoch: 0 };
         let previous = previous.unwrap_or(first);
-        let (store, directory) = (&self.tier.store, previous.directory());
+        let store = &self.tier.store;
+        let directory = previous.directory();
         let listed = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
         let reserved = tier_rows::reserved(&*self.engine, previous)?;
         let mut claim = Claim::of(&*self.engine, previous.namespace)?;
@@ -324,7 +327,8 @@ impl Uploader {
         let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object));
         let mut objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
         self.compare_with_rows(previous, &claim, &objects, is_empty)?;
-        let (token, directory_id) = (self.tier.options.new_namespace, self.directory_id);
+        let token = self.tier.options.new_namespace;
+        let directory_id = self.directory_id;
         let is_copy =
             claim.directory_id != directory_id && claim.directory_id.min(directory_id) > 0;
         if is_copy || claims.is_superseded() || objects.keys().any(|id| *id > reserved) {
@@ -342,7 +346,8 @@ impl Uploader {
         self.delete(&earlier)?;
         self.copy = OriginCopy::resume(&**store, &*self.engine, row)?;
         self.catalog.iter_mut().for_each(CatalogUploads::on_objects_changed);
-        (self.epoch, self.number) = (Some(CurrentEpoch { row, began_ms: now_ms }), 0);
+        self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
+        self.number = 0;
         // No older uploader can commit any more. Damage can have removed rows, though.
         if self.engine.damage().is_empty() {
             objects
@@ -414,7 +419,8 @@ impl Uploader {
     /// Tests some lost objects again, and uploads their readable records to new objects.
     /// Returns `true` if it has changed any.
     fn replace_lost(&mut self, epoch: TierEpoch, now_ms: i64) -> Result<bool, UploadError> {
-        let (lost, mut has_replaced) = (self.tier.lost(), false);
+        let lost = self.tier.lost();
+        let mut has_replaced = false;
         let interval = self.tier.options.retry_interval * RETRY_INTERVALS_MAX;
         for (id, error) in lost.take_due(interval, LOST_TESTS_MAX) {
             let Some(row) = ObjectRow::get(&*self.engine, id) else {
@@ -444,13 +450,18 @@ impl Uploader {
         mut row: ObjectRow,
         now_ms: i64,
     ) -> Result<bool, UploadError> {
-        let (lost, info) = (self.tier.lost(), row.object(epoch));
+        let lost = self.tier.lost();
+        let info = row.object(epoch);
         let object = DamagedObject::new(self.tier, epoch, &row);
         let named = lost.records_in(row.id);
-        let (mut builders, mut ops, mut records) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut runs, mut is_postponed) = (BTreeMap::<_, usize>::new(), false);
+        let mut builders = Vec::new();
+        let mut ops = Vec::new();
+        let mut records = Vec::new();
+        let mut runs = BTreeMap::<_, usize>::new();
+        let mut is_postponed = false;
         for found in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {
-            let (log, extent) = (found.log, found.extent);
+            let log = found.log;
+            let extent = found.extent;
             if named.contains(&(log, found.offsets()))
                 && self.read_state.state().live_in(log, extent.base, extent.last) > 0
             {
@@ -481,8 +492,8 @@ impl Uploader {
                 *next += 1;
             }
         }
-        let (is_released, has_records) =
-            (records.is_empty() && !is_postponed, !builders.is_empty());
+        let is_released = records.is_empty() && !is_postponed;
+        let has_records = !builders.is_empty();
         if is_released {
             ops = self.release(&row, now_ms)?;
         } else if !ops.is_empty() {
@@ -597,7 +608,8 @@ impl Uploader {
 
     /// Uploads the next pending records. Returns `true` if there were any.
     fn upload(&mut self, epoch: TierEpoch) -> Result<bool, UploadError> {
-        let (options, mut uploads) = (self.tier.options, Vec::new());
+        let options = self.tier.options;
+        let mut uploads = Vec::new();
         while uploads.len() < options.upload_concurrency && !self.pending.is_empty() {
             let mut builder = self.builder(epoch);
             let mut logs = 0;
@@ -629,7 +641,9 @@ impl Uploader {
             i64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(i64::MAX);
         let verdicts = self.garbage.next_page(&*self.engine, &self.read_state, now_ms, delay_ms)?;
         let delete_at_ms = now_ms.saturating_add(delay_ms).min(i64::MAX - 1);
-        let (mut ops, mut due, mut has_changed) = (Vec::new(), Vec::new(), false);
+        let mut ops = Vec::new();
+        let mut due = Vec::new();
+        let mut has_changed = false;
         for (row, verdict) in verdicts {
             match verdict {
                 Verdict::MarkStale => {

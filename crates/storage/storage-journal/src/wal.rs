@@ -308,7 +308,8 @@ impl Wal {
             AllocPriority::Data => (end + headroom).min(limit),
             AllocPriority::Control | AllocPriority::Reserved => end,
         };
-        let (allocated, filled) = (self.current.length(), self.current.filled());
+        let allocated = self.current.length();
+        let filled = self.current.filled();
         let small = length <= SMALL_BYTES && self.pool.rewrites() && !self.skips_zeros;
         if small && (end > filled || needed > allocated) {
             let ahead = (length * ZEROS_GROUPS).max(ZEROS_BYTES_MIN);
@@ -393,7 +394,8 @@ impl Wal {
     /// complete. The fsync is needed because a power loss can restore an older version of a sector.
     pub(crate) fn erase_partial_write(&mut self, torn: PartialWrite) -> WriteError {
         let PartialWrite { error, untouched } = torn;
-        let (file, position) = (self.current.file(), self.position);
+        let file = self.current.file();
+        let position = self.position;
         if untouched || file.length().is_ok_and(|length| length <= position) {
             return WriteError::NotWritten(error);
         }
@@ -576,7 +578,8 @@ fn adopt(
     }
     match segment::adopt(vfs, &free.name, header.sequence) {
         Ok(()) => {
-            let (length, filled) = (free.length.max(end), free.filled.max(end));
+            let length = free.length.max(end);
+            let filled = free.filled.max(end);
             Ok(Arc::new(Segment::new(header, free.file, length, filled)))
         }
         Err(error) => Err(error),

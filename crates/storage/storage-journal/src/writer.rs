@@ -239,7 +239,8 @@ impl WalWriter {
         let more = batch.more;
         // One other group, such as a reader's position, does not end a series of delayed ones.
         let delay_ms = batch.delay_ms.max(self.previous_delay_ms);
-        (self.previous_delay_ms, self.wal.skips_zeros) = (batch.delay_ms, delay_ms > 0);
+        self.previous_delay_ms = batch.delay_ms;
+        self.wal.skips_zeros = delay_ms > 0;
 
         // Planning consumes the writes, and the control writes must survive a lack of space for data.
         let (priority, control_writes) = match batch.has_data() {

@@ -10,7 +10,8 @@ use storage_journal::vfs::RealFs;
 use storage_journal::{JournalEngine, Options};
 
 fn put() -> WriteBatch {
-    let (key, value) = (Bytes::from_static(b"k"), Bytes::from(vec![7; 3_000]));
+    let key = Bytes::from_static(b"k");
+    let value = Bytes::from(vec![7; 3_000]);
     WriteBatch { ops: vec![Op::Put { table: "one", key, value }], mode: WriteMode::Durable }
 }
 

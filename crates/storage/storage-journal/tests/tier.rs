@@ -118,7 +118,8 @@ impl Node {
     /// Reads the visible offsets, and checks that each has its own value.
     fn offsets(&self, log: LogId) -> Result<Vec<u64>, ReadError> {
         let first = self.journal.bounds(log).unwrap().first;
-        let (mut from, mut offsets) = (first, Vec::new());
+        let mut from = first;
+        let mut offsets = Vec::new();
         loop {
             let batches = self.journal.read(log, from, LIMITS)?;
             let Some(last) = batches.last() else { return Ok(offsets) };
@@ -159,7 +160,8 @@ fn subject(offset: u64) -> Subject {
 }
 
 fn record(log: LogId, offset: u64) -> Op {
-    let (subject, timestamp_ms) = (subject(offset), offset.cast_signed());
+    let subject = subject(offset);
+    let timestamp_ms = offset.cast_signed();
     let body = Body::Record(StoredRecord { subject, timestamp_ms, tail: tail(log, offset) });
     Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
 }
@@ -176,11 +178,13 @@ fn stored_bytes(store: &SimStore) -> usize {
 /// Compares all queries with the expected offsets of a log.
 fn check_queries(node: &Node, log: LogId, expected: &[u64], random: &mut Random) {
     assert_eq!(node.offsets(log).unwrap(), expected);
-    let (journal, bounds) = (&node.journal, node.journal.bounds(log).unwrap());
+    let journal = &node.journal;
+    let bounds = node.journal.bounds(log).unwrap();
     assert_eq!(bounds.records, expected.len() as u64);
     for _ in 0..5 {
         let from = random.below(bounds.end + 1);
-        let (range, wanted) = (from..from + random.below(200), subject(random.below(21)));
+        let range = from..from + random.below(200);
+        let wanted = subject(random.below(21));
         let filter = Filter::literal(&wanted);
         let matching = || expected.iter().copied().filter(|offset| subject(*offset) == wanted);
         let within: Vec<_> = matching().filter(|offset| range.contains(offset)).collect();
@@ -201,8 +205,10 @@ fn write(
     model: &mut BTreeMap<LogId, Vec<u64>>,
     random: &mut Random,
 ) -> Option<BTreeMap<LogId, Vec<u64>>> {
-    let (before, log) = (model.clone(), LOGS[random.below(5) as usize % 3]);
-    let (end, offsets) = (node.journal.bounds(log).unwrap().end, model.entry(log).or_default());
+    let before = model.clone();
+    let log = LOGS[random.below(5) as usize % 3];
+    let end = node.journal.bounds(log).unwrap().end;
+    let offsets = model.entry(log).or_default();
     let result = match random.below(20) {
         0 => {
             let first = random.below(end / 2 + 1);
@@ -228,8 +234,10 @@ fn write(
 fn tier_keeps_every_record_through_crashes_and_outages() {
     let mut uploaded = 0;
     for seed in 0..SEEDS {
-        let (mut disk, store) = (SimFs::new(seed), SimStore::default());
-        let (mut node, mut random) = (Node::create(&disk, &store), Random::new(seed.into()));
+        let mut disk = SimFs::new(seed);
+        let store = SimStore::default();
+        let mut node = Node::create(&disk, &store);
+        let mut random = Random::new(seed.into());
         let mut model: BTreeMap<_, _> = LOGS.map(|log| (log, Vec::new())).into();
         for round in 0..5 {
             disk.die_after(50 + random.below(900));
@@ -267,7 +275,8 @@ fn tier_keeps_every_record_through_crashes_and_outages() {
 
 #[test]
 fn evicted_records_are_not_resident_and_never_skipped() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     let node = Node::create(&disk, &store).fill();
     let stored = node.journal.stored_bytes()[&0];
     assert!(stored.object > 600_000 && stored.local < 200_000, "{stored:?}");
@@ -287,7 +296,8 @@ fn evicted_records_are_not_resident_and_never_skipped() {
 
 #[test]
 fn deleted_records_leave_the_objects_and_the_size_of_their_log() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     let mut node = Node::create(&disk, &store).fill();
     let before = (stored_bytes(&store), node.journal.bounds(LOG).unwrap().bytes);
     let ranges = (0..100).map(|batch| batch * 10 + 1..batch * 10 + 10).collect();
@@ -301,9 +311,11 @@ fn deleted_records_leave_the_objects_and_the_size_of_their_log() {
 
 #[test]
 fn small_extents_are_merged_around_a_lost_object() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store).fill());
-    let (count, bytes) = (store.objects().len(), stored_bytes(&store));
+    let count = store.objects().len();
+    let bytes = stored_bytes(&store);
     let (name, content) = store.objects().into_iter().nth(20).unwrap();
     store.set(&name, None);
     let mut node =
@@ -318,7 +330,8 @@ fn small_extents_are_merged_around_a_lost_object() {
 
 #[test]
 fn merge_copies_from_the_disk_while_it_has_the_records() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store));
     let disk = disk.crash(CrashModel::Kill);
     drop(Node::with_local_age(&disk, &store, 2, None).fill());
@@ -335,7 +348,8 @@ fn merge_copies_from_the_disk_while_it_has_the_records() {
 
 #[test]
 fn full_disk_is_emptied_after_an_outage() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     disk.set_capacity(Some(6 << 20));
     let mut node = Node::create(&disk, &store);
     store.fail_after(0, false);
@@ -354,7 +368,8 @@ fn full_disk_is_emptied_after_an_outage() {
 
 #[test]
 fn disk_that_fills_with_unflushed_segments_is_emptied() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     // The reserve of this disk is smaller than two segments.
     disk.set_capacity(Some(7 << 20));
     let options = Node::options(&store, 1, Some(0), 100_000);
@@ -377,7 +392,8 @@ fn disk_that_fills_with_unflushed_segments_is_emptied() {
 fn copy_of_a_directory_and_its_original_keep_their_own_records() {
     for (is_outdated, copy_deletes) in [(true, true), (true, false), (false, true), (false, false)]
     {
-        let (disk, store) = (SimFs::new(1), SimStore::default());
+        let disk = SimFs::new(1);
+        let store = SimStore::default();
         let original = Node::create(&disk, &store).fill();
         let snapshot = disk.fork(2).crash(CrashModel::Kill);
         let original = if is_outdated { original.fill() } else { original };
@@ -398,10 +414,12 @@ fn copy_of_a_directory_and_its_original_keep_their_own_records() {
 
 #[test]
 fn original_deletes_nothing_while_a_copy_needs_its_objects() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     let original = Node::create(&disk, &store).fill();
     let snapshot = disk.fork(2).crash(CrashModel::Kill);
-    let (mut original, mut copy) = (original.fill(), Node::open(&snapshot, &store, 3));
+    let mut original = original.fill();
+    let mut copy = Node::open(&snapshot, &store, 3);
     store.fail_after(10, false);
     copy.uploader.step().unwrap_err();
     store.recover();
@@ -438,13 +456,15 @@ impl CatalogStore for LastCatalog {
 
 #[test]
 fn every_catalog_has_a_value_of_each_key_that_keeps_changing() {
-    let (store, last) = (SimStore::default(), LastCatalog::default());
+    let store = SimStore::default();
+    let last = LastCatalog::default();
     let mut node = Node::create(&SimFs::new(1), &store);
     let policy = storage::RetentionPolicy { max_per_subject: Some(1), ..Default::default() };
     node.commit(vec![Op::SetRetention { log: LOG, policy }]).unwrap();
     node.append(LOG, 30).unwrap();
     node.uploader.upload_catalog(Box::new(last.clone()), Duration::ZERO);
-    let (mut random, mut catalogs) = (Random::new(1), 0);
+    let mut random = Random::new(1);
+    let mut catalogs = 0;
     for seed in 0..120 {
         // The other log causes flushes and uploads.
         node.append(LOGS[1], 30).unwrap();
@@ -471,7 +491,8 @@ fn recover_first_catalog(mut node: Node, store: &SimStore) -> Node {
         node.uploader.step().unwrap();
         last.0.lock().unwrap().take()
     };
-    let ((parts, clocks), disk) = ((0..100).find_map(attempt).unwrap(), SimFs::new(2));
+    let (parts, clocks) = (0..100).find_map(attempt).unwrap();
+    let disk = SimFs::new(2);
     restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks).unwrap();
     Node::open(&disk, store, 3)
 }
@@ -487,7 +508,8 @@ fn catalog_has_the_records_before_a_checkpoint_and_after_a_trim() {
     let store = SimStore::default();
     let node = Node::create(&SimFs::new(1), &store);
     let tenant = storage::TenantEngine::new(node.journal.clone(), 7);
-    let (own, trimmed) = (tenant.shared_log(LOG), LOGS[2]);
+    let own = tenant.shared_log(LOG);
+    let trimmed = LOGS[2];
     node.commit(vec![Op::CreateLog { log: own, mode: WriteMode::Durable, first: 0 }]).unwrap();
     for log in [LOG, LOGS[1], trimmed, own].repeat(30) {
         node.append(log, 10).unwrap();
@@ -504,7 +526,8 @@ fn catalog_has_the_records_before_a_checkpoint_and_after_a_trim() {
 
 #[test]
 fn catalog_waits_for_the_upload_of_a_tail_that_does_not_fit() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store));
     let node = Node::with_object_bytes(&disk.crash(CrashModel::Kill), &store, 2, None, 200_000);
     put_checkpoint(&*node.journal);
@@ -521,12 +544,15 @@ fn catalog_waits_for_the_upload_of_a_tail_that_does_not_fit() {
 fn catalog_recovers_every_record_that_it_does_not_report() {
     let mut recovered = 0;
     for seed in 0..SEEDS {
-        let (disk, store, last) = (SimFs::new(seed), SimStore::default(), LastCatalog::default());
+        let disk = SimFs::new(seed);
+        let store = SimStore::default();
+        let last = LastCatalog::default();
         drop(Node::create(&disk, &store));
         let age_ms = (seed % 2 == 0).then_some(0);
         let mut node = Node::with_local_age(&disk.crash(CrashModel::Kill), &store, 2, age_ms);
         node.uploader.upload_catalog(Box::new(last.clone()), Duration::ZERO);
-        let (mut model, mut random) = (BTreeMap::new(), Random::new(seed.into()));
+        let mut model = BTreeMap::new();
+        let mut random = Random::new(seed.into());
         for _ in 0..150 {
             write(&node, &mut model, &mut random);
             node.journal.maintain();
@@ -557,7 +583,8 @@ fn catalog_recovers_every_record_that_it_does_not_report() {
 
 #[test]
 fn lost_object_is_uploaded_again_before_its_records_are_evicted() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store));
     let disk = disk.crash(CrashModel::Kill);
     drop(Node::with_local_age(&disk, &store, 2, None).fill());
@@ -573,7 +600,8 @@ fn lost_object_is_uploaded_again_before_its_records_are_evicted() {
 
 #[test]
 fn empty_store_gets_no_upload_while_objects_are_expected() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store).fill());
     let unmounted = SimStore::default();
     let mut node = Node::open(&disk.crash(CrashModel::Kill), &unmounted, 2);
@@ -757,7 +785,9 @@ fn export(from: &Node, log: LogId, start: u64, shares_objects: bool) -> storage:
 
 /// Copies a log as a move does, and returns the number of adopted offsets.
 fn copy_log(from: &Node, to: &mut Node, log: LogId) -> u64 {
-    let (mut end, mut adopted, mut shares_objects) = (0, 0, true);
+    let mut end = 0;
+    let mut adopted = 0;
+    let mut shares_objects = true;
     loop {
         let mut part = export(from, log, end, shares_objects);
         if part.evicted.is_some() {
@@ -771,7 +801,8 @@ fn copy_log(from: &Node, to: &mut Node, log: LogId) -> u64 {
             }
             adopted += part.offsets.end - part.offsets.start;
         }
-        let (first, is_last) = (part.offsets.start, part.is_last());
+        let first = part.offsets.start;
+        let is_last = part.is_last();
         end = part.offsets.end;
         let create = Op::CreateLog { log, mode: WriteMode::Durable, first };
         to.commit(vec![create, Op::Import { log, part: Box::new(part) }]).unwrap();
@@ -789,8 +820,10 @@ fn drop_log(node: &mut Node, log: LogId) {
 #[test]
 fn moved_logs_answer_all_queries_and_leave_no_object() {
     for seed in 0..SEEDS / 3 {
-        let (store, mut random) = (SimStore::default(), Random::new(seed.into()));
-        let (mut old, mut model) = (Node::create(&SimFs::new(seed), &store), BTreeMap::new());
+        let store = SimStore::default();
+        let mut random = Random::new(seed.into());
+        let mut old = Node::create(&SimFs::new(seed), &store);
+        let mut model = BTreeMap::new();
         for _ in 0..4 {
             (0..60).for_each(|_| assert!(write(&old, &mut model, &mut random).is_none()));
             old.settle();
@@ -817,8 +850,10 @@ fn moved_logs_answer_all_queries_and_leave_no_object() {
 #[test]
 fn shared_objects_stay_until_both_shards_have_released_them() {
     for is_cancelled in [false, true] {
-        let (store, disks) = (SimStore::default(), [SimFs::new(1), SimFs::new(2)]);
-        let (old, mut new) = (Node::create(&disks[0], &store).fill(), shard(&disks[1], &store, 2));
+        let store = SimStore::default();
+        let disks = [SimFs::new(1), SimFs::new(2)];
+        let old = Node::create(&disks[0], &store).fill();
+        let mut new = shard(&disks[1], &store, 2);
         let originals = packs(&store);
         assert!(copy_log(&old, &mut new, LOG) > 700);
         let (mut loser, mut owner) = if is_cancelled { (new, old) } else { (old, new) };
@@ -855,7 +890,8 @@ fn adopted_records_keep_their_age_under_another_clock() {
     let old = Node::create(&SimFs::new(1), &store).fill();
     let mut new = shard(&SimFs::new(2), &store, 2);
     copy_log(&old, &mut new, LOG);
-    let (mut part, log) = (export(&old, LOG, 0, true), LOGS[1]);
+    let mut part = export(&old, LOG, 0, true);
+    let log = LOGS[1];
     let end = part.offsets.end;
     part.evicted.as_mut().unwrap().clock_ms += 3_600_000;
     assert_eq!(new.journal.adopt(log, &mut part), Ok(true));
@@ -886,7 +922,8 @@ fn has_hold(store: &SimStore) -> bool {
 
 #[test]
 fn restored_engine_reads_and_uploads_before_its_objects_are_copied() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store).fill());
     let (_, mut copy) = restored(&disk, &store, 2);
     let originals = packs(&store).len();
@@ -904,9 +941,11 @@ fn restored_engine_reads_and_uploads_before_its_objects_are_copied() {
 
 #[test]
 fn copy_of_objects_continues_after_outages_and_restarts() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     drop(Node::create(&disk, &store).fill());
-    let (originals, (mut disk, mut copy)) = (packs(&store), restored(&disk, &store, 2));
+    let originals = packs(&store);
+    let (mut disk, mut copy) = restored(&disk, &store, 2);
     for requests in 3..60 {
         store.fail_after(requests, requests % 2 == 0);
         while copy.uploader.step() == Ok(true) {}
@@ -922,7 +961,8 @@ fn copy_of_objects_continues_after_outages_and_restarts() {
 
 #[test]
 fn restore_of_an_incomplete_copy_keeps_the_records_that_both_origins_delete() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let disk = SimFs::new(1);
+    let store = SimStore::default();
     let mut original = Node::create(&disk, &store).fill();
     let (disk, mut first) = restored(&disk, &store, 2);
     first.uploader.step().unwrap();
@@ -937,10 +977,13 @@ fn restore_of_an_incomplete_copy_keeps_the_records_that_both_origins_delete() {
 
 #[test]
 fn restored_shard_copies_the_objects_that_it_had_adopted() {
-    let (disk, store) = (SimFs::new(2), SimStore::default());
-    let (mut old, mut new) = (Node::create(&SimFs::new(1), &store).fill(), shard(&disk, &store, 2));
+    let disk = SimFs::new(2);
+    let store = SimStore::default();
+    let mut old = Node::create(&SimFs::new(1), &store).fill();
+    let mut new = shard(&disk, &store, 2);
     assert!(copy_log(&old, &mut new, LOG) > 700);
-    let (originals, (_, mut copy)) = (packs(&store), restored(&disk, &store, 3));
+    let originals = packs(&store);
+    let (_, mut copy) = restored(&disk, &store, 3);
     drop_log(&mut old, LOG);
     drop_log(&mut new, LOG);
     copy.settle();

@@ -115,7 +115,8 @@ impl Keys {
         let length = content.len() as u64;
         let mut out = Vec::with_capacity(stored_length(name, length) as usize);
         for (number, block) in (0..).zip(content.chunks(block_bytes(name) as usize)) {
-            let (context, mut nonce) = (context(number, length), [0; NONCE_LEN]);
+            let context = context(number, length);
+            let mut nonce = [0; NONCE_LEN];
             if key.is_some() {
                 aws_lc_rs::rand::fill(&mut nonce).map_err(|_| "failed to get random bytes")?;
             }
@@ -151,7 +152,8 @@ impl Keys {
         for (number, block) in (range.start / block_bytes..).zip(blocks(&object.name, stored)) {
             let damaged = || corrupt(&object.name, format!("block {number} is corrupt"));
             let Block { id, nonce, content, tag } = block.ok_or_else(damaged)?;
-            let (start, context) = (out.len(), context(number, object.length));
+            let start = out.len();
+            let context = context(number, object.length);
             out.extend_from_slice(content);
             if id == PLAIN {
                 // A zeroed sector has this id too.
@@ -205,7 +207,8 @@ impl Keys {
         }
         let reason =
             "it is not encrypted; set object_store.allow_unencrypted if it is older than the key";
-        let (name, reason) = (object.name.clone(), reason.to_owned());
+        let name = object.name.clone();
+        let reason = reason.to_owned();
         Err(ObjectError::WrongKey { name, reason, unconfirmed_id: None })
     }
 
@@ -256,7 +259,8 @@ pub(crate) fn content_length(name: &str, stored: u64) -> u64 {
 
 /// Returns the stored blocks that contain a range of an object.
 pub(crate) fn stored_range(object: &ObjectInfo, range: &Range<u64>) -> Range<u64> {
-    let (block, length) = (block_bytes(&object.name), stored_length(&object.name, object.length));
+    let block = block_bytes(&object.name);
+    let length = stored_length(&object.name, object.length);
     let end = (range.end.div_ceil(block) * (block + OVERHEAD)).min(length);
     (range.start / block * (block + OVERHEAD)).min(end)..end
 }

@@ -100,7 +100,8 @@ impl RemoteStore {
         let backend = open_plain(url, options)?;
         let no_thread = |error| format!("failed to start the thread of the object store: {error}");
         let runtime = Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
-        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("object-store".to_owned());
         thread.spawn(move || runtime.block_on(stopped)).map_err(no_thread)?;
         Ok(Self {
@@ -160,8 +161,9 @@ impl ObjectStore for RemoteStore {
         add(&self.counters.put, 1);
         // The caller's thread encrypts, so that reads do not wait for that.
         let stored = self.keys.seal(name, &content);
-        let (backend, counters, name) =
-            (self.backend.clone(), self.counters.clone(), name.to_owned());
+        let backend = self.backend.clone();
+        let counters = self.counters.clone();
+        let name = name.to_owned();
         let request = async move {
             let stored = stored.map_err(|reason| corrupt(&name, reason))?;
             let length = stored.len();
@@ -183,8 +185,10 @@ impl ObjectStore for RemoteStore {
             return done(Ok(Bytes::new()));
         }
         add(&self.counters.get, 1);
-        let (backend, counters) = (self.backend.clone(), self.counters.clone());
-        let (keys, object) = (self.keys.clone(), object.clone());
+        let backend = self.backend.clone();
+        let counters = self.counters.clone();
+        let keys = self.keys.clone();
+        let object = object.clone();
         let request = async move {
             let stored = download(&backend, &object, &range).await?;
             add(&counters.received_bytes, stored.len());
@@ -208,7 +212,8 @@ impl ObjectStore for RemoteStore {
 
     fn delete(&self, name: &str, done: ObjectCallback<()>) {
         add(&self.counters.delete, 1);
-        let (backend, name) = (self.backend.clone(), name.to_owned());
+        let backend = self.backend.clone();
+        let name = name.to_owned();
         let request = async move {
             match backend.delete(&Path::from(name.as_str())).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -220,7 +225,8 @@ impl ObjectStore for RemoteStore {
 
     fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
         add(&self.counters.list, 1);
-        let (backend, directory) = (self.backend.clone(), directory.to_owned());
+        let backend = self.backend.clone();
+        let directory = directory.to_owned();
         let request = async move {
             let objects = backend.list(Some(&Path::from(directory.as_str()))).map_ok(|meta| {
                 let length = envelope::content_length(meta.location.as_ref(), meta.size);
@@ -349,7 +355,8 @@ async fn download(
     object: &ObjectInfo,
     range: &Range<u64>,
 ) -> Result<Bytes, ObjectError> {
-    let (path, range) = (Path::from(object.name.as_str()), envelope::stored_range(object, range));
+    let path = Path::from(object.name.as_str());
+    let range = envelope::stored_range(object, range);
     let error = match backend.get_range(&path, range.clone()).await {
         Ok(stored) => return Ok(stored),
         Err(error) => error,

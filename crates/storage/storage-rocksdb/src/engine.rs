@@ -44,7 +44,8 @@ impl RocksDbEngine {
     ///
     /// Returns [`OpenError`], whose message is one line for the operator.
     pub fn open(path: &Path, options: Options) -> Result<Self, OpenError> {
-        let (database, garbage) = (Database::open(path, &options)?, Garbage::default());
+        let database = Database::open(path, &options)?;
+        let garbage = Garbage::default();
         let Recovered { state, checkpoint_lsn, clocks } = recover(&database, &garbage)?;
         let shared = Arc::new(Shared {
             database: WithoutExtents(database),
@@ -59,7 +60,8 @@ impl RocksDbEngine {
         writer.checkpoint(true)?;
         let thread = thread::Builder::new().name("rocksdb-writer".into());
         let writer = thread.spawn(move || writer.run()).map_err(OpenError::Thread)?;
-        let (writer, readers) = (Mutex::new(Some(writer)), ReaderThreads::default());
+        let writer = Mutex::new(Some(writer));
+        let readers = ReaderThreads::default();
         Ok(Self { shared, max_pending_bytes, writer, readers })
     }
 }
@@ -98,8 +100,8 @@ impl Engine for RocksDbEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        let (counters, load) =
-            (&self.shared.counters, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+        let counters = &self.shared.counters;
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let is_poisoned = counters.is_poisoned.load(Ordering::Relaxed);
         let memory = memory_metric(self.shared.state().memory_bytes());
         EngineStats {

@@ -17,7 +17,9 @@ pub(crate) struct Recovered {
 }
 
 pub(crate) fn recover(database: &Database, garbage: &Garbage) -> Result<Recovered, OpenError> {
-    let (mut state, mut checkpoint_lsn, mut clocks) = (State::new(), 0, None);
+    let mut state = State::new();
+    let mut checkpoint_lsn = 0;
+    let mut clocks = None;
     database.scan(prefix::HEADER, |_, mut header| {
         if header.try_get_u8()? != VERSION {
             return Err(OpenError::Layout);
@@ -42,7 +44,8 @@ pub(crate) fn recover(database: &Database, garbage: &Garbage) -> Result<Recovere
     database.scan(prefix::GROUP, |mut key, mut group| {
         state.begin(key.try_get_u64()?);
         while !group.is_empty() {
-            let (is_batch, length) = (group.try_get_u8()? == 1, group.try_get_u32()? as usize);
+            let is_batch = group.try_get_u8()? == 1;
+            let length = group.try_get_u32()? as usize;
             if length > group.len() {
                 return Err(OpenError::Layout);
             }
@@ -66,7 +69,8 @@ fn decode_batch(
     mut entry: Bytes,
     garbage: &Garbage,
 ) -> Result<(BatchMeta, BatchLocation), OpenError> {
-    let (appended_ms, length) = (entry.try_get_i64()?, entry.try_get_u64()?);
+    let appended_ms = entry.try_get_i64()?;
+    let length = entry.try_get_u64()?;
     let meta = parts::decode_batch_meta(entry, appended_ms)?;
     let location = BatchLocation::stored(batch_key(meta.log, meta.base), length, garbage);
     Ok((meta, location))

@@ -109,7 +109,8 @@ impl WriteQueue {
         let is_idle = |waiting: &mut QueuedWrites| waiting.writes.is_empty() && !waiting.is_closed;
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, is_idle);
         let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let (mut group, mut total) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut total = 0;
         while total < GROUP_BYTES
             && let Some((write, done, bytes)) = waiting.writes.pop_front()
         {
@@ -196,7 +197,8 @@ impl Writer {
         let mut planner = Planner::new(&state, LEASE_OFFSETS, self.shared.clock.now().engine_ms)
             .with_epochs(self.options.epoch_seed);
         planner.expect(group.iter().map(|(write, _)| write));
-        let (mut results, mut reveals_state) = (Vec::with_capacity(group.len()), false);
+        let mut results = Vec::with_capacity(group.len());
+        let mut reveals_state = false;
         for (write, done) in group {
             let is_append = |op: &Op| matches!(op, Op::Append(_));
             let is_awaited = write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
@@ -218,7 +220,8 @@ impl Writer {
     /// Writes a plan as the next group, and applies it.
     fn store(&mut self, plan: &Plan) -> Result<(), rocksdb::Error> {
         let lsn = self.shared.state().applied() + 1;
-        let (mut batch, mut group) = (rocksdb::WriteBatch::default(), Vec::new());
+        let mut batch = rocksdb::WriteBatch::default();
+        let mut group = Vec::new();
         let mut locations = Vec::new();
         for step in &plan.steps {
             match step {
@@ -231,8 +234,8 @@ impl Writer {
                     locations.push(BatchLocation::Memory(bytes));
                 }
                 PlanStep::Batch { meta, payload, volatile: false } => {
-                    let (key, bytes) =
-                        (batch_key(meta.log, meta.base), payload.to_bytes(meta.base));
+                    let key = batch_key(meta.log, meta.base);
+                    let bytes = payload.to_bytes(meta.base);
                     let entry = put_step(&mut group, true, |out| {
                         out.put_u64(lsn);
                         out.put_i64(meta.appended_ms);
@@ -268,7 +271,8 @@ impl Writer {
 
     /// Writes a batch together with the header.
     fn write(&mut self, mut batch: rocksdb::WriteBatch, sync: bool) -> Result<(), rocksdb::Error> {
-        let (clocks, counters) = (self.shared.clock.now(), &self.shared.counters);
+        let clocks = self.shared.clock.now();
+        let counters = &self.shared.counters;
         let mut header = vec![VERSION];
         header.put_u64(self.checkpoint_lsn);
         header.put_i64(clocks.engine_ms);
@@ -305,7 +309,8 @@ impl Writer {
     /// Atomically replaces the groups with the changed rows, and deletes the freed batches.
     pub(crate) fn checkpoint(&mut self, sync: bool) -> Result<(), rocksdb::Error> {
         let mut state = self.shared.state_mut();
-        let (lsn, rows) = (state.applied(), state.take_rows());
+        let lsn = state.applied();
+        let rows = state.take_rows();
         drop(state);
         let mut batch = rocksdb::WriteBatch::default();
         for (key, value) in rows {

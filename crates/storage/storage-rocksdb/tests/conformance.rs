@@ -46,7 +46,8 @@ fn open(path: &Path) -> Arc<dyn Engine> {
 
 #[test]
 fn rocksdb_engine_passes_conformance_suite() {
-    let (scratch, next) = (Scratch::new("suite"), AtomicU64::new(0));
+    let scratch = Scratch::new("suite");
+    let next = AtomicU64::new(0);
     suite::run(|| open(&scratch.path(next.fetch_add(1, Ordering::Relaxed))));
 }
 
@@ -60,10 +61,11 @@ fn rocksdb_engine_keeps_data_across_restarts() {
 fn rocksdb_engine_recovers_from_a_copy_of_its_open_files() {
     let scratch = Scratch::new("crash");
     for seed in 0..10 {
-        let (mut model, mut generator) = (Model::default(), Generator::new(seed));
+        let mut model = Model::default();
+        let mut generator = Generator::new(seed);
         for round in 0..4 {
-            let (path, next) =
-                (scratch.path(seed * 10 + round), scratch.path(seed * 10 + round + 1));
+            let path = scratch.path(seed * 10 + round);
+            let next = scratch.path(seed * 10 + round + 1);
             let engine = open(&path);
             model.stop(engine.as_ref(), false);
             assert_eq!(model.difference(engine.as_ref()), None, "seed {seed} round {round}");

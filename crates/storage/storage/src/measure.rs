@@ -49,17 +49,23 @@ fn subjects_below(
     let record_bytes = (bounds.stored_bytes / bounds.records.max(1)).max(1);
     let wanted = (STEP_BYTES / record_bytes).clamp(1, STEP_RECORDS);
     // Offsets can have large gaps, so the range grows until it has enough records.
-    let (mut start, mut span, mut found) = (end, wanted, 0);
+    let mut start = end;
+    let mut span = wanted;
+    let mut found = 0;
     while start > 0 && 2 * found < wanted {
         let lower = start.saturating_sub(span);
         let total = found + engine.count(log, &all, lower..start).ok()?;
         if total > wanted {
             span /= 2;
         } else {
-            (start, span, found) = (lower, span.saturating_mul(2), total);
+            start = lower;
+            span = span.saturating_mul(2);
+            found = total;
         }
     }
-    let (mut batches, mut records, mut bytes) = (Vec::<StoredBatch>::new(), VecDeque::new(), 0);
+    let mut batches = Vec::<StoredBatch>::new();
+    let mut records = VecDeque::new();
+    let mut bytes = 0;
     for offset in engine.offsets(log, &all, start..end, STEP_RECORDS as usize).ok()? {
         if batches.last().is_none_or(|batch| batch.last < offset) {
             batches = engine.read(log, offset, READ).ok()?;
@@ -85,11 +91,13 @@ fn subject_at(batches: &[StoredBatch], offset: Offset) -> Option<&Subject> {
 
 /// Reads the sizes of the next records. An undecodable one gets no bytes, and is not read again.
 fn sizes_from(engine: &dyn Engine, log: LogId, from: Offset) -> Option<Vec<SizeRun>> {
-    let (batches, mut runs) = (engine.read(log, from, READ).ok()?, Vec::new());
+    let batches = engine.read(log, from, READ).ok()?;
+    let mut runs = Vec::new();
     batches.iter().for_each(|batch| add_batch(&mut runs, batch));
     let covered: Vec<_> = runs.iter().map(SizeRun::offsets).collect();
     for gap in ranges::gaps(&(from..batches.last()?.last + 1), &covered) {
-        let (base, count) = (gap.start, gap.end - gap.start);
+        let base = gap.start;
+        let count = gap.end - gap.start;
         runs.push(SizeRun { base, count, bytes: 0, is_batch: false, is_average: false });
     }
     runs.sort_by_key(|run| run.base);
@@ -102,7 +110,8 @@ fn first_sizes(engine: &dyn Engine, log: LogId, bounds: &Bounds) -> Vec<SizeRun>
     // Without deleted records, the estimates of a large log add up to its size.
     let is_estimated = bounds.bytes > READ_BYTES_MAX && bounds.contiguous_from <= bounds.first;
     let mut from = if is_estimated { bounds.end } else { bounds.first };
-    let (mut runs, mut read_bytes) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut read_bytes = 0;
     while from < bounds.end && read_bytes < READ_BYTES_MAX && runs.len() < RUNS_MAX {
         let batches = engine.read(log, from, READ).unwrap_or_default();
         from = batches.last().map_or(bounds.end, |batch| batch.last + 1);

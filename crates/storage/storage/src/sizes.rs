@@ -79,7 +79,8 @@ impl SizeRun {
 
     /// Returns the part in `range`, in which each record keeps its share.
     pub(crate) fn within(self, range: &Range<u64>) -> Option<Self> {
-        let (base, end) = (self.base.max(range.start), self.end().min(range.end));
+        let base = self.base.max(range.start);
+        let end = self.end().min(range.end);
         let count = end.checked_sub(base).filter(|count| *count > 0)?;
         if count == self.count {
             return Some(self);
@@ -93,7 +94,8 @@ impl SizeRun {
         if self.is_batch || bytes >= self.bytes {
             return self.end();
         }
-        let (share, larger) = (self.bytes / self.count, self.bytes % self.count);
+        let share = self.bytes / self.count;
+        let larger = self.bytes % self.count;
         match bytes.checked_sub(larger * (share + 1)) {
             Some(rest) => self.base + larger + rest.div_ceil(share),
             None => self.base + bytes.div_ceil(share + 1),
@@ -168,7 +170,8 @@ fn take_run(bytes: &mut &[u8], end: u64) -> Option<SizeRun> {
         if size & 1 == 0 { (0, 1 << 1) } else { (take_varint(bytes)?, take_varint(bytes)?) };
     let is_average = shape == 0;
     let shape = if is_average { take_varint(bytes)? } else { shape };
-    let (base, count) = (end.checked_add(gap)?, shape >> 1);
+    let base = end.checked_add(gap)?;
+    let count = shape >> 1;
     let run = SizeRun { base, count, bytes: size >> 1, is_batch: shape & 1 == 1, is_average };
     (base.checked_add(count)? > base).then_some(run)
 }

@@ -234,7 +234,8 @@ impl<P: Location> State<P> {
 
     /// Applies an appended batch that is stored at the given location.
     pub fn apply_batch(&mut self, meta: &BatchMeta, location: P) {
-        let (segment_id, size) = (location.segment_id(), location.bytes());
+        let segment_id = location.segment_id();
+        let size = location.bytes();
         let log = self.log_mut(meta.log);
         let before = log.subjects.heap_subjects();
         let inserted = log.insert(meta, location, false);
@@ -288,7 +289,8 @@ impl<P: Location> State<P> {
 
     /// Restores the location of a WAL batch whose other effects the checkpoint already includes.
     pub fn restore_batch_location(&mut self, meta: &BatchMeta, location: P) {
-        let (segment_id, size) = (location.segment_id(), location.bytes());
+        let segment_id = location.segment_id();
+        let size = location.bytes();
         let Some(log) = self.logs.get_mut(meta.log) else { return };
         let before = log.subjects.heap_subjects();
         let inserted = log.insert(meta, location, true);
@@ -298,7 +300,8 @@ impl<P: Location> State<P> {
             // The batch may have been freed before the checkpoint. Its bytes are already subtracted
             // then.
             let Some(log) = self.logs.get_mut(meta.log) else { return };
-            let (bytes, before) = (log.bytes, log.subjects.heap_subjects());
+            let bytes = log.bytes;
+            let before = log.subjects.heap_subjects();
             let _ = log.free(meta.base, meta.last + 1);
             log.bytes = bytes;
             log.release_deleted_subjects(&(meta.base..meta.last + 1));
@@ -337,7 +340,8 @@ impl<P: Location> State<P> {
         let log = self.logs.get_or_insert(meta.log);
         let counts_before = log.extra().reference_bytes();
         for BatchRef { index, queue_offset, priority, .. } in targets.iter().copied() {
-            let (log_id, offset) = (meta.log, meta.base + u64::from(index));
+            let log_id = meta.log;
+            let offset = meta.base + u64::from(index);
             let reference =
                 StoredRef { log: log_id, offset, priority, deliveries: 0, expires_ms: 0 };
             if !refs.insert(queue_offset, &reference) {
@@ -526,7 +530,8 @@ impl<P: Location> State<P> {
         let Some(floor) = log.floor() else { return };
         let mut touched = Vec::new();
         for range in ranges {
-            let (base, end) = (range.start.max(floor), range.end.min(log.row.next));
+            let base = range.start.max(floor);
+            let end = range.end.min(log.row.next);
             let Some(last) = end.checked_sub(1).filter(|last| *last >= base) else { continue };
             touched.extend(log.unpin(base, last));
             let blocks = block_of(base)..=block_of(last);
@@ -550,7 +555,8 @@ impl<P: Location> State<P> {
 
     fn apply_cursor(&mut self, name: &Bytes, id: LogId, state: Option<&CursorState>) {
         let before = self.cursors.set(name, id, state);
-        let (existed, exists) = (usize::from(before.is_some()), usize::from(state.is_some()));
+        let existed = usize::from(before.is_some());
+        let exists = usize::from(state.is_some());
         self.usage.adjust(id, EntryKind::Cursor, existed, exists);
         self.dirty.add_cursor(name, id);
         if state.is_none() && before.is_none() {
@@ -596,7 +602,8 @@ impl<P: Location> State<P> {
             }
         }
         for of_log in records.chunk_by(|(one, _), (next, _)| one == next) {
-            let (id, offsets) = (of_log[0].0, of_log.iter().map(|(_, offset)| *offset));
+            let id = of_log[0].0;
+            let offsets = of_log.iter().map(|(_, offset)| *offset);
             let released = self.change_refs(id, |log| {
                 ranges::of(offsets.filter(|offset| log.remove_ref(*offset)))
             });
@@ -797,7 +804,8 @@ impl<P: Location> State<P> {
     pub fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
         let Some(extra) = self.existing(log).map(Log::extra) else { return Vec::new() };
         let excluded = extra.transactions.as_ref().map(|all| &all.excluded);
-        let (mut found, mut from) = (Vec::new(), range.start);
+        let mut found = Vec::new();
+        let mut from = range.start;
         while found.len() < limit
             && let Some(start) = extra.deleted.next(from).filter(|start| *start < range.end)
         {

@@ -192,14 +192,16 @@ impl Engine for TenantEngine {
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        let (prefix, from) = (self.key(table, b""), self.key(table, from));
+        let prefix = self.key(table, b"");
+        let from = self.key(table, from);
         let scan = |limit| self.inner.scan(ROWS, &from, limit);
         let own = scan_while(limit, scan, |(key, _)| key.starts_with(&prefix));
         own.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
     }
 
     fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
-        let (prefix, from) = (self.cursor(b""), self.cursor(from));
+        let prefix = self.cursor(b"");
+        let from = self.cursor(from);
         let scan = |limit| self.inner.cursors(&from, limit);
         let own = scan_while(limit, scan, |(name, ..)| name.starts_with(&prefix)).into_iter();
         own.map(|(name, log, state)| (name.slice(prefix.len()..), Self::own_log(log), state))

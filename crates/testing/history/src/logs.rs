@@ -43,7 +43,8 @@ pub(crate) fn check(events: &[Event], messages: &Messages<'_>, found: &mut Viola
         }
     }
     for (subject, log) in &logs {
-        let (mut seen, mut order) = (BTreeSet::new(), ProducerOrder::default());
+        let mut seen = BTreeSet::new();
+        let mut order = ProducerOrder::default();
         for (offset, &(id, line)) in &log.records {
             if seen.insert(id) {
                 if let Some(later) = order.overtaken(id, messages) {

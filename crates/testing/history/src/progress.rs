@@ -16,7 +16,8 @@ pub(crate) fn check(events: &[Event], found: &mut Violations) {
         found.add(last, Guarantee::ValidHistory, "the history ends early".to_owned());
     }
     let healed = events.iter().rposition(|event| *event == Event::Healed).map_or(0, |at| at + 1);
-    let (mut writers, mut resumed) = (BTreeSet::new(), BTreeSet::new());
+    let mut writers = BTreeSet::new();
+    let mut resumed = BTreeSet::new();
     for (line, event) in (1..).zip(events) {
         if let Event::Fatal { client, reason } = event {
             found.add(line, Guarantee::NoFatalError, format!("{client} has failed: {reason}"));

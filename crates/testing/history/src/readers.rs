@@ -18,7 +18,8 @@ pub(crate) fn check(events: &[Event], messages: &Messages<'_>, found: &mut Viola
     let mut readers = BTreeMap::new();
     for (line, event) in (1..).zip(events) {
         if let &Event::Reader { ref reader, ref subject, exactly_once, ordered } = event {
-            let (received, order) = (BTreeSet::new(), ProducerOrder::default());
+            let received = BTreeSet::new();
+            let order = ProducerOrder::default();
             let new = Reader { line, exactly_once, ordered, received, order };
             readers.entry((reader, subject)).or_insert(new);
         }

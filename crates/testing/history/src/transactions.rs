@@ -19,7 +19,8 @@ fn collect<'a>(events: &'a [Event], found: &mut Violations) -> Vec<Transaction<'
     let mut producers = BTreeMap::<&String, Vec<Transaction<'a>>>::new();
     for (line, event) in (1..).zip(events) {
         if let Event::Begin { producer } = event {
-            let (outcome, messages) = (Outcome::Unknown, Vec::new());
+            let outcome = Outcome::Unknown;
+            let messages = Vec::new();
             let new = Transaction { begin: line, commit: None, outcome, messages };
             producers.entry(producer).or_default().push(new);
         } else if let Event::Send { id, subject, .. } = event
@@ -58,7 +59,8 @@ pub(crate) fn check(events: &[Event], messages: &mut Messages<'_>, found: &mut V
     }
     for Transaction { begin, commit, outcome, messages: own } in collect(events, found) {
         let commit = commit.filter(|_| outcome != Outcome::Failed);
-        let (mut delivered, mut missing) = (None, None);
+        let mut delivered = None;
+        let mut missing = None;
         for (id, subject) in own {
             if let Some(message) = messages.0.get_mut(id).filter(|_| outcome == Outcome::Ok) {
                 message.outcome = Outcome::Ok;

@@ -55,7 +55,8 @@ pub(crate) async fn run<T: Send + 'static>(
     engine: &dyn Engine,
     function: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let ((writes, next_write), (next_result, results)) = (mpsc::channel(), mpsc::channel());
+    let (writes, next_write) = mpsc::channel();
+    let (next_result, results) = mpsc::channel();
     let reading = process.reading();
     let thread = thread::spawn(move || {
         reading.enter();
@@ -93,7 +94,8 @@ pub(crate) struct TurnTakingEngine {
 impl TurnTakingEngine {
     pub(crate) fn start(process: &Process, shard: ShardId, inner: Arc<dyn Engine>) -> Self {
         let (loads, mut queue) = unbounded_channel::<LoadTask>();
-        let (own, engine) = (process.clone(), inner.clone());
+        let own = process.clone();
+        let engine = inner.clone();
         process.spawn(async move {
             while let Some(task) = queue.recv().await {
                 own.wait_while_paused().await;
@@ -115,7 +117,8 @@ impl TurnTakingEngine {
         if !write.ops.iter().any(|op| matches!(op, Op::PutEnd { .. })) {
             return done;
         }
-        let (world, is_home) = (self.world.clone(), self.is_home);
+        let world = self.world.clone();
+        let is_home = self.is_home;
         Box::new(move |result| {
             world.count(match &result {
                 Ok(_) if is_home => "relay steps to the home",

@@ -86,7 +86,8 @@ pub(crate) fn start(world: &World) {
         });
     }
     if is_sharded && one_in(2) {
-        let (monitor, reader) = (client("monitor"), client("telemetry-reader"));
+        let monitor = client("monitor");
+        let reader = client("telemetry-reader");
         spawn(async move {
             kafka::create_topic(&monitor, mqtt::TELEMETRY, 1).await;
             spawn(kafka::consume(reader, kafka::Partition(mqtt::TELEMETRY, 0)));
@@ -219,7 +220,8 @@ impl Client {
     }
 
     fn declare_reader(&self, subject: &str, is_exact: bool) {
-        let (reader, subject) = (self.name.clone(), subject.to_owned());
+        let reader = self.name.clone();
+        let subject = subject.to_owned();
         self.world.record(Event::Reader {
             reader,
             subject,
@@ -236,7 +238,8 @@ impl Client {
     /// Like [`Client::send`], for the subject that the number selects.
     fn send_to_one_of(&self, subjects: &[&str], connection: Option<u64>) -> u64 {
         let number = self.world.next_id();
-        let (id, subject) = (MessageId(self.name.clone(), number), subject_of(subjects, number));
+        let id = MessageId(self.name.clone(), number);
+        let subject = subject_of(subjects, number);
         self.world.record(Event::Send { id, subject: subject.to_owned(), connection });
         number
     }
@@ -254,7 +257,8 @@ impl Client {
     }
 
     fn receive(&self, subject: &str, data: &[u8], offset: Option<u64>) {
-        let (reader, id) = (self.name.clone(), id_of(data));
+        let reader = self.name.clone();
+        let id = id_of(data);
         self.world.record(Event::Receive { reader, subject: subject.to_owned(), id, offset });
     }
 
@@ -290,7 +294,8 @@ fn subject_of<'a>(subjects: &[&'a str], number: u64) -> &'a str {
 fn id_of(data: &[u8]) -> MessageId {
     let text = String::from_utf8_lossy(data);
     let mut words = text.split(' ');
-    let (producer, number) = (words.next().unwrap_or_default(), words.next());
+    let producer = words.next().unwrap_or_default();
+    let number = words.next();
     let number = number.and_then(|number| number.parse().ok()).unwrap_or(0);
     let producer = if text == payload(producer, number) { producer } else { "damaged" };
     MessageId(producer.to_owned(), number)

@@ -127,7 +127,8 @@ async fn maintain(replica: Arc<JournalReplica>, process: Process, shard: ShardId
 
 /// Compares the replica's digest with that of the first replica that had applied the same index.
 pub(crate) fn compare_digest(replica: &JournalReplica, process: &Process, shard: ShardId) {
-    let (world, node) = (&process.world, process.node);
+    let world = &process.world;
+    let node = process.node;
     if !is_current(replica, process, shard) || process.machine(|machine| machine.is_disk_faulty) {
         return;
     }
@@ -225,7 +226,8 @@ impl Replica for SimulatedReplica {
         };
         self.check_clock(own, elapsed_ms);
 
-        let (process, has_gap) = (self.process.clone(), AtomicBool::new(false));
+        let process = self.process.clone();
+        let has_gap = AtomicBool::new(false);
         self.journal().lead(
             epoch,
             elapsed_ms,
@@ -246,7 +248,8 @@ impl Replica for SimulatedReplica {
     }
 
     fn import(&self) -> Box<dyn SnapshotSink> {
-        let (process, shard) = (self.process.clone(), self.shard);
+        let process = self.process.clone();
+        let shard = self.shard;
         Box::new(SlowSink { inner: self.journal().import(), process, shard })
     }
 

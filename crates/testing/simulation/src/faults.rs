@@ -285,7 +285,8 @@ impl Target<'_> {
 
     /// Empties a disk. With `is_corrupt`, the node first runs on damaged files for a while.
     async fn replace_disk(&self, is_corrupt: bool) {
-        let (world, node) = (self.world, self.node);
+        let world = self.world;
+        let node = self.node;
         // No cluster of three survives the loss of a second copy.
         if !wait_until(Duration::from_secs(5), || operator::is_complete(world)).await {
             return;

@@ -87,7 +87,9 @@ pub(crate) async fn supervise(
     host: Arc<BrokerHost>,
     workers: WorkerSenders,
 ) {
-    let (world, node, mut epochs) = (&process.world, process.node, raft.leadership());
+    let world = &process.world;
+    let node = process.node;
+    let mut epochs = raft.leadership();
     let announce = |leadership: Option<Leadership>| {
         let epoch = leadership.as_ref().map(Leadership::epoch);
         world.note(format!("node {node} has the kernel {epoch:?} of {shard:?}"));
@@ -211,7 +213,9 @@ async fn open(
     services: Arc<ServiceRegistry>,
 ) -> Result<Arc<Tenants>, OpenError> {
     let world = &process.world;
-    let (seed, node, home) = (random_seed(world), settings(world), world.tenant_home);
+    let seed = random_seed(world);
+    let node = settings(world);
+    let home = world.tenant_home;
     let (host, turn_taking) =
         (host.clone(), TurnTakingEngine::start(process, host.shard(), engine.clone()));
     let open = move || {

@@ -74,7 +74,8 @@ pub(crate) fn connect(
         return None;
     }
     let workers = to.machine(|machine| Some(machine.running.as_ref()?.workers.clone()))?;
-    let (worker, stream) = (world.choose_worker(), world.next_id());
+    let worker = world.choose_worker();
+    let stream = world.next_id();
     let back = pipe(world, [Some(&to), from], deliver);
     workers.send(worker, WorkerEvent::Accepted(stream, port, back));
     Some(pipe(world, [from, Some(&to)], move |data| {
@@ -116,7 +117,8 @@ impl Transport for RaftTransport {
         _: Channel,
     ) -> BoxFuture<'static, io::Result<Connection>> {
         let node = (0..NODES).find(|node| node_name(*node) == member.name);
-        let (from, shard) = (self.0.clone(), self.1);
+        let from = self.0.clone();
+        let shard = self.1;
         Box::pin(async move {
             let connection =
                 connect_replica(&from, shard, node.ok_or(io::ErrorKind::NotFound)?, id).await;
@@ -137,8 +139,10 @@ async fn connect_replica(
     if !wait_until(Duration::from_secs(1), is_open).await || !from.is_alive() {
         return None;
     }
-    let (to, raft) = (world.process(node)?, world.raft(shard, node).filter(|it| it.id() == id)?);
-    let ((deliver_call, calls), (deliver_answer, answers)) = (inbox(), inbox());
+    let to = world.process(node)?;
+    let raft = world.raft(shard, node).filter(|it| it.id() == id)?;
+    let (deliver_call, calls) = inbox();
+    let (deliver_answer, answers) = inbox();
     let sender = Box::new(pipe(world, [Some(&to), Some(from)], deliver_answer));
     let accepted = Connection { sender, receiver: Box::new(Frames(calls)) };
     to.spawn(async move { raft.serve(accepted).await });

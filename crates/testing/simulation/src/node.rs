@@ -69,7 +69,10 @@ pub(crate) fn start(world: &World, node: usize) {
     let meta_clients = local_clients[0].clone();
     let running =
         Running { id: process.id, workers: workers.clone(), hosts: hosts.clone(), local_clients };
-    process.machine(|machine| (machine.running, machine.is_off) = (Some(running), false));
+    process.machine(|machine| {
+        machine.running = Some(running);
+        machine.is_off = false;
+    });
 
     let dispatch = async move { meta_clients.run().await };
     process.spawn(tasks::run_in(process.clone(), workers.clone(), dispatch));
@@ -164,7 +167,8 @@ pub(crate) fn stop(world: &World, node: usize, model: CrashModel) {
         }
         stopped
     });
-    let (_running, tasks) = (machine.running.take(), std::mem::take(&mut machine.tasks));
+    let _running = machine.running.take();
+    let tasks = std::mem::take(&mut machine.tasks);
     drop(state);
     tasks.iter().for_each(simulation::Task::abort);
     // The disk and the network ignore the dead process, so this only frees its tasks.
@@ -175,5 +179,6 @@ pub(crate) fn stop(world: &World, node: usize, model: CrashModel) {
 pub(crate) fn wipe(world: &World, node: usize) {
     stop(world, node, CrashModel::Kill);
     let machine = &mut world.state().machines[node];
-    (machine.replicas, machine.is_disk_faulty) = (<_>::default(), false);
+    machine.replicas = <_>::default();
+    machine.is_disk_faulty = false;
 }

@@ -141,7 +141,8 @@ async fn admit(
     node: usize,
 ) -> Result<(), ShardError> {
     let Some(raft) = world.raft(shard, node) else { return Ok(()) };
-    let (status, id) = (leader.status(), raft.id());
+    let status = leader.status();
+    let id = raft.id();
     let Some(own) = status.member(id) else {
         if raft.cluster_id().is_none() {
             raft.join(CLUSTER_ID).await?;
@@ -172,7 +173,8 @@ async fn dismiss(
     leader: &Shard,
     node: usize,
 ) -> Result<(), ShardError> {
-    let (status, name) = (leader.status(), node_name(node));
+    let status = leader.status();
+    let name = node_name(node);
     let Some(own) = status.members.iter().find(|it| it.member.name == name) else {
         let state = world.state();
         let replica = &state.machines[node].replicas[shard];

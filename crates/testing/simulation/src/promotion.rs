@@ -76,7 +76,8 @@ pub(crate) async fn scenario(old: &World, seed: u64) {
     drop(machines);
     let failures = new.state().failures.clone();
     let mut state = old.state();
-    (state.times, state.events) = (times, events);
+    state.times = times;
+    state.events = events;
     state.failures.extend(failures);
 }
 

@@ -75,7 +75,8 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         state.failures.insert(0, format!("a task has panicked: {}", text.unwrap_or_default()));
     }
-    let (events, mut counts) = (std::mem::take(&mut state.events), state.counts.clone());
+    let events = std::mem::take(&mut state.events);
+    let mut counts = state.counts.clone();
     let is_ok = |event: &&Event| matches!(event, Event::Sent { outcome: Outcome::Ok, .. });
     counts.insert("acknowledged messages", events.iter().filter(is_ok).count() as u64);
     counts.insert("skipped entries", state.shards.0.iter().map(|it| skipped(&it.committed)).sum());
@@ -171,7 +172,8 @@ fn compare_replicas(world: &World, shard: ShardId) -> bool {
 
 /// Counts the committed groups that belong to an old epoch or follow a gap.
 fn skipped(committed: &BTreeMap<u64, EntryKind>) -> u64 {
-    let (mut expected, mut skipped) = ((0, 0), 0);
+    let mut expected = (0, 0);
+    let mut skipped = 0;
     for (&index, &kind) in committed {
         match kind {
             EntryKind::Epoch => expected = (index, 0),

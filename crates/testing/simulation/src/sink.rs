@@ -25,7 +25,9 @@ pub(crate) struct Sink {
 
 impl Sink {
     pub(crate) fn new(worker: u16, workers: WorkerSenders) -> Self {
-        let (own, outgoing, released) = (VecDeque::new(), Vec::new(), Vec::new());
+        let own = VecDeque::new();
+        let outgoing = Vec::new();
+        let released = Vec::new();
         Self { worker, workers, own, outgoing, released, retained: BTreeSet::new(), slots: 0 }
     }
 

@@ -212,7 +212,8 @@ struct Endpoint {
 
 impl Endpoint {
     fn open(&self, address: &str) -> Option<Connection> {
-        let (site, world) = (&self.site, &self.site.primary);
+        let site = &self.site;
+        let world = &self.site.primary;
         let standby = STANDBYS.iter().position(|name| *name == address);
         let is_remote = standby.is_some() == self.process.is_some();
         if is_remote && site.state().is_cut_off {
@@ -220,8 +221,8 @@ impl Endpoint {
         }
         // Different delays within a site let its shards reach a step at different times.
         let delay = if is_remote { DISTANCE } else { world.millis(0..60) };
-        let ((to_server, requests), (to_client, answers)) =
-            (unbounded_channel(), unbounded_channel());
+        let (to_server, requests) = unbounded_channel();
+        let (to_client, answers) = unbounded_channel();
         let end = |sender, queue| Connection {
             sender: Box::new(Sender(sender, None)),
             receiver: Box::new(Delayed { queue, delay, site: is_remote.then(|| site.clone()) }),

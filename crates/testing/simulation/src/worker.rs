@@ -148,7 +148,8 @@ impl Worker {
     }
 
     fn handle(&mut self, event: WorkerEvent) {
-        let (now, sink) = (self.now, &mut self.sink);
+        let now = self.now;
+        let sink = &mut self.sink;
         match event {
             WorkerEvent::Accepted(stream, Port::ShardConnection(shard, node), socket) => {
                 self.shard_conns
@@ -262,7 +263,8 @@ impl Worker {
     /// Passes an input to a session. `None` stands for the bytes that it has not consumed.
     fn feed(&mut self, conn: ConnId, input: Option<Input<'_>>) {
         let Some(connection) = self.connections.get_mut(&conn) else { return };
-        let (now, mut out) = (self.now, Outbox::new());
+        let now = self.now;
+        let mut out = Outbox::new();
         let was_paused = connection.is_input_paused;
         let result = match input {
             Some(input) => connection.session.handle(now, input, &mut out),
@@ -324,7 +326,8 @@ impl Worker {
     }
 
     fn find_leader(&mut self, shard: ShardId) {
-        let (world, own) = (&self.process.world, self.process.node);
+        let world = &self.process.world;
+        let own = self.process.node;
         let Some(leader) = world.leader(shard).filter(|leader| *leader != own) else { return };
         // Only a node that hears from a leader can know it.
         if world.state().partitions.contains(&(leader, own)) {
@@ -336,7 +339,9 @@ impl Worker {
             return;
         }
         self.next_dial[shard] = elapsed() + DIAL_INTERVAL;
-        let (stream, workers, index) = (world.next_id(), self.workers.clone(), self.index);
+        let stream = world.next_id();
+        let workers = self.workers.clone();
+        let index = self.index;
         let deliver = move |data| workers.send(index, WorkerEvent::Received(stream, data));
         let from = Some(&self.process);
         if let Some(socket) =
@@ -373,7 +378,8 @@ impl Worker {
             self.shard_conns.retain(|_, (shard_conn, _)| *shard_conn != closed.shard_conn);
         }
         while let Some((shard, round)) = self.router.take_confirm() {
-            let (workers, index) = (self.workers.clone(), self.index);
+            let workers = self.workers.clone();
+            let index = self.index;
             let done = move |is_leader| {
                 workers.send(index, WorkerEvent::Confirmed(shard, round, is_leader))
             };

@@ -344,7 +344,8 @@ impl World {
         };
         state.fast_node = (state.random.next_u64() % NODES as u64) as usize;
         let tenant_home = (data_shards > 1 && state.random.below(3) == 0).then_some(ShardId(2));
-        let (state, topology) = (Arc::new(Mutex::new(state)), CurrentTopology::pending());
+        let state = Arc::new(Mutex::new(state));
+        let topology = CurrentTopology::pending();
         Self {
             state,
             activity: Arc::default(),

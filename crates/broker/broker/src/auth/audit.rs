@@ -58,7 +58,8 @@ pub struct AuditOptions {
 impl AuditOptions {
     /// Returns the limits of each partition of the audit stream.
     pub(crate) fn retention(self) -> Retention {
-        let (max_records, max_age_ms) = (Some(self.max_events), Some(self.max_age_ms));
+        let max_records = Some(self.max_events);
+        let max_age_ms = Some(self.max_age_ms);
         Retention { max_records, max_age_ms, ..Retention::default() }
     }
 }
@@ -179,7 +180,8 @@ impl AuditLog {
         let mut state = self.lock();
         state.complete(&mut event);
         let AuditState { last, sections, .. } = &mut *state;
-        let (kind, section) = (event.kind, &mut sections[event.kind as usize]);
+        let kind = event.kind;
+        let section = &mut sections[event.kind as usize];
         if event.number == 0 {
             if section.merge(&mut event) {
                 return None;
@@ -268,7 +270,8 @@ impl AuditLog {
         numbers: Range<u64>,
         limit: usize,
     ) -> Vec<AuditEvent> {
-        let (mut found, mut from) = (BTreeMap::new(), numbers.start);
+        let mut found = BTreeMap::new();
+        let mut from = numbers.start;
         while found.len() < limit && from < numbers.end {
             let rows = engine.scan(table::AUDIT, &event_key(from), PAGE_ROWS);
             from = numbers.end;

@@ -187,7 +187,8 @@ impl AuthState {
         self.restricted += usize::from(auth.is_restricted());
         self.any_consume_deny |= has_deny(&auth.permissions, Action::Consume);
         if let (Some(name), Some(principal)) = (auth.counted_user(), &auth.principal) {
-            let (permissions, quota) = (auth.permissions.clone(), auth.quota.clone());
+            let permissions = auth.permissions.clone();
+            let quota = auth.quota.clone();
             let first = || ConnectedUser {
                 connections: 0,
                 identity: principal.identity.clone(),

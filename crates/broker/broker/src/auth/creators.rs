@@ -103,7 +103,8 @@ impl DeadLetterCreators {
 
     /// Reverses [`Self::write`].
     pub(crate) fn read(row: &mut Reader) -> Option<Self> {
-        let (authors, [has_declarer]) = (row.number().ok()?, row.flags().ok()?);
+        let authors = row.number().ok()?;
+        let [has_declarer] = row.flags().ok()?;
         let mut next = || {
             let row = row.bytes().ok()?;
             let principal = Principal::decode(row.clone()).map(Arc::new);

@@ -271,7 +271,8 @@ fn check_upstream(
     if !permissions.has_deny(Action::Consume, ResourceKind::Exchange) {
         return Ok(());
     }
-    let (mut visited, mut next) = (HashSet::new(), vec![target]);
+    let mut visited = HashSet::new();
+    let mut next = vec![target];
     let mut pairs = 0;
     while let Some(target) = next.pop() {
         for source in catalog.sources_of(&target) {

@@ -55,7 +55,8 @@ impl InboxName {
     fn of_tokens<'a>(mut tokens: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
         tokens.next().filter(|first| *first == INBOX)?;
         let mut token = tokens.next()?;
-        let (mut name, first_len) = (token.to_vec(), token.len());
+        let mut name = token.to_vec();
+        let first_len = token.len();
         while token.len() < UNIQUE_TOKEN_MIN {
             let Some(next) = tokens.next() else {
                 name.truncate(first_len);

@@ -20,7 +20,8 @@ const TENANT_QUOTA: u8 = b't';
 fn policy_row(kind: u8, name: &str, value: Option<Vec<u8>>) -> Op {
     let mut key = vec![kind];
     key.extend_from_slice(name.as_bytes());
-    let (table, key) = (table::SECURITY, key.into());
+    let table = table::SECURITY;
+    let key = key.into();
     match value {
         Some(value) => Op::Put { table, key, value: value.into() },
         None => Op::Remove { table, key },

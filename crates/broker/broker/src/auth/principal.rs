@@ -74,7 +74,9 @@ impl Principal {
         if user.is_empty() {
             return Some(Self { identity: Identity::anonymous().into(), client, address: None });
         }
-        let (mut roles, mut grants, mut address) = (Vec::new(), Vec::new(), None);
+        let mut roles = Vec::new();
+        let mut grants = Vec::new();
+        let mut address = None;
         let mut scope: Option<Vec<String>> = None;
         while !row.is_done() {
             let text = String::from_utf8(row.bytes().ok()?.to_vec()).ok()?;
@@ -87,7 +89,9 @@ impl Principal {
                 _ => return None,
             }
         }
-        let (user, roles, grants) = (user.into(), roles.into(), grants.into());
+        let user = user.into();
+        let roles = roles.into();
+        let grants = grants.into();
         let scope = scope.map(Into::into);
         let identity = Identity { user, roles, grants, builtin, scope, ..Identity::anonymous() };
         Some(Self { identity: identity.into(), client, address })

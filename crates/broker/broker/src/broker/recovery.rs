@@ -506,8 +506,8 @@ pub(super) fn audit_log(
     catalog: &mut Catalog,
     options: &BrokerOptions,
 ) -> Result<AuditLog, OpenError> {
-    let (name, retention) =
-        (model::system_subjects::AUDIT_STREAM.as_bytes(), options.audit.retention());
+    let name = model::system_subjects::AUDIT_STREAM.as_bytes();
+    let retention = options.audit.retention();
     if let Some(&Stream { durability, .. }) = catalog.stream(name) {
         system_stream(
             engine,

@@ -131,11 +131,16 @@ impl Consumer {
 
     /// Marks the available records of a read as delivered.
     fn take(&mut self, cx: &impl Context, plan: &Acquisition, read: AcquisitionRead) -> Acquired {
-        let (request, holder) = (plan.request, Holder::of(plan.reply_to.conn, plan.request.member));
-        let (clock_ms, mut room) = (cx.engine().clock_ms(), self.pending_room(cx));
-        let (mut acquired, mut count) = (Acquired::default(), 0);
-        let (wanted, mut next) = (request.records as usize, self.position.next.max(read.first));
-        let (mut is_complete, mut throttle) = (true, None);
+        let request = plan.request;
+        let holder = Holder::of(plan.reply_to.conn, plan.request.member);
+        let clock_ms = cx.engine().clock_ms();
+        let mut room = self.pending_room(cx);
+        let mut acquired = Acquired::default();
+        let mut count = 0;
+        let wanted = request.records as usize;
+        let mut next = self.position.next.max(read.first);
+        let mut is_complete = true;
+        let mut throttle = None;
         let earlier_deliveries = self.first_deliveries;
         for batch in read.batches {
             let before = count;
@@ -166,10 +171,12 @@ impl Consumer {
                 }
                 throttle = throttle.into_iter().chain(own_throttle).min();
                 if is_new {
-                    (next, room) = (offset + 1, room - 1);
+                    next = offset + 1;
+                    room -= 1;
                     self.first_deliveries += 1;
                 }
-                (count, self.sequence) = (count + 1, self.sequence + 1);
+                count += 1;
+                self.sequence += 1;
                 let deadline_ms = self.ack_deadline(clock_ms, deliveries);
                 self.acks.deliver(offset, self.sequence, deadline_ms, holder);
                 match acquired.ranges.last_mut() {
@@ -252,7 +259,8 @@ impl SharedConsumers {
                 && isolation_of(&consumer.config) == plan.isolation
         };
         let Some(consumer) = consumer.filter(is_current) else { return Acquired::default() };
-        let (mut effects, before) = (Effects::default(), consumer.position.next);
+        let mut effects = Effects::default();
+        let before = consumer.position.next;
         read.removed.iter().for_each(|offset| consumer.settle(*offset, &mut effects));
         let acquired = consumer.take(cx, plan, read);
         effects.is_changed |= !acquired.ranges.is_empty() || consumer.position.next > before;
@@ -276,9 +284,10 @@ impl SharedConsumers {
             return Err(RequestError::Limit(Limit::RecordsPerSettlement));
         }
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
-        let (clock_ms, log) = (cx.engine().clock_ms(), consumer.log());
-        let (mut effects, mut is_current) =
-            (Effects { is_changed: true, ..Effects::default() }, true);
+        let clock_ms = cx.engine().clock_ms();
+        let log = consumer.log();
+        let mut effects = Effects { is_changed: true, ..Effects::default() };
+        let mut is_current = true;
         let mut needs_round = !consumer.waiters.is_empty() || consumer.has_demand();
         for RangeOutcome { range, outcome } in outcomes {
             for offset in range.first..=range.last {
@@ -350,8 +359,8 @@ impl SharedConsumers {
         }
         self.set_awaits_records(cx, id, true);
         let Some(consumer) = self.map.get_mut(&id) else { return };
-        let (bounds, isolation) =
-            (cx.engine().bounds(consumer.log()), isolation_of(&consumer.config));
+        let bounds = cx.engine().bounds(consumer.log());
+        let isolation = isolation_of(&consumer.config);
         let has_new =
             bounds.is_some_and(|bounds| consumer.position.next < readable_end(&bounds, isolation));
         let has_ready = consumer.acks.ready().next().is_some_and(|offset| {

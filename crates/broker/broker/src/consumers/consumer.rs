@@ -334,7 +334,8 @@ impl Consumer {
             (epoch, denies::check_address(&permissions, Action::Publish, &to).is_err())
         });
         // The owner of an inbox can change without a change of the policy.
-        let (authorizer, creator) = (lookup.authorizer, self.creator.as_deref());
+        let authorizer = lookup.authorizer;
+        let creator = self.creator.as_deref();
         let is_denied = is_denied
             || (authorizer.is_foreign_inbox_address(creator, &address_of(&push.to)) && {
                 let permissions = authorizer.permissions_of(&self.creator);
@@ -360,7 +361,8 @@ impl Consumer {
             return Err(ConsumerError::NotPull);
         };
         check_pull(config, &request)?;
-        let (selection, max_waiting) = (config.selection, config.max_waiting as usize);
+        let selection = config.selection;
+        let max_waiting = config.max_waiting as usize;
         if let (PullSelection::Pinned(ms), Some(pin), Some(id)) =
             (selection, &mut self.pin, request.pin)
         {
@@ -450,7 +452,8 @@ impl Consumer {
 
     fn advisory(&self, offset: u64, record: UnackedRecord, kind: AdvisoryKind) -> ConsumerAdvisory {
         let UnackedRecord { sequence, deliveries, .. } = record;
-        let (consumer, partitions) = (self.name.clone(), self.partitions);
+        let consumer = self.name.clone();
+        let partitions = self.partitions;
         ConsumerAdvisory { consumer, partitions, offset, sequence, deliveries, kind }
     }
 
@@ -484,7 +487,9 @@ impl Consumer {
         self.selection = Selection::new(self.log(), &self.config.filters);
         self.position = ReadPosition::new(next, self.position.snapshot_end);
         self.ack_floor = ConsumerProgress { sequence: 0, offset: next, active_ms: None };
-        (self.sequence, self.delivered_ms, self.throttle) = (0, None, None);
+        self.sequence = 0;
+        self.delivered_ms = None;
+        self.throttle = None;
         effects.is_changed = true;
         Ok(())
     }

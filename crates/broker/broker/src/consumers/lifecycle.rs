@@ -45,7 +45,8 @@ pub(crate) struct PendingPut {
 impl PendingPut {
     /// Checks the sizes, and copies all bytes so that they do not reference a read buffer.
     pub(crate) fn prepare(&mut self) -> Result<(), RequestError> {
-        let (name, config) = (&mut self.name, &mut self.config);
+        let name = &mut self.name;
+        let config = &mut self.config;
         let keeps_creator = is_temporary(config);
         let groups = match &mut config.mode {
             DeliveryMode::Pull(pull) if !(1..=WAITING_PULLS_MAX).contains(&pull.max_waiting) => {
@@ -170,10 +171,12 @@ impl SharedConsumers {
     ) {
         self.last_id += 1;
         let id = ConsumerId(self.last_id);
-        let (created_ms, clock_ms) = (cx.now().unix_ms, cx.engine().clock_ms());
+        let created_ms = cx.now().unix_ms;
+        let clock_ms = cx.engine().clock_ms();
         let mut consumer =
             Consumer::new(put.name, put.log, put.config, start.position, created_ms, clock_ms);
-        (consumer.phase, consumer.creator) = (Phase::Creating, put.creator);
+        consumer.phase = Phase::Creating;
+        consumer.creator = put.creator;
         let mut ops = Vec::new();
         if consumer.config.is_stored {
             ops.push(rows::config_op(id, &consumer));
@@ -227,7 +230,8 @@ impl SharedConsumers {
         let has_new_filters = consumer.config.filters != config.filters;
         // Concurrent writes must find the filters while the consumer is not in the index.
         let interested = self.by_log.get(&consumer.log())?.interested.clone();
-        let (filters, placeholder) = (consumer.selection.filters.clone(), ConsumerId(u64::MAX));
+        let filters = consumer.selection.filters.clone();
+        let placeholder = ConsumerId(u64::MAX);
         interested.write().insert(&filters, placeholder);
         let (mut consumer, rules) = self.take(cx, id, has_new_filters)?;
         let before = consumer.set_config(config);

@@ -293,8 +293,10 @@ impl PendingAcks {
     /// Adds the records of a stored page. Returns `false` if it is malformed.
     pub(super) fn restore_page(&mut self, bytes: &[u8]) -> bool {
         for mut entry in bytes.chunks_exact(ENTRY_BYTES) {
-            let (offset, sequence) = (entry.get_u64_le(), entry.get_u64_le());
-            let (deliveries, deadline_ms) = (entry.get_u32_le(), entry.get_i64_le());
+            let offset = entry.get_u64_le();
+            let sequence = entry.get_u64_le();
+            let deliveries = entry.get_u32_le();
+            let deadline_ms = entry.get_i64_le();
             self.insert(offset, UnackedRecord::new(sequence, deliveries, deadline_ms));
         }
         bytes.len().is_multiple_of(ENTRY_BYTES)
@@ -322,7 +324,8 @@ impl PendingAcks {
 
     /// Adds an exported record. Its deadline has passed.
     pub(super) fn import(&mut self, record: &UnsettledRecord) {
-        let (sequence, deliveries) = (record.sequence.max(1), record.deliveries.max(1));
+        let sequence = record.sequence.max(1);
+        let deliveries = record.deliveries.max(1);
         let deadline_ms = if record.is_exhausted { EXHAUSTED } else { 0 };
         self.remove(record.offset);
         self.insert(record.offset, UnackedRecord::new(sequence, deliveries, deadline_ms));
@@ -332,7 +335,8 @@ impl PendingAcks {
     /// Frees the nodes that empty collections keep, so that an idle consumer stays small.
     pub(super) fn shrink(&mut self) {
         if self.pending.is_empty() && self.exhausted.is_empty() {
-            let (changed, abandoned) = (self.changed.take(), std::mem::take(&mut self.abandoned));
+            let changed = self.changed.take();
+            let abandoned = std::mem::take(&mut self.abandoned);
             *self = Self { changed, abandoned, ..Self::default() };
         }
     }

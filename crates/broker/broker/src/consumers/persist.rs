@@ -96,7 +96,8 @@ impl SharedConsumers {
         if partition.writing.is_some() || !partition.has_changes() {
             return;
         }
-        let (mut ops, mut written) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
+        let mut written = Vec::new();
         for id in std::mem::take(&mut partition.changed) {
             let Some(consumer) = self.map.get_mut(&id) else { continue };
             let pages = consumer.acks.take_changed();
@@ -194,8 +195,9 @@ impl SharedConsumers {
         configs: &mut dyn Iterator<Item = (Bytes, Bytes)>,
         states: &mut dyn Iterator<Item = (Bytes, Bytes)>,
     ) -> Result<Vec<Op>, OpenError> {
-        let (mut owners, mut orphans, clock_ms) =
-            (BTreeSet::new(), Vec::new(), cx.engine().clock_ms());
+        let mut owners = BTreeSet::new();
+        let mut orphans = Vec::new();
+        let clock_ms = cx.engine().clock_ms();
         for (key, row) in configs {
             let (id, consumer) = rows::read_consumer(&key, row, clock_ms)
                 .map_err(|_| OpenError::Row(table::CONSUMERS))?;

@@ -38,7 +38,8 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(super) fn of(id: ConsumerId, consumer: &Consumer) -> Self {
-        let (position, selection) = (&consumer.position, &consumer.selection);
+        let position = &consumer.position;
+        let selection = &consumer.selection;
         let unacked = consumer.acks.len() as u64;
         Self {
             id,

@@ -132,7 +132,9 @@ impl Selection {
         range: Range<u64>,
         limit: usize,
     ) -> Result<Vec<u64>, ReadError> {
-        let (mut found, mut from, mut window) = (Vec::new(), range.start, 4 * limit as u64);
+        let mut found = Vec::new();
+        let mut from = range.start;
+        let mut window = 4 * limit as u64;
         // Growing windows keep a filter with few records from searching the whole log each time.
         while from < range.end && found.len() < limit {
             let part = from..from.saturating_add(window).min(range.end);
@@ -142,7 +144,8 @@ impl Selection {
             }
             found.sort_unstable();
             found.dedup();
-            (from, window) = (part.end, window.saturating_mul(8));
+            from = part.end;
+            window = window.saturating_mul(8);
         }
         found.truncate(limit);
         Ok(found)
@@ -166,7 +169,8 @@ impl Selection {
         loop {
             let page = self.offsets(storage, range.clone(), COUNT_PAGE)?;
             let Some(last) = page.last() else { return Ok(count) };
-            (count, range.start) = (count + page.len() as u64, last + 1);
+            count = count + page.len() as u64;
+            range.start = last + 1;
         }
     }
 
@@ -366,7 +370,8 @@ impl ReadPlan {
             let matching = storage.count_all(log, end..bounds.end.max(end))?;
             position.count = Some(BacklogCount { end, matching, is_dense: false, removals: 0 });
         }
-        let (filters, is_exact) = (self.selection.filters.clone(), records.len() == covered);
+        let filters = self.selection.filters.clone();
+        let is_exact = records.len() == covered;
         Ok(ReadOutput { filters, position, redeliveries, records, removed, is_exact })
     }
 
@@ -376,7 +381,8 @@ impl ReadPlan {
         start: ConsumerStart,
         bounds: &Bounds,
     ) -> Result<ReadPosition, ReadError> {
-        let (engine, selection) = (storage.engine, &self.selection);
+        let engine = storage.engine;
+        let selection = &self.selection;
         let end = readable_end(bounds, self.isolation);
         let next = match start {
             ConsumerStart::First => bounds.first,
@@ -411,7 +417,8 @@ impl ReadPlan {
         bounds: &Bounds,
         position: &ReadPosition,
     ) -> Result<(Vec<u64>, u64), ReadError> {
-        let (from, limit) = (position.next, self.limit);
+        let from = position.next;
+        let limit = self.limit;
         let (wanted, end): (Vec<u64>, u64) = if limit == 0 || from >= bounds.end {
             return Ok((Vec::new(), from));
         } else if from < position.snapshot_end {
@@ -438,7 +445,8 @@ impl ReadPlan {
         budget: &mut usize,
     ) -> Result<(OffsetMessages, usize), ReadError> {
         let average = bounds.bytes / bounds.records.max(1) + 1;
-        let (mut messages, mut rest) = (Vec::with_capacity(offsets.len()), offsets);
+        let mut messages = Vec::with_capacity(offsets.len());
+        let mut rest = offsets;
         while let Some(&from) = rest.first().filter(|_| *budget > 0) {
             let near = rest.windows(2).take_while(|pair| pair[1] - pair[0] <= NEAR_OFFSETS).count();
             let span = rest[near] + 1 - from;
@@ -458,7 +466,8 @@ impl ReadPlan {
                 handled.binary_search(offset).is_ok() && !message.record.is_expired(self.unix_ms)
             };
             messages.extend(step.messages.into_iter().filter(is_wanted));
-            (rest, *budget) = (later, budget.saturating_sub(step.bytes));
+            rest = later;
+            *budget = budget.saturating_sub(step.bytes);
         }
         Ok((messages, offsets.len() - rest.len()))
     }
@@ -548,7 +557,9 @@ impl SubjectScan {
     pub(crate) fn run(&self, storage: Storage<'_>) -> Result<ScannedSubjects, ReadError> {
         let bounds = storage.bounds(self.log)?;
         let average = bounds.bytes / bounds.records.max(1) + 1;
-        let (mut scanned, mut bytes, mut reads) = (ScannedSubjects::default(), 0, 0);
+        let mut scanned = ScannedSubjects::default();
+        let mut bytes = 0;
+        let mut reads = 0;
         for mut range in self.ranges.iter().cloned() {
             range = range.start.max(bounds.first)..range.end.min(bounds.end);
             while !range.is_empty()

@@ -26,7 +26,8 @@ impl SharedConsumers {
                 break;
             }
             if consumer.selection.filters.iter().any(|filter| filter.matches(&lookup.subject)) {
-                let (name, metadata) = (&consumer.name.name, &consumer.config.metadata);
+                let name = &consumer.name.name;
+                let metadata = &consumer.config.metadata;
                 let metadata = metadata.slice(..metadata.len().min(METADATA_BYTES));
                 statuses.consumers.push((name.clone(), metadata, consumer.status_of(lookup)));
             }

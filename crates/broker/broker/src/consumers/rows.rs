@@ -61,11 +61,13 @@ pub(super) fn position_op(id: ConsumerId, consumer: &Consumer) -> Op {
 }
 
 pub(super) fn page_op(id: ConsumerId, consumer: &Consumer, page: u64) -> Op {
-    let (table, key) = (table::CONSUMER_STATE, state_key(consumer.log(), id, Some(page)));
+    let table = table::CONSUMER_STATE;
+    let key = state_key(consumer.log(), id, Some(page));
     match consumer.acks.encode_page(page) {
         entries if entries.is_empty() => Op::Remove { table, key },
         entries => {
-            let (row, keys) = (Writer::default().bytes(&entries), consumer.acks.encode_keys(page));
+            let row = Writer::default().bytes(&entries);
+            let keys = consumer.acks.encode_keys(page);
             let value = if keys.is_empty() { row } else { row.bytes(&keys) }.finish();
             Op::Put { table, key, value }
         }
@@ -88,7 +90,8 @@ pub(super) fn read_consumer(
 ) -> Result<(ConsumerId, Consumer), DecodeError> {
     let log = LogId(u64::from_be_bytes(*key.first_chunk().ok_or(DecodeError)?));
     let mut row = Reader::new(row)?;
-    let (id, stream) = (ConsumerId(row.number()?), row.bytes()?);
+    let id = ConsumerId(row.number()?);
+    let stream = row.bytes()?;
     let name = ConsumerName { stream, partition: row.value()?, name: key.slice(8..) };
     let created_ms = row.number()?.cast_signed();
     let creator = Some(row.bytes()?).filter(|creator| !creator.is_empty());

@@ -67,8 +67,8 @@ impl SharedConsumers {
     /// Handles new records in a log. It takes no time for consumers that have filters.
     pub(crate) fn on_log_grown(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
         let Some(partition) = self.by_log.get_mut(&log) else { return };
-        let (waiting, needs_subjects) =
-            (std::mem::take(&mut partition.waiting), partition.needs_subjects());
+        let waiting = std::mem::take(&mut partition.waiting);
+        let needs_subjects = partition.needs_subjects();
         if needs_subjects {
             self.schedule_scan(cx, log);
         } else {
@@ -177,10 +177,13 @@ impl SharedConsumers {
         acks: Vec<Acknowledgement>,
     ) {
         let Some(consumer) = self.map.get_mut(&id) else { return };
-        let (log, mut effects) = (consumer.log(), Effects::default());
+        let log = consumer.log();
+        let mut effects = Effects::default();
         let confirm = (consumer.config.is_stored || consumer.holds_records)
             && acks.iter().any(|ack| ack.confirm);
-        let (clock_ms, mut is_due, mut failure) = (cx.engine().clock_ms(), false, None);
+        let clock_ms = cx.engine().clock_ms();
+        let mut is_due = false;
+        let mut failure = None;
         for ack in acks {
             match consumer.acknowledge(cx, ack, clock_ms, &mut effects) {
                 Ok(allows_delivery) => is_due |= allows_delivery,
@@ -208,7 +211,9 @@ impl SharedConsumers {
         offset: Option<u64>,
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
-        let (log, floor, mut effects) = (consumer.log(), consumer.floor(), Effects::default());
+        let log = consumer.log();
+        let floor = consumer.floor();
+        let mut effects = Effects::default();
         consumer.reset(offset, &mut effects)?;
         // A work queue keeps the skipped records, because they were not acknowledged.
         if self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention()) {
@@ -299,7 +304,9 @@ impl SharedConsumers {
         let mut round = new_round(cx, lookup, secrets);
         let has_more = consumer.finish_round(&mut round, output);
         consumer.phase = Phase::Idle;
-        let (effects, last_worker, log) = (round.effects, round.last_worker, consumer.log());
+        let effects = round.effects;
+        let last_worker = round.last_worker;
+        let log = consumer.log();
         consumer.pulls.shrink();
         consumer.acks.shrink();
         let has_demand = consumer.has_demand() || !consumer.waiters.is_empty();
@@ -336,7 +343,8 @@ impl SharedConsumers {
     /// Registers a consumer to be woken by the next matching record, or removes the registration.
     pub(super) fn set_awaits_records(&mut self, cx: &impl Context, id: ConsumerId, awaits: bool) {
         let Some(consumer) = self.map.get_mut(&id) else { return };
-        let (log, filters) = (consumer.log(), &consumer.config.filters);
+        let log = consumer.log();
+        let filters = &consumer.config.filters;
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         if std::mem::replace(&mut consumer.awaits_records, awaits) == awaits {
             return;
@@ -428,7 +436,8 @@ impl SharedConsumers {
         effects: Effects,
     ) {
         let Some(consumer) = self.map.get_mut(&id) else { return };
-        let (log, is_stored) = (consumer.log(), consumer.config.is_stored);
+        let log = consumer.log();
+        let is_stored = consumer.config.is_stored;
         if effects.is_changed {
             consumer.acks.shrink();
         }

@@ -43,7 +43,9 @@ impl SharedConsumers {
         state: &ConsumerState,
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
-        let (log, floor, mut effects) = (consumer.log(), consumer.floor(), Effects::default());
+        let log = consumer.log();
+        let floor = consumer.floor();
+        let mut effects = Effects::default();
         let bounds = cx.engine().bounds(log).ok_or(RequestError::NotFound)?;
         let end = readable_end(&bounds, isolation_of(&consumer.config));
         let next = state.next.min(end.max(consumer.position.next));

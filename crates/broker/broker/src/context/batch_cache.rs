@@ -69,7 +69,8 @@ impl BatchCache {
     /// Decodes the messages with offsets from `from` on. Undecodable records are skipped.
     pub(crate) fn decode(&self, batches: &[StoredBatch], from: u64, limits: StepLimits) -> Decoded {
         let mut step = Decoded::default();
-        let (mut opened, mut built) = (0, 0);
+        let mut opened = 0;
+        let mut built = 0;
         let is_full = |count, bytes| count >= limits.records || bytes >= limits.bytes;
         'batches: for stored in batches {
             if step.next > Some(from) && is_full(step.messages.len(), built.max(opened)) {

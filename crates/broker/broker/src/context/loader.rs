@@ -218,7 +218,8 @@ impl Loader {
         self.charge(ENTRY_BYTES, bytes as u64);
         let permit = LoadPermit { loader: self.clone(), bytes, has_slot: Arc::new(true.into()) };
         self.engine.load(Box::new(move || {
-            let (loader, has_slot) = (permit.loader.clone(), permit.has_slot.clone());
+            let loader = permit.loader.clone();
+            let has_slot = permit.has_slot.clone();
             let owner = loader.clone();
             let release = move || owner.release(&has_slot, bytes);
             storage::on_remote_wait(release, || read(&*loader.engine, &loader.batches, permit));
@@ -269,7 +270,8 @@ impl Loader {
                 return Answer { is_current: true, ..Answer::default() };
             }
         }
-        let (version, key) = (lookup.version(self.engine(), log), (log, lookup));
+        let version = lookup.version(self.engine(), log);
+        let key = (log, lookup);
         if self.queue_lookup(&key, version) {
             self.submit(0, |_, _, permit| permit.loader.run_lookups());
         }

@@ -21,7 +21,8 @@ pub(crate) fn matched_in(message: &Message) -> Option<(Exchange, &Subject)> {
 pub(crate) fn detach_publish(publish: &mut Publish) {
     let mut message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
     detach(&mut message);
-    (publish.to, publish.record) = (message.address, message.record);
+    publish.to = message.address;
+    publish.record = message.record;
 }
 
 /// Copies the name of a stream so that it does not reference a read buffer.

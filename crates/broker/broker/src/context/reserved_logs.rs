@@ -54,7 +54,8 @@ pub(crate) fn read(
     log: LogId,
     offsets: Range<u64>,
 ) -> Result<Vec<RecordView>, ReadError> {
-    let (mut from, mut records) = (offsets.start, Vec::new());
+    let mut from = offsets.start;
+    let mut records = Vec::new();
     while records.is_empty() && from < offsets.end {
         match engine.read(log, from, ReadLimits { max_bytes: 1, include_pinned: false }) {
             Err(ReadError::OutOfRange { first, .. }) if first > from => from = first,

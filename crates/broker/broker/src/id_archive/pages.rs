@@ -81,9 +81,11 @@ impl Page {
 }
 
 fn decode(page: Bytes) -> Result<Vec<IdleId>, DecodeError> {
-    let (mut reader, mut ids) = (Reader::new(page)?, Vec::new());
+    let mut reader = Reader::new(page)?;
+    let mut ids = Vec::new();
     while !reader.is_done() {
-        let (id, row) = (reader.bytes()?, reader.bytes()?);
+        let id = reader.bytes()?;
+        let row = reader.bytes()?;
         ids.push(IdleId { id, row, updated_ms: reader.number()?.cast_signed() });
     }
     Ok(ids)
@@ -113,7 +115,8 @@ impl Rewrite {
         mut ids: Vec<IdleId>,
         expired_until_ms: i64,
     ) -> Result<Self, ReadError> {
-        let (mut rewrite, mut done) = (Self::default(), 0);
+        let mut rewrite = Self::default();
+        let mut done = 0;
         while let Some(first) = ids.get(done).filter(|_| rewrite.old.len() < STEP_PAGES) {
             let page = Page::of(engine, &first.id);
             let stored = page.as_ref().map_or(Ok(Vec::new()), |page| page.read(engine))?;
@@ -151,7 +154,8 @@ impl Rewrite {
         let size = |idle: &IdleId| idle.id.len() + idle.row.len();
         let total: usize = ids.iter().map(size).sum();
         let target = total.div_ceil(total.div_ceil(PAGE_BYTES).max(1));
-        let (mut first, mut bytes) = (0, 0);
+        let mut first = 0;
+        let mut bytes = 0;
         for (at, idle) in ids.iter().enumerate() {
             bytes += size(idle);
             if at + 1 == ids.len() {
@@ -160,7 +164,8 @@ impl Rewrite {
                 self.new.push((key, encode(&ids[first..])));
             } else if bytes >= target {
                 self.new.push((key_of(&idle.id), encode(&ids[first..=at])));
-                (first, bytes) = (at + 1, 0);
+                first = at + 1;
+                bytes = 0;
             }
         }
         self.old.extend(old);
@@ -168,7 +173,8 @@ impl Rewrite {
 
     /// Returns the operations that store the change, which must be one write.
     pub(crate) fn ops(&self, engine: &dyn Engine) -> Vec<Op> {
-        let (log, table) = (ID_PAGES, ID_ARCHIVE);
+        let log = ID_PAGES;
+        let table = ID_ARCHIVE;
         let mut ops = Vec::from_iter(reserved_logs::create_op(engine, log));
         for Page { key, offset, .. } in &self.old {
             ops.push(Op::Remove { table, key: key.clone() });
@@ -188,7 +194,8 @@ mod tests {
 
     #[test]
     fn pages_hold_the_latest_version_of_each_id_until_it_expires() {
-        let (engine, log) = (&storage::memory::MemoryEngine::new(), ID_PAGES);
+        let engine = &storage::memory::MemoryEngine::new();
+        let log = ID_PAGES;
         let write = |ops| {
             let write = storage::WriteBatch { ops, mode: storage::WriteMode::Durable };
             engine.submit(write, Box::new(|result| drop(result.unwrap())));

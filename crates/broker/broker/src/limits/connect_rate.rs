@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn connect_rate_allows_burst_then_steady_rate() {
-        let (mut limiter, now) = (ConnectRateLimiter::default(), Instant::now());
+        let mut limiter = ConnectRateLimiter::default();
+        let now = Instant::now();
         let [a, b] = [Bytes::from_static(b"a"), Bytes::from_static(b"b")];
         let taken = (0..10).filter(|_| limiter.try_connect(&a, 3, now)).count();
         assert_eq!(taken, 3);
@@ -54,7 +55,8 @@ mod tests {
 
     #[test]
     fn connect_rate_table_is_bounded() {
-        let (mut limiter, now) = (ConnectRateLimiter::default(), Instant::now());
+        let mut limiter = ConnectRateLimiter::default();
+        let now = Instant::now();
         for client in 0..2 * CLIENTS_MAX {
             assert!(limiter.try_connect(&Bytes::from(client.to_string()), 1, now));
         }

@@ -198,7 +198,8 @@ impl ResourceMonitor {
 
     /// Charges the tenant's part of the storage engine's index to its account.
     pub(crate) fn measure_index(&self, engine: &dyn Engine) {
-        let (account, index) = (&self.budget, engine.index_memory(0));
+        let account = &self.budget;
+        let index = engine.index_memory(0);
         account.set_long_lived(MemoryClass::State, index.rows + index.subjects);
         account.set_usage(MemoryClass::State, index.other + index.volatile);
         let streams_full = index.volatile > account.quota() / 100 * MEMORY_STREAMS_SHARE;

@@ -235,7 +235,8 @@ impl UnpinScan {
         let batches = engine.read(self.log, self.at, limits)?;
         let from = self.at;
         let step = cache.decode(&batches, from, DECODE_LIMITS);
-        (self.looked_at, self.expired) = (0, 0);
+        self.looked_at = 0;
+        self.expired = 0;
         self.at = step.next.unwrap_or(self.upper).min(self.upper);
         let mut needed = Vec::new();
         for (offset, message) in step.messages {
@@ -456,7 +457,8 @@ impl PinLimiter {
         // A subscription created during the scan needs only records from this offset on.
         let upper = limit.first.min(commits.handled(cx.engine(), log));
         let processed = commits.get(log);
-        let (mut positions, mut open) = (HashMap::new(), BTreeSet::new());
+        let mut positions = HashMap::new();
+        let mut open = BTreeSet::new();
         sessions.for_each_cursor(|id, own, cursor| {
             if own != log {
                 return;
@@ -531,7 +533,9 @@ impl PinLimiter {
         sessions: &mut Sessions,
         scan: &UnpinScan,
     ) {
-        let (log, upper, limit) = (scan.log, scan.upper, scan.max_bytes);
+        let log = scan.log;
+        let upper = scan.upper;
+        let limit = scan.max_bytes;
         let most = limit.saturating_mul(TOTAL_LIMIT_FACTOR);
         let is_too_much = scan.needed_bytes > most;
         let over = |(_, needed): &&(SessionId, RecordTotals)| is_too_much || needed.bytes > limit;
@@ -597,7 +601,8 @@ impl PinLimiter {
         scan: Box<UnpinScan>,
         step: ScanStep,
     ) {
-        let (scanner, log) = (&mut self.scanner, scan.log);
+        let scanner = &mut self.scanner;
+        let log = scan.log;
         let Ok(unmatched) = step.unmatched else {
             // The log is gone, or is scanned again after the same amount of records has expired.
             return scanner.end(log, cx.engine().bounds(log).map(|_| scan.result()));

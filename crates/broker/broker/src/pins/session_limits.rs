@@ -176,7 +176,8 @@ impl PinLimiter {
             if totals[&measured.session].bytes > max_bytes
                 && let Some(floor) = session_floor(sessions, commits, measured.session, log)
             {
-                let (bytes, logs) = (measured.bytes_from(floor), found.entry(measured.session));
+                let bytes = measured.bytes_from(floor);
+                let logs = found.entry(measured.session);
                 logs.or_default().push(LogBacklog {
                     log,
                     floor,

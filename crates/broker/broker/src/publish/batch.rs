@@ -36,7 +36,8 @@ pub(crate) struct PendingBatch {
 
 impl PendingBatch {
     pub(crate) fn new(publishes: Vec<PendingPublish>) -> Self {
-        let (log, result) = (publishes[0].record.log(), Ok(Committed::default()));
+        let log = publishes[0].record.log();
+        let result = Ok(Committed::default());
         Self { log, publishes, tickets: Vec::new(), visibility: Visibility::AtCommit, result }
     }
 

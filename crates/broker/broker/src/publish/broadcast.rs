@@ -143,7 +143,9 @@ impl Broadcasts {
             self.large.extend(route.large.is_some().then(|| route.clone()));
             route.subscribers().for_each(|one| *self.subscribers.entry(one).or_default() += 1);
         }
-        let (messages, tickets, routes) = (vec![message], Vec::new(), routes.into());
+        let messages = vec![message];
+        let tickets = Vec::new();
+        let routes = routes.into();
         self.batches.push_back(Batch {
             messages,
             tickets,

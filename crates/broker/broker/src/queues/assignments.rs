@@ -228,7 +228,8 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         assignment: Assignment,
     ) {
-        let (conn, event) = (assignment.conn, MessageEvent::deliver(assignment.windows.is_some()));
+        let conn = assignment.conn;
+        let event = MessageEvent::deliver(assignment.windows.is_some());
         let delivery = self.record_delivery(cx, timers, assignment, event);
         cx.sink().deliver(conn, delivery);
     }

@@ -350,7 +350,9 @@ impl Backlog {
     pub(super) fn wanted(&self, first: RecordId) -> (Vec<RecordId>, usize) {
         let returned = self.levels().flat_map(|level| level.returned.values());
         let entries = returned.chain(self.levels().flat_map(|level| &level.ready.front));
-        let (mut wanted, mut bytes, window) = (vec![first], 0, self.window_bytes());
+        let mut wanted = vec![first];
+        let mut bytes = 0;
+        let window = self.window_bytes();
         for entry in entries.take(LOAD_ENTRIES_MAX).filter(|entry| entry.stored_at().is_some()) {
             bytes += entry.bytes().max(entry.cost() as u64);
             if bytes > window as u64 {

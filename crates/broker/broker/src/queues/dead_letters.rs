@@ -81,7 +81,8 @@ pub(super) struct DeadReference {
 
 impl PendingDeadLetter {
     fn reference(&self) -> DeadReference {
-        let (queue, reason) = (self.queue, self.reason);
+        let queue = self.queue;
+        let reason = self.reason;
         DeadReference { queue, queue_offset: self.entry.queue_offset(), reason }
     }
 
@@ -463,7 +464,8 @@ impl Queues {
     pub(crate) fn retry_unrouted(&mut self, cx: &mut impl EventContext<QueueEvent>) {
         let is_due = |id: &QueueId| self.map.get_mut(id).is_none_or(|queue| queue.backoff.tick());
         let mut due = self.dead_letters.unrouted.keys().copied().filter(is_due).collect();
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < IN_FLIGHT_MAX
             && bytes < IN_FLIGHT_BYTES as u64
             && !self.dead_letters.is_full()
@@ -566,7 +568,8 @@ impl Queues {
         cx: &impl EventContext<QueueEvent>,
         dead: PendingDeadLetter,
     ) {
-        let (buffer, worker) = (&mut self.dead_letters, cx.worker_of(dead.queue.log()));
+        let buffer = &mut self.dead_letters;
+        let worker = cx.worker_of(dead.queue.log());
         buffer.put(worker, dead);
         let next = buffer.of_worker(worker).values().take(LOAD_ENTRIES_MAX);
         let wanted = next.filter_map(|dead| dead.entry.unloaded()).collect();

@@ -50,7 +50,8 @@ impl PayloadSizes {
 
 /// Reads the payload sizes of a queue's stored messages, by ascending queue offset. It blocks.
 pub(crate) fn read_sizes(engine: &dyn Engine, id: QueueId) -> Vec<(u64, usize)> {
-    let (mut payloads, mut sizes) = (PayloadSizes::default(), Vec::new());
+    let mut payloads = PayloadSizes::default();
+    let mut sizes = Vec::new();
     let end = engine.bounds(id.log()).map_or(0, |bounds| bounds.end);
     loop {
         let from = sizes.last().map_or(0, |(last, _)| last + 1);
@@ -68,9 +69,12 @@ pub(crate) fn read_sizes(engine: &dyn Engine, id: QueueId) -> Vec<(u64, usize)> 
 pub(crate) fn sample_size(engine: &dyn Engine, id: QueueId) -> Option<u64> {
     const SAMPLES: u64 = 16;
     let next = |from| engine.refs(id.log(), from, 1).pop();
-    let (first, end) = (next(0)?.queue_offset, engine.bounds(id.log())?.end);
+    let first = next(0)?.queue_offset;
+    let end = engine.bounds(id.log())?.end;
     let step = end.saturating_sub(first).div_ceil(SAMPLES).max(1);
-    let (mut payloads, mut sum, mut count) = (PayloadSizes::default(), 0, 0);
+    let mut payloads = PayloadSizes::default();
+    let mut sum = 0;
+    let mut count = 0;
     for reference in (first..end).step_by(step as usize).filter_map(next) {
         sum += payloads.of(engine, reference.log, reference.offset);
         count += 1;

@@ -39,7 +39,8 @@ struct DeletedQueue {
 impl DeletedQueue {
     fn decode(row: Bytes) -> Option<Self> {
         let mut row = Reader::new(row).ok()?;
-        let (name, to) = (row.bytes().ok()?, row.value::<Option<DeadLetter>>().ok()??);
+        let name = row.bytes().ok()?;
+        let to = row.value::<Option<DeadLetter>>().ok()??;
         let (creators, mut runs) = (DeadLetterCreators::read(&mut row)?.into(), Vec::new());
         while !row.is_done() {
             let reason = DeadLetterReason::from_byte(*row.bytes().ok()?.first()?)?;
@@ -82,7 +83,8 @@ impl Queues {
     /// number of dead letters that were examined for it.
     pub(crate) fn deletion_op(&self, cx: &impl Context, id: QueueId) -> Option<(Op, usize)> {
         let queue = self.get(id)?;
-        let (mut runs, mut examined): (Vec<DeadLetterRun>, _) = (Vec::new(), 0);
+        let mut runs: Vec<DeadLetterRun> = Vec::new();
+        let mut examined = 0;
         for dead in self.dead_letters.unwritten(cx.worker_of(id.log())) {
             examined += 1;
             let Some(offset) = dead.queue_offset.filter(|_| dead.queue == id) else { continue };

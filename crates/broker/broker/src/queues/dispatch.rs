@@ -110,8 +110,8 @@ impl Queues {
             }
             targets.overflows |= queue.would_reject(bytes);
             targets.has_ttl |= options.message_ttl_ms.is_some();
-            let (priority, store_all) =
-                (queue.priority_level(priority), options.store_all && id.is_durable());
+            let priority = queue.priority_level(priority);
+            let store_all = options.store_all && id.is_durable();
             targets.must_store |= store_all;
             targets.has_streams |= options.is_stream;
             targets.accepted.push(QueueTarget { queue: *id, priority, store_all, offset: None });
@@ -206,7 +206,8 @@ impl Queues {
             let clock = if clocked { cx.engine().clock_ms() } else { 0 };
             entry.set_expiry(&message, ttl, clock);
         }
-        let (is_only, has_consumers) = (queue.backlog.ready() == 0, queue.consumers() > 0);
+        let is_only = queue.backlog.ready() == 0;
+        let has_consumers = queue.consumers() > 0;
         let is_next = is_only && has_consumers && !self.cache.is_full();
         let has_room = || {
             self.cache.admits(has_consumers) && cx.budget().level() < PressureLevel::ShrinkCaches
@@ -288,7 +289,8 @@ impl Queues {
             let Some(queue) = self.map.get_mut(&id) else { return };
             let Some(at) = queue.next_consumer(connections, &self.clients) else { return };
             let consumer = queue.consumers.get(at);
-            let (conn, number) = (consumer.conn, consumer.number);
+            let conn = consumer.conn;
+            let number = consumer.number;
             let windows = (!consumer.no_ack).then(|| consumer.windows.clone());
             let uses_credit = consumer.credit.is_some();
             let limit =
@@ -342,7 +344,9 @@ impl Queues {
     ) -> Delivery {
         let Assignment { queue: id, mut entry, message, conn, number, windows, uses_credit } =
             assignment;
-        let (tag, needs_ack, mut deliveries) = (entry.tag(id), windows.is_some(), None);
+        let tag = entry.tag(id);
+        let needs_ack = windows.is_some();
+        let mut deliveries = None;
         if let Some(queue) = self.count(cx, id, event, 1) {
             queue.unacked += u64::from(needs_ack);
             let is_reported = uses_credit || queue.declaration.options().report_delivery_count;

@@ -137,7 +137,8 @@ impl QueueEntry {
             | u64::from(redelivered) << 9
             | u64::from(is_admitted) << 8
             | u64::from(priority);
-        let (expiry, key) = (expires_ms.cast_unsigned(), key.map_or(0, BalanceKey::get));
+        let expiry = expires_ms.cast_unsigned();
+        let key = key.map_or(0, BalanceKey::get);
         ([order, queue_offset, log, offset, expiry, bytes.into(), key.into(), state], message)
     }
 

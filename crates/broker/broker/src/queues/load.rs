@@ -130,7 +130,8 @@ impl Queues {
         id: QueueId,
     ) -> Vec<(ReplyTo, Pull)> {
         let name = self.get(id).map(|queue| queue.declaration.name.clone());
-        let (worker, mut pulls) = (cx.worker(), Vec::new());
+        let worker = cx.worker();
+        let mut pulls = Vec::new();
         let own = self
             .loads
             .pulls
@@ -151,7 +152,8 @@ impl Queues {
         cx: &impl Context,
         session: SessionId,
     ) -> (Vec<RecordId>, usize) {
-        let (mut wanted, mut bytes) = (Vec::new(), 0);
+        let mut wanted = Vec::new();
+        let mut bytes = 0;
         for (_, delivery) in self.held.get_mut(&session).into_iter().flatten() {
             let entry = &mut delivery.entry;
             match load_entry(cx, entry) {

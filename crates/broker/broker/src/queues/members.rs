@@ -40,7 +40,8 @@ impl Queues {
         let is_selected = |conn: ConnId| only.is_none_or(|only| only == conn);
         // The consumers of a stream queue read the stream, and only their sessions count messages.
         let is_counted = !queue.declaration.options().is_stream;
-        let (mut members, mut held) = (Vec::new(), BTreeMap::new());
+        let mut members = Vec::new();
+        let mut held = BTreeMap::new();
         let consumers = (0..queue.consumers.len()).map(|at| queue.consumers.get(at));
         for consumer in consumers.filter(|consumer| is_selected(consumer.conn)) {
             let Some(client) = self.clients.get(consumer.conn) else { continue };

@@ -70,7 +70,8 @@ impl Queues {
         else {
             return;
         };
-        let (declared, before) = (queue.declared().options, declared_memory(&queue.declaration));
+        let declared = queue.declared().options;
+        let before = declared_memory(&queue.declaration);
         // The time of the last use is recorded only while a queue can expire.
         if queue.declaration.options().unused_ms.is_none() {
             queue.used_ms = cx.engine().clock_ms();

@@ -36,8 +36,10 @@ struct Chunk {
 
 impl Chunk {
     fn pack(entries: impl Iterator<Item = QueueEntry>) -> Self {
-        let (mut bytes, mut messages) = (Vec::new(), Vec::new());
-        let (mut previous, mut offsets) = (EntryFields::default(), (u64::MAX, 0));
+        let mut bytes = Vec::new();
+        let mut messages = Vec::new();
+        let mut previous = EntryFields::default();
+        let mut offsets = (u64::MAX, 0);
         for (index, entry) in entries.enumerate() {
             if let Some((_, offset)) = entry.stored_at() {
                 offsets = (offsets.0.min(offset), offsets.1.max(offset));
@@ -66,8 +68,10 @@ impl Chunk {
     }
 
     fn unpack(self, entries: &mut VecDeque<QueueEntry>) {
-        let (mut bytes, mut messages) = (&self.bytes[..], self.messages.into_iter().peekable());
-        let (mut fields, mut index) = (EntryFields::default(), 0);
+        let mut bytes = &self.bytes[..];
+        let mut messages = self.messages.into_iter().peekable();
+        let mut fields = EntryFields::default();
+        let mut index = 0;
         while let Some(mask) = bytes.split_off_first() {
             for (bit, field) in fields.iter_mut().enumerate() {
                 let zigzag = if mask >> bit & 1 == 1 { take_varint(&mut bytes) } else { 0 };
@@ -203,7 +207,9 @@ mod tests {
 
     #[test]
     fn ready_list_returns_entries_unchanged_and_in_order() {
-        let (mut list, mut expected, mut random) = (ReadyList::default(), VecDeque::new(), 1);
+        let mut list = ReadyList::default();
+        let mut expected = VecDeque::new();
+        let mut random = 1;
         for step in 0..40_000 {
             if next_random(&mut random) % 40_000 > step {
                 let any = |_| next_random(&mut random) >> (next_random(&mut random) % 64);

@@ -54,7 +54,8 @@ impl Queues {
         let unacked = self.clients.unsettled().chain(self.held.values().flatten().map(|it| &it.1));
         let mut taken = (unacked.map(|delivery| (delivery.queue, &delivery.entry)))
             .chain(self.assignments().map(|assignment| (assignment.queue, &assignment.entry)));
-        let (mut delivered, mut budget) = (HashMap::new(), EXAMINED_MAX);
+        let mut delivered = HashMap::new();
+        let mut budget = EXAMINED_MAX;
         let mut in_doubt = HashSet::new();
         for (queue, entry) in taken.by_ref().take(EXAMINED_MAX / 2) {
             budget -= 1;
@@ -71,7 +72,8 @@ impl Queues {
             if let Some(status) = delivered.get(&id) {
                 return Some(*status);
             }
-            let (mut has_spooled, mut unexamined) = (false, queue.len());
+            let mut has_spooled = false;
+            let mut unexamined = queue.len();
             for entry in queue.backlog.near(wanted.offset) {
                 let Some(left) = budget.checked_sub(1) else {
                     return Some(RecordState::Unknown.into());

@@ -76,7 +76,8 @@ impl QueueScan {
     ) -> Result<QueuePage, RequestError> {
         let Self { id, entries, end, ready } = self;
         let mut scan = Scan::new(request, SearchPage { next: end, end, ..SearchPage::default() });
-        let (mut loaded, mut states) = (LoadedRecords::default(), BTreeMap::new());
+        let mut loaded = LoadedRecords::default();
+        let mut states = BTreeMap::new();
         let clock_ms = engine.clock_ms();
         for (index, mut entry) in entries.iter().cloned().enumerate() {
             scan.page.next = entry.position();

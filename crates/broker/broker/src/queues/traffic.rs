@@ -78,7 +78,8 @@ impl Traffic {
             let mut own = (0..keys.len()).filter(|at| keys[*at].exchange.as_ref() == exchange);
             let oldest = own.nth(KEYS_PER_EXCHANGE_MAX - 1).unwrap_or(KEYS_MAX - 1);
             keys.remove(oldest);
-            let (exchange, address) = (exchange.cloned(), detached_address(address));
+            let exchange = exchange.cloned();
+            let address = detached_address(address);
             UnroutableKey { exchange, address, messages: 0, last_ms: 0 }
         });
         keys.push_front(UnroutableKey { messages: key.messages + 1, last_ms: unix_ms, ..key });

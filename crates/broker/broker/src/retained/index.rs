@@ -53,7 +53,8 @@ impl IndexEntry {
 
     fn decode(mut bytes: &[u8]) -> Self {
         let mut next = || (!bytes.is_empty()).then(|| take_varint(&mut bytes));
-        let (order, ahead) = (next().unwrap_or(0), next().unwrap_or(0));
+        let order = next().unwrap_or(0);
+        let ahead = next().unwrap_or(0);
         let sequence = order.wrapping_add(ahead >> 1 ^ (ahead & 1).wrapping_neg());
         let mut length = || usize::try_from(next()?).ok();
         let lengths = length().zip(length());
@@ -103,7 +104,8 @@ impl SubjectIndex {
         let after = after.map(|after| [&key_of(after)[..], &[0]].concat());
         let mut cursor =
             self.0.seek(&key_of(&first_reachable(filter)).max(after.unwrap_or_default()));
-        let (mut name, mut cost) = (Vec::new(), 0);
+        let mut name = Vec::new();
+        let mut cost = 0;
         while cost < SCAN_MAX {
             let (key, entry) = cursor.advance()?;
             name.clear();

@@ -124,7 +124,8 @@ impl RetainedStore {
         if is_clearing {
             return present.is_some() || has_memory(tombstone_memory(subject));
         }
-        let (name, new) = (subject.as_bytes().len(), self.summary(record));
+        let name = subject.as_bytes().len();
+        let new = self.summary(record);
         let replaced = present.map_or(0, |old| name + old.size);
         let needed =
             |message: MessageSummary| entry_memory(subject, &message) + name + message.memory;

@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn every_strategy_skips_members_without_capacity() {
-        let (free, busy) = (Some(0), None);
+        let free = Some(0);
+        let busy = None;
         let none = [0; 4];
         let some = |all: [usize; 4]| all.map(Some);
         assert_eq!(chosen(BalanceStrategy::RoundRobin, none, &[free; 3]), some([1, 2, 0, 1]));

@@ -46,7 +46,8 @@ pub(crate) fn destination_exists(catalog: &Catalog, to: &DeadLetter) -> bool {
 /// Returns the names of the queues that get messages through a binding that is not stored, directly
 /// or through other exchanges.
 pub(crate) fn transiently_bound_queues(catalog: &Catalog) -> HashSet<&Bytes> {
-    let (mut queues, mut exchanges) = (HashSet::new(), HashSet::new());
+    let mut queues = HashSet::new();
+    let mut exchanges = HashSet::new();
     let mut pending: Vec<_> = catalog.bindings().filter(|binding| !binding.durable).collect();
     while let Some(binding) = pending.pop() {
         match &binding.target {

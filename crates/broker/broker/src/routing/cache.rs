@@ -159,7 +159,8 @@ impl RouteCache {
             } else if self.len > KEPT_ROUTES + 2 * self.swept_len {
                 self.sweep(router);
             }
-            (self.epoch, self.general_epoch) = (epoch, general_epoch);
+            self.epoch = epoch;
+            self.general_epoch = general_epoch;
         }
     }
 
@@ -206,8 +207,11 @@ impl RouteCache {
         if self.len > KEPT_ROUTES {
             (self.shared, self.named, self.queues) = Default::default();
         }
-        (self.len, self.bytes, self.has_snapshots) = (0, 0, false);
-        (self.swept_len, self.seen) = (0, Vec::new());
+        self.len = 0;
+        self.bytes = 0;
+        self.has_snapshots = false;
+        self.swept_len = 0;
+        self.seen = Vec::new();
         self.charge(self.charged.min(CHARGE_BYTES));
     }
 
@@ -240,7 +244,8 @@ mod tests {
 
     #[test]
     fn change_keeps_the_routes_of_other_subjects_and_dead_routes_do_not_accumulate() {
-        let (router, workers) = (SharedRouter::new(), AtomicU16::new(1));
+        let router = SharedRouter::new();
+        let workers = AtomicU16::new(1);
         let mut cache = RouteCache::new(Arc::default());
         let mut get = |text: String| {
             let subject = Subject::from_canonical(text.into()).unwrap();
@@ -261,7 +266,8 @@ mod tests {
 
     #[test]
     fn large_cache_admits_only_subjects_that_are_used_again() {
-        let (router, workers) = (SharedRouter::new(), AtomicU16::new(1));
+        let router = SharedRouter::new();
+        let workers = AtomicU16::new(1);
         let mut cache = RouteCache::new(Arc::default());
         let mut get = |number: usize| {
             let subject = Subject::from_canonical(format!("orders/{number}").into()).unwrap();

@@ -111,7 +111,8 @@ impl Captures {
 
     /// Returns the lease of a subject that a rule needs stored, and whether a rule needs its senders.
     pub(super) fn of(&self, subject: &Subject) -> (Option<Arc<AtomicI64>>, bool) {
-        let (mut is_stored, mut needs_sender) = (false, false);
+        let mut is_stored = false;
+        let mut needs_sender = false;
         if !self.index.is_empty() {
             self.index.matches(subject, |rule| {
                 let Some(capture) = self.by_rule.get(rule) else { return };

@@ -93,7 +93,8 @@ impl DirectRoutes {
     ) {
         if let Some(route) = self.routes.get_mut(&publisher) {
             self.memory -= route.memory();
-            (route.receivers, route.limits) = (receivers.to_vec(), limits);
+            route.receivers = receivers.to_vec();
+            route.limits = limits;
             self.memory += route.memory();
         }
     }

@@ -250,8 +250,11 @@ impl ExchangeRules {
         random: &AtomicU64,
         followed: &mut FollowedBindings,
     ) {
-        let (mut alternate, mut is_routed) = (None, false);
-        let (mut conditions, mut shares, mut destinations) = (Vec::new(), Vec::new(), Vec::new());
+        let mut alternate = None;
+        let mut is_routed = false;
+        let mut conditions = Vec::new();
+        let mut shares = Vec::new();
+        let mut destinations = Vec::new();
         for (id, to) in matching {
             if id == ALTERNATE {
                 alternate = Some(to);

@@ -287,7 +287,8 @@ impl InterestTable {
     pub(crate) fn take_changes(&mut self) -> Vec<(ConnId, InterestChanges)> {
         let mut changed: Vec<_> = std::mem::take(&mut self.changed).into_iter().collect();
         changed.sort_by_key(|((filter, _), _)| !self.is_marker(filter));
-        let (none, mut by_link) = (Counts::default(), HashMap::<ConnId, Vec<Interest>>::new());
+        let none = Counts::default();
+        let mut by_link = HashMap::<ConnId, Vec<Interest>>::new();
         for (key, Previous { counts: old, was_universal }) in &changed {
             let new = self.counts.get(key).unwrap_or(&none);
             let differs = |old: u64, new: u64| weight(key, old) != weight(key, new);

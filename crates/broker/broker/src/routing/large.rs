@@ -134,14 +134,17 @@ impl LargeRoute {
             Some(Reverse((subscriber_of(target)?, set, target)))
         };
         let mut heads: BinaryHeap<_> = (0..self.sets.len()).filter_map(&mut advance).collect();
-        let (mut builder, mut count, mut last) = (RouteBuilder::default(), 0, None);
+        let mut builder = RouteBuilder::default();
+        let mut count = 0;
+        let mut last = None;
         while let Some(Reverse((subscriber, set, target))) = heads.pop() {
             // The subscriptions of one subscriber share a delivery, so they stay in one slice.
             if count >= size.max(1) && last != Some(subscriber) {
                 return (builder.take_subscribers(), last);
             }
             builder.add_subscription(target);
-            (count, last) = (count + 1, Some(subscriber));
+            count += 1;
+            last = Some(subscriber);
             heads.extend(advance(set));
         }
         (builder.take_subscribers(), None)

@@ -230,7 +230,8 @@ impl Route {
 
     /// Returns a route to only those subscribers.
     pub(crate) fn to_subscribers(&self) -> Self {
-        let (live, sessions) = (self.live.clone(), self.sessions.clone());
+        let live = self.live.clone();
+        let sessions = self.sessions.clone();
         Self { live, sessions, epoch: self.epoch().into(), ..Self::default() }
     }
 
@@ -379,8 +380,10 @@ impl SubjectRouter {
     ) -> bool {
         let entry = CostEntry::routed(filter, self.weight(&target));
         let routes = self.exchanges.entry_ref(exchange).or_default();
-        let (memory, steps) = (routes.memory(), routes.cost.total());
-        let (outside, next_hop) = (target.memory(filter), bound_exchange(&target).cloned());
+        let memory = routes.memory();
+        let steps = routes.cost.total();
+        let outside = target.memory(filter);
+        let next_hop = bound_exchange(&target).cloned();
         let contribution = self.interest.is_some().then(|| target.contribution());
         let demand = target.demand();
         let group = group_of(&target).cloned();
@@ -416,7 +419,8 @@ impl SubjectRouter {
     ) -> bool {
         let entry = CostEntry::routed(filter, self.weight(target));
         let Some(routes) = self.exchanges.get_mut(exchange) else { return false };
-        let (memory, steps) = (routes.memory(), routes.cost.total());
+        let memory = routes.memory();
+        let steps = routes.cost.total();
         if !routes.index.remove(filter, target) {
             return false;
         }
@@ -865,7 +869,8 @@ impl RouteBuilder {
 
     /// Returns the route to the subscriptions that were added.
     pub(super) fn take_subscribers(&mut self) -> Route {
-        let (mut live, mut sessions) = (take(&mut self.live), take(&mut self.sessions));
+        let mut live = take(&mut self.live);
+        let mut sessions = take(&mut self.sessions);
         live.sort_unstable();
         sessions.sort_unstable();
         let live = live
@@ -934,7 +939,8 @@ impl RouteBuilder {
                 let is_share = is_deleted_when_unused(&group);
                 let random = next_random(&mut random.fetch_add(1, Ordering::Relaxed));
                 let own_counter = AtomicUsize::new(usize::from((random >> 48) as u16));
-                let (name, shared_counter) = (group_name(&group), counters.get(&group));
+                let name = group_name(&group);
+                let shared_counter = counters.get(&group);
                 GroupTarget { is_share, name, members, shared_counter, own_counter }
             })
             .collect();

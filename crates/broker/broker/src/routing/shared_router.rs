@@ -151,7 +151,8 @@ impl SharedRouter {
     /// Returns `true` if nothing that concerns a route has changed since it was computed.
     #[inline]
     pub(crate) fn is_current(&self, route: &Route) -> bool {
-        let (latest, since) = (self.epoch(), route.epoch());
+        let latest = self.epoch();
+        let since = route.epoch();
         since == latest || self.revalidate(route, since, latest)
     }
 

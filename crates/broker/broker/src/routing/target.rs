@@ -121,7 +121,8 @@ pub(crate) fn is_service_filter(filter: &Filter) -> bool {
 
 /// Returns the rules that the settings of a stream impose on every append, if there are any.
 pub(crate) fn append_rules(stream: &Stream) -> Option<Box<AppendRules>> {
-    let (options, retention) = (&stream.options, &stream.retention);
+    let options = &stream.options;
+    let retention = &stream.retention;
     // With rules, a full stream accepts a record that replaces one of the same subject.
     let can_replace = retention.discard_new && retention.max_per_subject.is_some();
     let rules = AppendRules {

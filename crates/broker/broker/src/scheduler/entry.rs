@@ -72,7 +72,9 @@ pub(super) fn insert_op(at_ms: i64, value: Bytes) -> Op {
 /// Returns the operations that replace entries, which are in offset order, with one sorted run.
 pub(super) fn sort_ops(mut entries: Vec<LogEntry>) -> Vec<Op> {
     let ranges = storage::ranges::of(entries.iter().map(|entry| entry.offset));
-    let (mut ops, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut ops = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     entries.sort_unstable_by_key(|entry| entry.key);
     for (later, LogEntry { key, value, .. }) in (0..entries.len() as u64).rev().zip(entries) {
         // The records of a batch count with equal sizes, so a large one must be alone.

@@ -120,7 +120,8 @@ impl DueIndex {
                 self.end = end;
             }
             for record in records {
-                let (offset, bytes) = (record.offset, record.value.as_ref().map_or(0, Bytes::len));
+                let offset = record.offset;
+                let bytes = record.value.as_ref().map_or(0, Bytes::len);
                 if offset < self.end {
                     continue;
                 }
@@ -145,7 +146,9 @@ impl DueIndex {
         clock_ms: i64,
         buffer_bytes: usize,
     ) -> Result<Vec<LogEntry>, ReadError> {
-        let (mut due, mut unread, mut total) = (Vec::new(), Vec::new(), 0);
+        let mut due = Vec::new();
+        let mut unread = Vec::new();
+        let mut total = 0;
         while due.len() + unread.len() < ROUND_MESSAGES
             && total < buffer_bytes
             && let Some(first) = self.slots.first_entry()
@@ -189,8 +192,8 @@ impl DueIndex {
                 return Ok(());
             }
             for record in records {
-                let (key, bytes) =
-                    (DueKey::of(&record), record.value.as_ref().map_or(0, Bytes::len));
+                let key = DueKey::of(&record);
+                let bytes = record.value.as_ref().map_or(0, Bytes::len);
                 if loaded > 0 && (key.at_ms > until_ms || loaded + bytes > bytes_max) {
                     self.slots.insert(key, Slot::Run(record.offset..offsets.end));
                     return Ok(());
@@ -211,7 +214,8 @@ impl DueIndex {
         });
         let mut unsorted: Vec<_> = unsorted.collect();
         unsorted.sort_unstable();
-        let (mut offsets, mut total) = (Vec::new(), 0);
+        let mut offsets = Vec::new();
+        let mut total = 0;
         for (offset, bytes, key) in unsorted {
             self.slots.remove(&key);
             offsets.push(offset);
@@ -228,7 +232,8 @@ impl DueIndex {
 /// Reads entries in offset order. Records that the engine has reported as damaged are missing.
 fn read_entries(engine: &dyn Engine, mut offsets: Vec<u64>) -> Result<Vec<LogEntry>, ReadError> {
     offsets.sort_unstable();
-    let (mut entries, mut rest) = (Vec::with_capacity(offsets.len()), &offsets[..]);
+    let mut entries = Vec::with_capacity(offsets.len());
+    let mut rest = &offsets[..];
     while let Some((first, last)) = rest.first().zip(rest.last()) {
         let records = reserved_logs::read(engine, DELAYED, *first..last + 1)?;
         let Some(reached) = records.last().map(|record| record.offset) else { break };

@@ -100,7 +100,8 @@ impl DelayedMessage {
     pub(crate) fn read_fields(row: &mut Reader) -> Option<Self> {
         let at_ms = row.number().ok()?.cast_signed();
         let [retain, is_delayed, is_to_queue] = row.flags().ok()?;
-        let (name, subject) = (row.bytes().ok()?, row.bytes().ok()?);
+        let name = row.bytes().ok()?;
+        let subject = row.bytes().ok()?;
         let (to, subject) = if is_to_queue {
             (Address::Queue(Bytes::copy_from_slice(&name)), Subject::default())
         } else {

@@ -143,7 +143,8 @@ impl BacklogIndex {
                 *first = lowest.max(*first);
                 *last >= lowest
             });
-            (index.indexed, index.ticks) = (ranges::from(&index.indexed, lowest), 0);
+            index.indexed = ranges::from(&index.indexed, lowest);
+            index.ticks = 0;
             true
         });
     }

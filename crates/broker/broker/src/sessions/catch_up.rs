@@ -88,7 +88,8 @@ impl CatchUpRead {
         cache: &BatchCache,
         router: &SharedRouter,
     ) -> Result<CatchUpBatch, ReadError> {
-        let (log, from) = (self.log, self.from);
+        let log = self.log;
+        let from = self.from;
         let read = |offsets, max_bytes| read_from(engine, cache, log, offsets, max_bytes);
         let Some(search) = &self.search else { return read(from..u64::MAX, self.max_bytes) };
         let mut scanned = 0;
@@ -288,7 +289,8 @@ impl Sessions {
             self.loading.insert(id);
             return None;
         }
-        let (log, from) = (*log, cursor.next);
+        let log = *log;
+        let from = cursor.next;
         // Do not skip a pending redelivery, even if it matches no current subscription.
         let begun = cursor.returned.range(from..).next().copied();
         let credit = (session.window - session.outstanding) as usize;
@@ -366,7 +368,9 @@ impl Sessions {
         let end = handled.min(commits.first_held(plan.log));
         batch.messages.retain(|(offset, _)| *offset < end);
         batch.next = batch.next.min(end);
-        let (id, owner, log) = (plan.session, plan.owner, plan.log);
+        let id = plan.session;
+        let owner = plan.owner;
+        let log = plan.log;
         let is_read = deliver_batch(cx, authorizer, router, session, plan, batch);
         let cursor = session.cursors.get_mut(&log).expect("the cursor was found above");
         // This is checked under the lock, so every later commit is handled afterwards and delivers
@@ -394,7 +398,8 @@ fn deliver_batch(
     plan: CatchUpRead,
     batch: CatchUpBatch,
 ) -> bool {
-    let (owner, log) = (plan.owner, plan.log);
+    let owner = plan.owner;
+    let log = plan.log;
     let mut matches = 0;
     for (offset, message) in batch.messages {
         let Some(cursor) = session.cursors.get(&log) else { return false };

@@ -80,14 +80,17 @@ impl Sessions {
         cx: &impl EventContext<DeadlineEvent>,
         authorizer: &Authorizer,
     ) {
-        let (claims, grace) = (&mut self.claims, Duration::from_millis(CLAIM_GRACE_MS));
+        let claims = &mut self.claims;
+        let grace = Duration::from_millis(CLAIM_GRACE_MS);
         if claims.takeovers_from.is_some_and(|from| from + grace <= cx.now().instant) {
             claims.delayed.clear();
         }
         if claims.by_name.is_empty() || claims.expires_at.is_none_or(|at| cx.now().instant < at) {
             return;
         }
-        let (mut ops, mut deadlines, clock_ms) = (Vec::new(), Vec::new(), cx.engine().clock_ms());
+        let mut ops = Vec::new();
+        let mut deadlines = Vec::new();
+        let clock_ms = cx.engine().clock_ms();
         for _ in 0..SCAN_PAGE_ROWS {
             let Some((name, _)) = self.claims.by_name.pop_first() else { break };
             ops.push(remove_op(&name));

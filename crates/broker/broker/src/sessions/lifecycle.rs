@@ -183,7 +183,8 @@ impl Sessions {
         }
         let clock_ms = cx.engine().clock_ms();
         let latest_ms = add_ms(clock_ms, max_ms.unwrap_or(u64::MAX));
-        let (mut rows, mut deadlines) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut deadlines = Vec::new();
         for id in self.unlimited.split_off(self.unlimited.len().saturating_sub(LIMITED_PER_TICK)) {
             let is_offline = |it: &&mut Session| it.owner.is_none() && it.expiry.is_durable();
             let Some(session) = self.map.get_mut(&id).filter(is_offline) else { continue };

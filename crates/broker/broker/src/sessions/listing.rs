@@ -123,7 +123,8 @@ impl Sessions {
 
 impl Session {
     fn status(&self, id: SessionId, logs: &mut dyn FnMut(LogId) -> LogState) -> SessionStatus {
-        let (mut taken, mut unread) = (0, Vec::new());
+        let mut taken = 0;
+        let mut unread = Vec::new();
         for (log, cursor) in self.cursors.iter() {
             let state = logs(*log);
             let (passed, gaps) = cursor.outstanding(state.end);

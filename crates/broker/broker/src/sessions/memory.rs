@@ -105,7 +105,8 @@ impl Sessions {
         let memory = &mut self.memory;
         let begin = || Sweep { attachments_before: memory.attachments, ..Sweep::default() };
         let mut sweep = memory.sweep.take().unwrap_or_else(begin);
-        let (mut visited, mut offline) = (0, Vec::new());
+        let mut visited = 0;
+        let mut offline = Vec::new();
         while visited < SWEEP_SESSIONS
             && let Some(shard) = self.map.slots().shard(sweep.next_shard)
         {
@@ -131,7 +132,8 @@ impl Sessions {
         }
         // The growth during the sweep may be in sessions that it had already visited.
         let growth = memory.attachments.saturating_sub(sweep.attachments_before);
-        (memory.attachments, memory.buffered) = (sweep.attachments + growth, sweep.buffered);
+        memory.attachments = sweep.attachments + growth;
+        memory.buffered = sweep.buffered;
         false
     }
 }

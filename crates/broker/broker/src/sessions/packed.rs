@@ -70,7 +70,8 @@ impl PackedSession {
         }
         let mut handover = None;
         if let Some(left) = session.handover.take() {
-            let (epoch, (state, messages)) = (left.0, left.1.into_parts());
+            let epoch = left.0;
+            let (state, messages) = left.1.into_parts();
             if !messages.is_empty() {
                 session.handover = Some(Box::new((epoch, Handover::new(state, messages))));
                 return None;
@@ -326,13 +327,16 @@ impl<'a> Reader<'a> {
 
     /// Reads the name and the summary.
     fn header(&mut self) -> (&'a [u8], SessionSummary) {
-        let (name, attachments, buffered) = (self.slice(), self.small(), self.small());
+        let name = self.slice();
+        let attachments = self.small();
+        let buffered = self.small();
         let [has_cursors, needs_expiry] = self.flags();
         (name, SessionSummary { attachments, buffered, has_cursors, needs_expiry })
     }
 
     fn cursor(&mut self) -> (LogId, SessionCursor) {
-        let (log, [caught_up, is_sparse]) = (LogId(self.number()), self.flags());
+        let log = LogId(self.number());
+        let [caught_up, is_sparse] = self.flags();
         let cursor = SessionCursor {
             caught_up,
             is_sparse,
@@ -387,7 +391,9 @@ mod tests {
     #[test]
     fn packed_session_round_trips() {
         let mut session = Session::new(Box::from(&b"device"[..]), Expiry::After(60_000));
-        (session.user, session.window, session.round_robin) = (Some("alice".into()), 20, 8);
+        session.user = Some("alice".into());
+        session.window = 20;
+        session.round_robin = 8;
         session.start_expiry(1_000, None);
         session.handover = Some(Box::new((3, Handover::new(Bytes::from("state"), Vec::new()))));
         let name = || Bytes::from("workers");
@@ -398,11 +404,14 @@ mod tests {
         session.subscriptions.insert(9, subscription("site/#", None));
         let stored = CursorState { floor: 200, acked: vec![202..204, 208..209], pending: vec![] };
         let mut cursor = SessionCursor::restored(&stored);
-        (cursor.persisted, cursor.flush, cursor.flushing) = (Some(stored), 5, 1);
+        cursor.persisted = Some(stored);
+        cursor.flush = 5;
+        cursor.flushing = 1;
         (cursor.returned, cursor.senders) = ([200, 201].into(), vec![2]);
         session.cursors.insert(LogId(7), cursor);
         session.cursors.insert(LogId(8), SessionCursor::at(u64::MAX));
-        let (expected, summary) = (format!("{session:?}"), SessionSummary::of(&session));
+        let expected = format!("{session:?}");
+        let summary = SessionSummary::of(&session);
         let packed = PackedSession::take(&mut session).unwrap();
         assert_eq!(format!("{:?}", packed.unpack()), expected);
         assert_eq!((packed.name(), packed.summary()), (&b"device"[..], summary));

@@ -79,7 +79,8 @@ impl Sessions {
                 let at = || SessionCursor::at(first);
                 let cursor = session.cursors.get_or_insert_with(LogId(*log), at);
                 if ops.len() < limit {
-                    let (name, log) = (session_cursor_name(id), LogId(*log));
+                    let name = session_cursor_name(id);
+                    let log = LogId(*log);
                     ops.push(Op::Cursor { name, log, state: Some(cursor.state(0)) });
                 }
             }

@@ -81,7 +81,8 @@ impl Session {
             return cx.sink().deliver(owner, delivery);
         }
         let waiting = cursor.waiting.get_or_insert_with(|| {
-            let (messages, total) = (VecDeque::new(), total.clone());
+            let messages = VecDeque::new();
+            let total = total.clone();
             Box::new(WaitingMessages { messages, bytes: 0, total })
         });
         let limit = |(percent, max)| cx.budget().share(percent, max);

@@ -177,12 +177,14 @@ impl Sessions {
     ) -> Option<Op> {
         // Rows are read in the order of their connections, so an earlier will was already due.
         self.make_will_due(id);
-        let (engine, session) = (cx.engine(), self.map.get_mut(&id)?);
+        let engine = cx.engine();
+        let session = self.map.get_mut(&id)?;
         let is_claimed = self.claims.contains(&session.name);
         let grace_ms = if is_claimed { CLAIM_GRACE_MS } else { RECOVERY_GRACE_MS };
         let mut row = None;
         if let Some(delay_ms) = will.delay_ms().map(|delay_ms| session.cap_will_delay(delay_ms)) {
-            let (clock_ms, unix_ms) = (engine.clock_ms(), cx.now().unix_ms);
+            let clock_ms = engine.clock_ms();
+            let unix_ms = cx.now().unix_ms;
             will.schedule(clock_ms, unix_ms, delay_ms, delay_ms.max(grace_ms));
             // A further crash starts the grace period again, but not a longer delay.
             if delay_ms > grace_ms && !is_claimed {

@@ -348,7 +348,8 @@ impl Shards {
                 let mut guard = gathered.lock().unwrap_or_else(PoisonError::into_inner);
                 guard.0.push((index, result));
                 if guard.0.len() == count {
-                    let (mut results, then) = (std::mem::take(&mut guard.0), guard.1.take());
+                    let mut results = std::mem::take(&mut guard.0);
+                    let then = guard.1.take();
                     drop(guard);
                     results.sort_unstable_by_key(|(index, _)| *index);
                     if let Some(then) = then {

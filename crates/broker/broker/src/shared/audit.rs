@@ -95,7 +95,8 @@ impl SharedState {
 
     /// Sends stored events to the home of the default tenant, after those that have waited for it.
     pub(crate) fn send_stored_audit(&self, events: &[AuditEvent]) {
-        let (channels, to_home) = (&self.shards.shard_channels, (self.shards.home(), true));
+        let channels = &self.shards.shard_channels;
+        let to_home = (self.shards.home(), true);
         self.audit.send(events, |all| channels.try_send(to_home, &Frame::Audit(all.to_vec())));
     }
 

@@ -49,7 +49,8 @@ pub(crate) struct CheckpointWrite {
 impl CheckpointWrite {
     /// Returns the operations that store the new value.
     pub(crate) fn ops(&self, engine: &dyn Engine, checkpoint: &Checkpoint) -> Vec<Op> {
-        let (table, key) = (table::CHECKPOINTS, self.row.clone());
+        let table = table::CHECKPOINTS;
+        let key = self.row.clone();
         let mut ops: Vec<Op> = remove_value_ops(engine, &key).collect();
         ops.extend(checkpoint.entries.iter().map(|(name, value)| match value.clone() {
             Some(value) => Op::Put { table, key: entry_key(&key, name), value },
@@ -160,7 +161,9 @@ pub(crate) fn read_entries(
     from: &[u8],
 ) -> StoredCheckpoint {
     let prefix = entry_key(&row_key(log, key), &[]);
-    let (mut from, mut entries, mut bytes) = ([&prefix[..], from].concat(), Vec::new(), 0);
+    let mut from = [&prefix[..], from].concat();
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     'page: loop {
         let rows = engine.scan(table::CHECKPOINTS, &from, PAGE_ROWS);
         let Some((last, _)) = rows.last() else { break };

@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn deleted_logs_leave_no_growing_number_of_entries() {
-        let (mut commits, kept) = (CommitOffsets::default(), LogId(0));
+        let mut commits = CommitOffsets::default();
+        let kept = LogId(0);
         commits.advance(kept, 6);
         for log in (1..1_000).map(LogId) {
             commits.advance(log, 0);

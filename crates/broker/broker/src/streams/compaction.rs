@@ -174,7 +174,8 @@ impl Compactor {
         max_spared_ms: Option<u64>,
     ) {
         self.max_spared_ms = max_spared_ms;
-        let (from, mut looked_at) = (self.last_stream.take(), 0);
+        let from = self.last_stream.take();
+        let mut looked_at = 0;
         for stream in catalog.streams_after(from.as_deref()) {
             looked_at += 1;
             if stream.retention.cleanup.compacts() {
@@ -213,7 +214,8 @@ impl Compactor {
             && !self.is_paused(log, since_ms)
             && let Some(due) = self.plan(cx, stream, log)
         {
-            let (stream, dirty_percent) = (stream.name.clone(), due.dirty_percent.unwrap_or(0));
+            let stream = stream.name.clone();
+            let dirty_percent = due.dirty_percent.unwrap_or(0);
             self.waiting.insert(log, WaitingLog { stream, since_ms, dirty_percent });
         }
     }
@@ -271,7 +273,8 @@ impl Compactor {
 
     /// Returns the run that a log needs now, if any.
     fn plan(&mut self, cx: &impl Context, stream: &Stream, log: LogId) -> Option<DueLog> {
-        let (engine, compaction) = (cx.engine(), stream.retention.compaction);
+        let engine = cx.engine();
+        let compaction = stream.retention.compaction;
         let bounds = engine.bounds(log).filter(|_| cx.is_local(log))?;
         let mut spared_ms = self.spared_ms(stream);
         let LogProgress { checkpoint, idle_at, .. } = self.logs.entry(log).or_insert_with(|| {
@@ -289,7 +292,9 @@ impl Compactor {
                 && cx.loader().older_than(log, lag) > cleaned
             {
                 // If the whole lag were spared, a busy log would be overdue again at once.
-                (min_percent, spared_ms, depends_on_time) = (0, spared_ms.min(lag / 2), false);
+                min_percent = 0;
+                spared_ms = spared_ms.min(lag / 2);
+                depends_on_time = false;
             }
             let enough = |upper: u64| {
                 upper > cleaned && dirty_percent(&bounds, cleaned..upper) >= u64::from(min_percent)
@@ -337,7 +342,8 @@ impl Compactor {
     fn finish(&mut self, cx: &impl Context, run: &CompactionRun) {
         let Some(progress) = self.logs.get_mut(&run.log) else { return };
         let now_ms = cx.engine().clock_ms();
-        (progress.checkpoint, progress.idle_at) = (run.final_checkpoint(now_ms), None);
+        progress.checkpoint = run.final_checkpoint(now_ms);
+        progress.idle_at = None;
         // If this write is lost, the log is only cleaned again after the next restart.
         cx.submit_detached(vec![progress.checkpoint.op(run.log)], WriteMode::Async);
         // A run with a full map has left dirty records, so its log keeps waiting.
@@ -458,7 +464,8 @@ impl CompactionRun {
             if let Some(result) = self.clean_older(engine)? {
                 return Ok(result);
             }
-            (self.stage, self.at) = (CompactionStage::Clean, 0);
+            self.stage = CompactionStage::Clean;
+            self.at = 0;
         }
         self.at = self.at.max(bounds.first);
         self.skip_lost(engine);
@@ -466,7 +473,8 @@ impl CompactionRun {
         if self.at < self.upper {
             let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
             let batches = engine.read(self.log, self.at, limits)?;
-            let (mut full, from) = (false, self.at);
+            let mut full = false;
+            let from = self.at;
             for stored in &batches {
                 if stored.base >= self.upper && !full {
                     // Only markers and aborted records are left.

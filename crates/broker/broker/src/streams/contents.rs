@@ -26,7 +26,8 @@ const WILDCARD_SEARCHES_MAX: usize = 8;
 pub(crate) fn fill_bounds(engine: &dyn Engine, log: LogId, contents: &mut PartitionContents) {
     // A stream is in the catalog before its log is committed.
     if let Some(bounds) = engine.bounds(log) {
-        (contents.first, contents.end) = (bounds.first, bounds.end);
+        contents.first = bounds.first;
+        contents.end = bounds.end;
         contents.records = bounds.records;
         contents.bytes = if bounds.records == 0 { 0 } else { bounds.bytes };
     }
@@ -184,9 +185,11 @@ fn count_records(
 /// engine has in memory.
 fn gaps(engine: &dyn Engine, log: LogId, range: Range<u64>) -> Result<Vec<Range<u64>>, ReadError> {
     let all = Filter::everything(WildcardScope::All);
-    let (mut gaps, mut open) = (Vec::<Range<u64>>::new(), vec![range]);
+    let mut gaps = Vec::<Range<u64>>::new();
+    let mut open = vec![range];
     while let Some(range) = open.pop().filter(|_| gaps.len() < LISTED_MAX) {
-        let (records, length) = (engine.count(log, &all, range.clone())?, range.end - range.start);
+        let records = engine.count(log, &all, range.clone())?;
+        let length = range.end - range.start;
         match gaps.last_mut() {
             _ if records >= length => {}
             Some(gap) if records == 0 && gap.end == range.start => gap.end = range.end,

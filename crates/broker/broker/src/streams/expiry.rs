@@ -193,11 +193,14 @@ impl RecordExpiry {
             self.forget_log(timers, log);
             return None;
         }
-        let (engine, unix_ms, rules) = (cx.engine(), cx.now().unix_ms, DeadlineRules::of(stream));
+        let engine = cx.engine();
+        let unix_ms = cx.now().unix_ms;
+        let rules = DeadlineRules::of(stream);
         let started_ms = *self.started_ms.get_or_insert(unix_ms);
         let state = self.logs.entry(log).or_insert_with(|| {
             self.memory += LOG_BYTES;
-            let (stream, index) = (stream.name.clone(), Some(ExpiryIndex::default()));
+            let stream = stream.name.clone();
+            let index = Some(ExpiryIndex::default());
             Box::new(LogDeadlines {
                 stream,
                 index,
@@ -256,7 +259,8 @@ impl RecordExpiry {
         let entries = index.entries.len() + index.schedules.len();
         let memory = LOG_BYTES + entries * ENTRY_BYTES + index.permanent.serialized_size();
         self.memory = self.memory - state.memory + memory;
-        (state.index, state.memory) = (Some(pass.index), memory);
+        state.index = Some(pass.index);
+        state.memory = memory;
         // After a failure, a timer would cause a busy loop. The next sweep tries again.
         if is_deleted && !pass.has_failed {
             state.busy_since_ms.take_if(|_| !pass.has_more);
@@ -339,7 +343,8 @@ impl ExpiryPass {
 
     /// Returns the operations that remove the selected records.
     pub(crate) fn removal_ops(&self) -> Vec<Op> {
-        let (log, mut ops) = (self.log, Vec::new());
+        let log = self.log;
+        let mut ops = Vec::new();
         let (aged, expired): (Vec<u64>, _) =
             self.due.iter().partition(|offset| self.aged.binary_search(offset).is_ok());
         for (reason, offsets) in [(RemovalReason::Ttl, expired), (RemovalReason::MaxAge, aged)] {
@@ -370,18 +375,23 @@ impl ExpiryPass {
         unix_ms: i64,
     ) {
         let stream = self.stream.clone();
-        let (log, started_ms) = (self.log, self.started_ms);
+        let log = self.log;
+        let started_ms = self.started_ms;
         let reader = ScheduleReader { engine, cache, protocols, stream: &stream, log, started_ms };
         if self.select(&reader, unix_ms).is_err() {
             self.index.entries.extend(self.due.drain(..).map(|offset| (i64::MIN, offset)));
-            (self.markers, self.has_more, self.has_failed) = (Vec::new(), false, true);
+            self.markers = Vec::new();
+            self.has_more = false;
+            self.has_failed = true;
         }
     }
 
     fn select(&mut self, reader: &ScheduleReader<'_>, unix_ms: i64) -> Result<(), ReadError> {
-        let (engine, index) = (reader.engine, &mut self.index);
+        let engine = reader.engine;
+        let index = &mut self.index;
         if index.entries.is_empty() && index.incomplete_from.is_some_and(|at| at <= unix_ms) {
-            (index.end, index.incomplete_from) = (0, None);
+            index.end = 0;
+            index.incomplete_from = None;
         }
         if index.rules.reads_records() {
             self.index_new_records(reader)?;
@@ -426,7 +436,8 @@ impl ExpiryPass {
 
     /// Selects the records that have reached the age limit, and finds out when the next one can.
     fn select_old(&mut self, engine: &dyn Engine, age_ms: u64) -> Result<(), ReadError> {
-        let (log, clock_ms) = (self.log, engine.clock_ms());
+        let log = self.log;
+        let clock_ms = engine.clock_ms();
         let bounds = engine.bounds(log).ok_or(ReadError::NoLog)?;
         let young_after = |wait_ms: u64| {
             engine.appended_since(log, add_ms(clock_ms, wait_ms).saturating_sub_unsigned(age_ms))
@@ -437,7 +448,8 @@ impl ExpiryPass {
         let young = young_after(0)?.min(known).max(bounds.first);
         index.permanent.remove_range(..bounds.first);
         if self.has_markers || index.permanent.min().is_some_and(|first| first < young) {
-            let (all, from) = (Filter::everything(WildcardScope::All), index.aged_end.min(young));
+            let all = Filter::everything(WildcardScope::All);
+            let from = index.aged_end.min(young);
             let old = engine.offsets(log, &all, from..young, PASS_RECORDS)?;
             let last = old.get(PASS_RECORDS - 1);
             index.aged_end = last.map_or(young, |last| last + 1);
@@ -460,7 +472,9 @@ impl ExpiryPass {
     }
 
     fn index_new_records(&mut self, reader: &ScheduleReader<'_>) -> Result<(), ReadError> {
-        let (engine, cache, index) = (reader.engine, reader.cache, &mut self.index);
+        let engine = reader.engine;
+        let cache = reader.cache;
+        let index = &mut self.index;
         let end = engine.bounds(self.log).ok_or(ReadError::NoLog)?.end;
         let limits = ReadLimits { max_bytes: PASS_BYTES, include_pinned: false };
         let batches = read_available(engine, self.log, index.end, limits)?;

@@ -41,7 +41,8 @@ pub(crate) fn read(
         record.headers.retain(|(name, _)| name != SUBJECT_HEADER);
         record.headers.push((Bytes::from_static(SUBJECT_HEADER), Some(subject.bytes().clone())));
     };
-    let (mut out, mut bytes) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut bytes = 0;
     for _ in 0..STEPS_MAX {
         let found = match candidates(engine, log, filter, from) {
             Err(ReadError::NotResident) if !out.is_empty() => break,

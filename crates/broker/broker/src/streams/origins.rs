@@ -28,7 +28,9 @@ pub(super) fn has_ancestor(
     name: &[u8],
     mut test: impl FnMut(&[u8]) -> bool,
 ) -> bool {
-    let (mut next, mut visited, mut steps) = (Vec::new(), hashbrown::HashSet::new(), 0);
+    let mut next = Vec::new();
+    let mut visited = hashbrown::HashSet::new();
+    let mut steps = 0;
     let mut current = sources_of(catalog, name);
     loop {
         for source in current.iter().flat_map(|own| &own.sources).filter(|it| it.is_local()) {
@@ -118,7 +120,8 @@ pub(super) fn remember_origin(catalog: &Catalog, copy: &mut StreamSources, origi
 /// Returns a queue and the declared exchanges that lead to it. A message does not record which of
 /// them it has passed. The list ends early if a stream could not remember more.
 fn upstream_of(catalog: &Catalog, queue: &[u8]) -> Vec<BindTarget> {
-    let (mut all, mut at) = (vec![BindTarget::Queue(Bytes::copy_from_slice(queue))], 0);
+    let mut all = vec![BindTarget::Queue(Bytes::copy_from_slice(queue))];
+    let mut at = 0;
     while let Some(target) = all.get(at).filter(|_| all.len() <= FORMER_ORIGINS_MAX).cloned() {
         for name in catalog.sources_of(&target).filter_map(declared_name).take(FORMER_ORIGINS_MAX) {
             if !all.iter().any(|it| matches!(it, BindTarget::Exchange(known) if known == name)) {

@@ -156,7 +156,8 @@ impl PendingPurge {
                     let range_of =
                         |subject| PurgedRange { log, subject, range: range.start..last + 1 };
                     self.last_page = filter.as_literal().map(range_of);
-                    let (range, left) = (last + 1..range.end, left.saturating_sub(removed));
+                    let range = last + 1..range.end;
+                    let left = left.saturating_sub(removed);
                     if left > 0 && !range.is_empty() {
                         self.steps.push_front(PurgeStep::Matching { log, filter, range, left });
                     }

@@ -68,7 +68,9 @@ impl PartitionReader {
         limit: usize,
     ) -> Option<Result<RemoteRead, RequestError>> {
         let (shards, stream, partition) = self.remote()?;
-        let (stream, partition, max_bytes) = (stream.clone(), *partition, self.max_bytes);
+        let stream = stream.clone();
+        let partition = *partition;
+        let max_bytes = self.max_bytes;
         let query = Query::Records { stream, partition, from, limit, max_bytes };
         Some(shards.query_blocking(self.log(), query).and_then(|answer| {
             let Answer::Records { messages, next, bounds } = answer else {
@@ -119,7 +121,9 @@ impl PartitionReader {
         bytes_max: usize,
     ) -> Result<(OffsetMessages, u64), ReadError> {
         let (first, end) = self.try_bounds()?;
-        let (mut from, mut found, mut bytes) = (from.max(first), Vec::new(), 0);
+        let mut from = from.max(first);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         while from < end && found.len() < limit && bytes < bytes_max {
             let batches = self.batches(from)?;
             let limits = StepLimits { records: limit - found.len(), bytes: bytes_max - bytes };
@@ -147,13 +151,16 @@ impl PartitionReader {
 
     fn read_last(&self, limit: usize) -> Result<(OffsetMessages, u64), ReadError> {
         let (first, end) = self.try_bounds()?;
-        let (mut newest, mut covered, mut reach) = ((Vec::new(), end), 0, 1_u64);
+        let mut newest = (Vec::new(), end);
+        let mut covered = 0;
+        let mut reach = 1_u64;
         loop {
             let from = end.saturating_sub(reach).max(first);
             let (found, next) = self.read_some(from, usize::MAX, self.max_bytes)?;
             if next >= end {
                 let is_enough = found.len() >= limit || from == first;
-                (newest, covered) = ((found, next), reach);
+                newest = (found, next);
+                covered = reach;
                 if is_enough {
                     break;
                 }

@@ -165,7 +165,8 @@ fn last_within(
     subject: &Subject,
     mut range: Range<u64>,
 ) -> Result<Option<u64>, ReadError> {
-    let (filter, mut last) = (Filter::literal(subject), None);
+    let filter = Filter::literal(subject);
+    let mut last = None;
     while !range.is_empty() {
         let page = engine.offsets(log, &filter, range.clone(), PAGE)?;
         last = page.last().copied().or(last);

@@ -45,7 +45,8 @@ impl AgeRetention {
         cx: &impl EventContext<StreamEvent>,
         catalog: &Catalog,
     ) -> Vec<Bytes> {
-        let (mut timed, mut unmeasured) = (Vec::new(), Vec::new());
+        let mut timed = Vec::new();
+        let mut unmeasured = Vec::new();
         let engine = cx.engine();
         let mut looked_at = 0;
         let from = self.last_stream.take();

@@ -155,13 +155,15 @@ impl ScheduleIndex {
         if self.entries.len() < PRUNE_MIN.max(2 * self.pruned_to) {
             return Ok(());
         }
-        let (all, mut kept) = (Filter::everything(WildcardScope::All), BTreeSet::new());
+        let all = Filter::everything(WildcardScope::All);
+        let mut kept = BTreeSet::new();
         for &(at, offset) in &self.entries {
             if reader.engine.count(reader.log, &all, offset..offset + 1)? > 0 {
                 kept.insert((at, offset));
             }
         }
-        (self.pruned_to, self.entries) = (kept.len(), kept);
+        self.pruned_to = kept.len();
+        self.entries = kept;
         Ok(())
     }
 

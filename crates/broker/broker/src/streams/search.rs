@@ -48,7 +48,8 @@ impl<'a> Scan<'a> {
     fn add_batch(&mut self, stored: &StoredBatch) {
         if let Ok(records) = IndexedRecords::new(&stored.bytes) {
             self.scanned_bytes += records.memory();
-            let (trusted, end) = (batch::is_broker_built(&stored.bytes), self.page.end);
+            let trusted = batch::is_broker_built(&stored.bytes);
+            let end = self.page.end;
             let views = records.starting_at(self.page.next).map(|(_, view)| view);
             for view in views.take_while(|view| view.offset < end) {
                 if self.is_full() {
@@ -122,7 +123,9 @@ impl PartitionReader {
     }
 
     fn search_here(&self, request: &SearchRequest) -> Result<SearchPage, ReadError> {
-        let (engine, source, filter) = (self.engine(), self.source(), &request.filter);
+        let engine = self.engine();
+        let source = self.source();
+        let filter = &request.filter;
         let (first, end) = self.try_bounds()?;
         let page = match request.offsets {
             Some((next, until)) => {

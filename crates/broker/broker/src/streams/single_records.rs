@@ -45,7 +45,9 @@ impl LoadedRecords {
         wanted: &[RecordId],
         bytes_max: usize,
     ) -> Self {
-        let (mut loaded, mut rest, mut bytes) = (Self::default(), wanted, 0);
+        let mut loaded = Self::default();
+        let mut rest = wanted;
+        let mut bytes = 0;
         for _ in 0..READS_MAX {
             let Some(at) = rest.iter().position(|id| !loaded.0.contains_key(id)) else { break };
             rest = &rest[at..];

@@ -55,7 +55,8 @@ pub(crate) fn resolve(
             remember_origin(catalog, &mut own, &source.stream);
         }
     }
-    let (creator, mut steps) = (creator(), 0);
+    let creator = creator();
+    let mut steps = 0;
     for source in &mut own.sources {
         source.creator =
             unchanged(old, source).map_or(&creator, |existing| &existing.creator).clone();

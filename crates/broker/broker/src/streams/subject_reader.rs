@@ -92,8 +92,9 @@ impl SubjectIndex {
                 found => found.map_err(|error| read_error(&error)),
             };
         }
-        let (logs, filter, after) =
-            (vec![log.0], filter.clone(), after.map(Subject::bytes).cloned());
+        let logs = vec![log.0];
+        let filter = filter.clone();
+        let after = after.map(Subject::bytes).cloned();
         let query = Query::Subjects { logs, filter, after, limit };
         let Answer::Subjects(all) = self.shards.query_blocking(log, query)? else {
             return Err(RequestError::ShardUnavailable);
@@ -143,7 +144,8 @@ impl SubjectReader {
         subject: &Subject,
         span: SubjectSpan,
     ) -> Self {
-        let (filter, max_bytes) = (Filter::literal(subject), READ_BYTES_MAX);
+        let filter = Filter::literal(subject);
+        let max_bytes = READ_BYTES_MAX;
         Self { engine, log, filter, span, max_bytes, remote: None }
     }
 
@@ -163,7 +165,8 @@ impl SubjectReader {
         let Some((shards, subject)) = self.remote.as_ref().filter(|_| HAS_SHARDS) else {
             return Ok(None);
         };
-        let (span, max_bytes) = ((self.span.first, self.span.last), self.max_bytes);
+        let span = (self.span.first, self.span.last);
+        let max_bytes = self.max_bytes;
         let query =
             Query::Subject { log: self.log.0, subject: subject.clone(), span, max_bytes, read };
         let answer = shards.query_blocking(self.log, query)?;
@@ -227,7 +230,9 @@ impl SubjectReader {
             return Ok(SubjectPage { messages, older, newer });
         }
         let before = before.clamp(self.span.first, self.end());
-        let (mut from, mut window, mut offsets) = (before, limit as u64, Vec::new());
+        let mut from = before;
+        let mut window = limit as u64;
+        let mut offsets = Vec::new();
         // The index is searched only forward, so the search looks at ever larger windows.
         for _ in 0..STEPS_MAX {
             if offsets.len() >= limit || from == self.span.first {
@@ -235,7 +240,8 @@ impl SubjectReader {
             }
             let start = from.saturating_sub(window).max(self.span.first);
             offsets.extend(self.offsets(start..from, usize::MAX)?.into_iter().rev());
-            (from, window) = (start, (window * 2).min(WINDOW_MAX));
+            from = start;
+            window = (window * 2).min(WINDOW_MAX);
         }
         let oldest = offsets.last().copied();
         offsets.truncate(limit);
@@ -266,7 +272,10 @@ impl SubjectReader {
     /// Loads records in the given order until the size limit is reached. Also returns the last
     /// offset that was handled. A record that was deleted meanwhile is left out.
     fn load(&self, offsets: &[u64]) -> Result<(OffsetMessages, Option<u64>), RequestError> {
-        let (mut messages, mut reached, mut bytes, mut work) = (Vec::new(), None, 0, 0);
+        let mut messages = Vec::new();
+        let mut reached = None;
+        let mut bytes = 0;
+        let mut work = 0;
         // The cache keeps a large batch decompressed while its wanted records are decoded.
         let cache = BatchCache::new(Arc::default());
         let mut batch: Vec<StoredBatch> = Vec::new();

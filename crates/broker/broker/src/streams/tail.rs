@@ -77,7 +77,10 @@ impl TailReader {
                 permissions.decide(Action::Consume, kind, name) != Decision::Denied
             })
         };
-        let (mut messages, mut bytes, mut read, mut resets) = (Vec::new(), 0, 0, 0);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        let mut read = 0;
+        let mut resets = 0;
         let mut positions: Vec<PartitionOffset> =
             self.partitions.iter().map(|(_, position)| *position).collect();
         let mut steps = TurnSteps::default();

@@ -85,7 +85,8 @@ impl WriteRules {
         {
             *filter = Filter::literal(&stored.subject);
         }
-        (append.dedup_id, append.rules) = (self.dedup_id, self.rules);
+        append.dedup_id = self.dedup_id;
+        append.rules = self.rules;
     }
 }
 

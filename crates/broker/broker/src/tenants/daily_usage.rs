@@ -119,7 +119,8 @@ impl Tenants {
     /// Measures the stored bytes for the next samples, removes old rows and writes the changed ones.
     /// It can block.
     pub fn checkpoint_usage(&self, now: Now) {
-        let (stored, today) = (self.engine.stored_bytes(), day_of(now));
+        let stored = self.engine.stored_bytes();
+        let today = day_of(now);
         self.ledger().stored = stored;
         self.store_usage();
         if std::mem::replace(&mut self.ledger().pruned_on, today) == today {

@@ -55,7 +55,8 @@ impl BrokerHost {
     /// Creates a host without tenants for `workers` I/O workers. The in-process clients have the
     /// index `workers`. Every index needs a [`HostedDispatcher`] that handles its events.
     pub fn new(events: Arc<dyn TenantEventSender>, workers: u16, shard: ShardId) -> Arc<Self> {
-        let (state, dispatchers) = (Mutex::default(), Mutex::default());
+        let state = Mutex::default();
+        let dispatchers = Mutex::default();
         Arc::new(Self { events, workers, shard, state, dispatchers })
     }
 

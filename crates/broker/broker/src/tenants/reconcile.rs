@@ -97,7 +97,9 @@ fn reconcile_tenants(
     engines: &ShardEngines,
     losses: &mut Vec<String>,
 ) -> Result<BTreeMap<Arc<str>, (TenantId, ShardId)>, OpenError> {
-    let (mut known, mut removed, mut next) = (BTreeSet::new(), BTreeSet::new(), 1);
+    let mut known = BTreeSet::new();
+    let mut removed = BTreeSet::new();
+    let mut next = 1;
     for engine in engines.values() {
         each_row(&**engine, table::TENANTS, |key, value| {
             let Some((name, number, home)) = read_tenant_row(&key, &value) else { return false };
@@ -118,7 +120,8 @@ fn reconcile_tenants(
         let stored = stored.and_then(|value| read_tenant_row(b"", &value)).map(|row| row.1);
         if removed.contains(&number) {
             // Shard 0 completes a deletion that only the other shards remember.
-            let (key, deleting) = (number.to_be_bytes(), Some((number | DELETING, home)));
+            let key = number.to_be_bytes();
+            let deleting = Some((number | DELETING, home));
             ops.push(row_op(table::REMOVED_TENANTS, &key, Some(name.as_bytes())));
             ops.extend((stored == Some(number)).then(|| tenant_row(name.as_bytes(), deleting)));
             continue;
@@ -139,7 +142,8 @@ fn skip_used_ids(
     catalog: &mut Catalog,
     engines: &ShardEngines,
 ) -> Result<(), OpenError> {
-    let (mut ops, mut producers) = (Vec::new(), 0);
+    let mut ops = Vec::new();
+    let mut producers = 0;
     for engine in engines.values() {
         ops.extend(catalog_ops(catalog.reserve_log_id(next_log(&**engine)? - 1)));
         if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {

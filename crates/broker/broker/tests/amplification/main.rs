@@ -195,7 +195,10 @@ fn run(test: &str, case: Case, size: Size) -> Usage {
     };
     let before = measure(&mut broker);
     let start = allocator::live_bytes();
-    let (mut requests, mut limit, mut highest, mut grown_at) = (0, u32::MAX, 0, 0);
+    let mut requests = 0;
+    let mut limit = u32::MAX;
+    let mut highest = 0;
+    let mut grown_at = 0;
     while requests < limit.min(grown_at + IDLE_REQUESTS) && highest < 3 * BUDGET {
         let mut step = Step { broker: &mut broker, number: requests, size, limit };
         let (conn, request) = case(&mut step);
@@ -205,11 +208,13 @@ fn run(test: &str, case: Case, size: Size) -> Usage {
         broker.sink = harness::RecordingSink::default();
         requests += 1;
         if allocator::live_bytes() - start > highest + 1024 {
-            (highest, grown_at) = (allocator::live_bytes() - start, requests);
+            highest = allocator::live_bytes() - start;
+            grown_at = requests;
         }
     }
     let after = measure(&mut broker);
-    let (allocated, accounted) = (after.0 - before.0, after.1 - before.1);
+    let allocated = after.0 - before.0;
+    let accounted = after.1 - before.1;
     Usage { requests, allocated, highest, accounted, serves_others: serves_others(&mut broker) }
 }
 

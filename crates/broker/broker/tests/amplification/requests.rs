@@ -70,7 +70,8 @@ fn stream() -> StreamRef {
 }
 
 fn stream_declaration(name: Bytes, partitions: u32) -> StreamDeclaration {
-    let (retention, durability) = (Retention::default(), Durability::Durable);
+    let retention = Retention::default();
+    let durability = Durability::Durable;
     StreamDeclaration {
         name,
         filters: Vec::new(),
@@ -289,7 +290,8 @@ pub fn producers(step: &mut Step<'_>) -> Sent {
     // A log keeps the state of a few thousand producers.
     step.limit = step.pick(5_000, 50);
     // The record has no key, a value and no headers.
-    let (mut tail, length) = (vec![1], step.pick(1, 60_000));
+    let mut tail = vec![1];
+    let length = step.pick(1, 60_000);
     storage::batch::put_varint(&mut tail, length);
     tail.extend((0..=length).map(|_| 0));
     let mut batch = storage::batch::build([(0, 0, tail)], false).to_vec();
@@ -297,7 +299,8 @@ pub fn producers(step: &mut Step<'_>) -> Sent {
     batch[43..51].copy_from_slice(&i64::from(step.number).to_be_bytes());
     batch[51..57].fill(0);
     storage::batch::reseal(&mut batch);
-    let (batch, ack_level) = (wire(batch), AckLevel::Stored);
+    let batch = wire(batch);
+    let ack_level = AckLevel::Stored;
     send(WriteRequest::Append(Append {
         transaction: None,
         stream: stream(),
@@ -400,7 +403,8 @@ pub fn limit_subscription(step: &mut Step<'_>) -> Sent {
 
 pub fn tail_readers(step: &mut Step<'_>) -> Sent {
     let positions = vec![PartitionOffset { partition: 0, offset: 0 }; step.pick(1, 1_024)];
-    let (filter, from) = (filter(step.text(STRING)), StartPosition::Offsets(positions));
+    let filter = filter(step.text(STRING));
+    let from = StartPosition::Offsets(positions);
     send(ReadRequest::Tail(Tail {
         number: step.number,
         stream: stream(),
@@ -430,7 +434,8 @@ pub fn offline_sessions(step: &mut Step<'_>) -> Sent {
 
 /// Attaches a new client to a session with a short name, and detaches it.
 fn detach(step: &mut Step<'_>, will: Option<Box<Will>>, detach: DetachSession) -> Sent {
-    let (client, name) = (step.next_client(), wire(step.number.to_string()));
+    let client = step.next_client();
+    let name = wire(step.number.to_string());
     let attach =
         AttachSession { name, clean: false, expiry: Expiry::Never, window: 1, will, claim: None };
     step.limit = step.pick(u32::MAX, 200);
@@ -486,13 +491,15 @@ pub fn streams(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn exchanges(step: &mut Step<'_>) -> Sent {
-    let (name, arguments) = (step.name(SHORT_STRING), step.name(TABLE));
+    let name = step.name(SHORT_STRING);
+    let arguments = step.name(TABLE);
     let exchange = ExchangeDeclaration { name, arguments, ..queues::exchange("") };
     send(QueueRequest::Declare(Declare::Exchange(exchange)))
 }
 
 fn declare_queue(step: &Step<'_>, exclusive: bool) -> Sent {
-    let (name, arguments) = (step.name(SHORT_STRING), step.name(TABLE));
+    let name = step.name(SHORT_STRING);
+    let arguments = step.name(TABLE);
     let queue = QueueDeclaration { name, arguments, exclusive, ..queues::queue("", !exclusive) };
     send(QueueRequest::Declare(Declare::Queue(queue)))
 }
@@ -589,7 +596,8 @@ pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn call_service(step: &mut Step<'_>) -> Sent {
-    let (service, operation) = (step.name(20), step.name(SHORT_STRING));
+    let service = step.name(20);
+    let operation = step.name(SHORT_STRING);
     let call = broker_api::ServiceCall { service, operation, record: Default::default() };
     send(ServiceRequest::Call(Box::new(call)))
 }
@@ -600,8 +608,10 @@ pub fn api_call(step: &mut Step<'_>) -> Sent {
 
 pub fn link_subscriptions(step: &mut Step<'_>) -> Sent {
     let request = if step.number == 0 {
-        let (name, markers) = (step.name(SHORT_STRING), filter("$marker/+"));
-        let (cluster, private) = (name.clone(), Exchange::named("private"));
+        let name = step.name(SHORT_STRING);
+        let markers = filter("$marker/+");
+        let cluster = name.clone();
+        let private = Exchange::named("private");
         let own_marker = markers.clone();
         let open = broker_api::OpenLeafLink {
             name,
@@ -643,7 +653,8 @@ pub fn get_records(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn checkpoints(step: &mut Step<'_>) -> Sent {
-    let (key, value) = (step.name(SHORT_STRING), Some(step.name(STRING)));
+    let key = step.name(SHORT_STRING);
+    let value = Some(step.name(STRING));
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
     send(WriteRequest::Records(Box::new(broker_api::WriteRecords {
         target: broker_api::WriteTarget::Copy {
@@ -693,7 +704,9 @@ pub fn purge_stream(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn consumers(step: &mut Step<'_>) -> Sent {
-    let (number, queue, prefetch_ids) = (step.number, wire(TRANSIENT), vec![1, 2]);
+    let number = step.number;
+    let queue = wire(TRANSIENT);
+    let prefetch_ids = vec![1, 2];
     let consume = Consume {
         number,
         queue,
@@ -747,15 +760,18 @@ fn inbox(subject: &str) -> Inbox {
 }
 
 pub fn stored_consumers(step: &mut Step<'_>) -> Sent {
-    let (filters, metadata) = (vec![filter(step.text(4096))], step.name(TABLE));
+    let filters = vec![filter(step.text(4096))];
+    let metadata = step.name(TABLE);
     let config = ConsumerConfig { filters, metadata, is_stored: true, ..ConsumerConfig::default() };
     put_consumer(step.name(SHORT_STRING), config)
 }
 
 pub fn push_consumers(step: &mut Step<'_>) -> Sent {
-    let (to, group) = (inbox(&step.text(STRING)), Some(step.name(SHORT_STRING)));
+    let to = inbox(&step.text(STRING));
+    let group = Some(step.name(SHORT_STRING));
     let push = PushConfig { to, group, flow_control: true, heartbeat_ms: None };
-    let (mode, inactive_ms) = (DeliveryMode::Push(push), Some(1 << 30));
+    let mode = DeliveryMode::Push(push);
+    let inactive_ms = Some(1 << 30);
     put_consumer(
         step.name(SHORT_STRING),
         ConsumerConfig { mode, inactive_ms, ..Default::default() },
@@ -784,7 +800,8 @@ pub fn pending_records(step: &mut Step<'_>) -> Sent {
 
 /// Sends OffsetCommit version 2 for a new group without members.
 pub fn committed_offsets(step: &mut Step<'_>) -> Sent {
-    let (mut body, partitions) = (Vec::new(), step.pick(1, 50));
+    let mut body = Vec::new();
+    let partitions = step.pick(1, 50);
     body.put_i32(-1);
     put_string(&mut body, "");
     body.put_i64(-1);
@@ -801,7 +818,8 @@ pub fn committed_offsets(step: &mut Step<'_>) -> Sent {
 
 /// Sends JoinGroup version 1 for a new group.
 pub fn group_members(step: &mut Step<'_>) -> Sent {
-    let (mut body, protocols) = (Vec::new(), step.pick(1, 100));
+    let mut body = Vec::new();
+    let protocols = step.pick(1, 100);
     body.put_i32(600_000);
     body.put_i32(600_000);
     put_string(&mut body, "");

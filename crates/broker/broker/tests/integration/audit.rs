@@ -162,7 +162,8 @@ fn audit_log_keeps_changes_beside_many_denials_and_a_busy_tenant() {
         TestBroker::with(Arc::new(memory()), TestConfig { audit, ..TestConfig::default() });
     record(&mut broker, "root", "delete queue a");
     for number in 0..2_000 {
-        let (actor, now) = (format!("user-{number}").as_str().into(), broker.now.unix_ms);
+        let actor = format!("user-{number}").as_str().into();
+        let now = broker.now.unix_ms;
         let change = AuditEvent::done(&actor, now, "create queue b".to_owned());
         broker.inner.record_audit(AuditEvent { kind: AuditKind::Denial, ..change.clone() });
         broker.inner.record_audit(AuditEvent { tenant: "acme".to_owned(), ..change });

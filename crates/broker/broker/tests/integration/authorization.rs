@@ -254,7 +254,8 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
         }),
         (&["delete stream st.a"], || Request::Stream(StreamRequest::Delete(name("st.a")))),
         (&["purge stream st.a"], || {
-            let (stream, selector) = (name("st.a"), PurgeSelector::Below(None));
+            let stream = name("st.a");
+            let selector = PurgeSelector::Below(None);
             Request::Write(WriteRequest::Purge(PurgeStream { stream, partition: 0, selector }))
         }),
         (&["create queue qu.b"], || {
@@ -277,7 +278,8 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
         }),
         (&["purge queue qu.a"], || Request::Queue(QueueRequest::Purge(bytes("qu.a")))),
         (&["delete queue qu.a"], || {
-            let (if_unused, if_empty) = (false, false);
+            let if_unused = false;
+            let if_empty = false;
             Request::Queue(QueueRequest::Delete(Delete::Queue {
                 name: bytes("qu.a"),
                 if_unused,
@@ -351,7 +353,8 @@ fn every_request_needs_exactly_its_permissions() {
         let allow: Vec<String> = needs.iter().map(|need| format!("allow {need}")).collect();
         let all = |need: &str| {
             let mut words = need.split(' ');
-            let (action, kind) = (words.next().unwrap(), words.next().unwrap());
+            let action = words.next().unwrap();
+            let kind = words.next().unwrap();
             format!("allow {action} {kind} **")
         };
         let wide: Vec<String> = needs.iter().map(|need| all(need)).collect();
@@ -568,7 +571,8 @@ fn unauthenticated_connection_is_denied_when_login_is_required() {
     assert!(broker.on_connect(conn, 1883, true));
     let publish = || Request::Publish(message("s/x", "1", DeliveryGuarantee::AtMostOnce));
     let attach = || {
-        let (name, expiry) = (bytes("c"), Expiry::After(0));
+        let name = bytes("c");
+        let expiry = Expiry::After(0);
         Request::Session(SessionRequest::Attach(AttachSession {
             name,
             clean: true,

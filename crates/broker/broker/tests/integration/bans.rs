@@ -39,7 +39,8 @@ fn user_ban_kicks_and_rejects_until_it_expires() {
 fn client_ban_rejects_sessions_and_logins_of_any_user() {
     let mut broker = setup();
     let attach = |broker: &mut TestBroker, conn| {
-        let (name, expiry) = (bytes("pump-7"), Expiry::Never);
+        let name = bytes("pump-7");
+        let expiry = Expiry::Never;
         broker.request(
             conn,
             SessionRequest::Attach(AttachSession {

@@ -37,7 +37,8 @@ fn fill_queue(broker: &mut TestBroker, name: &str, messages: u64) {
 /// Handles all events, and returns the most messages that expired in one step. The first step is
 /// everything that the broker has done so far.
 fn most_expired_per_step(broker: &mut TestBroker) -> u64 {
-    let (mut before, mut most) = (0, 0);
+    let mut before = 0;
+    let mut most = 0;
     loop {
         let expired = broker.stats().queue_expired;
         most = most.max(expired - std::mem::replace(&mut before, expired));
@@ -159,7 +160,8 @@ fn resumed_session_reads_its_partitions_in_steps() {
     broker.subscribe(conn(1), 1, "#", true);
     broker.disconnect(conn(1));
     broker.publish(conn(2), "s2", "last", AtLeastOnce);
-    let (name, expiry) = ("c".into(), Expiry::Never);
+    let name = "c".into();
+    let expiry = Expiry::Never;
     let attach = AttachSession { name, clean: false, expiry, window: 10, will: None, claim: None };
     broker.start(conn(1), SessionRequest::Attach(attach));
     let mut steps = 0;

@@ -53,7 +53,8 @@ fn has_received(broker: &TestBroker, to: ConnId) -> bool {
 
 /// Runs until idle, and returns the largest number of deliveries of one event.
 fn largest_step(broker: &mut TestBroker) -> usize {
-    let (mut largest, mut before) = (broker.sink.deliveries.len(), broker.sink.deliveries.len());
+    let mut largest = broker.sink.deliveries.len();
+    let mut before = broker.sink.deliveries.len();
     while broker.run_one_event() {
         let total = broker.sink.deliveries.len();
         largest = largest.max(total - std::mem::replace(&mut before, total));

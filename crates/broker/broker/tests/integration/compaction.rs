@@ -275,7 +275,8 @@ fn compaction_waits_for_min_dirty_ratio() {
 fn compacted_stream_rejects_record_without_key() {
     let mut broker = setup();
     declare(&mut broker, "t", "t", compacted(eager()));
-    let (valid, keyless) = ((Some("a"), Some("1")), (None, Some("1")));
+    let valid = (Some("a"), Some("1"));
+    let keyless = (None, Some("1"));
     let reply = append(&mut broker, "t", &[valid, keyless, valid, keyless]);
     let Reply::Error(error) = reply else { panic!("{reply:?}") };
     assert_eq!(error, RequestError::MissingKeys(vec![1, 3]));
@@ -307,7 +308,8 @@ fn compaction_ignores_the_dirty_ratio_after_max_lag() {
 /// Returns a broker with a Kafka topic `t` that has 100 updates of one key, in about 7,000 bytes.
 fn with_updates(compaction: Compaction, spared_bytes: u64, config: TestConfig) -> TestBroker {
     let mut broker = TestBroker::with(setup().engine, config);
-    let (spared_ms, spared_bytes) = (Some(3_600_000), Some(spared_bytes));
+    let spared_ms = Some(3_600_000);
+    let spared_bytes = Some(spared_bytes);
     let rules = Some(RecordRules { spared_ms, spared_bytes, ..RecordRules::default() }.into());
     declare(&mut broker, "t", "t", Retention { rules, ..compacted(compaction) });
     for _ in 0..100 {

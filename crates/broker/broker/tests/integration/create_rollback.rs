@@ -102,7 +102,8 @@ fn append(broker: &mut TestBroker, partition: u32) -> Reply {
 }
 
 fn commit_offset(broker: &mut TestBroker, position: u8) {
-    let (key, command) = (Bytes::from_static(b"t"), Bytes::copy_from_slice(&[position]));
+    let key = Bytes::from_static(b"t");
+    let command = Bytes::copy_from_slice(&[position]);
     let request = CoordinatorCommand {
         coordinator: "readers".into(),
         key,
@@ -368,7 +369,9 @@ fn session_attached_on_full_disk_expires_after_crash() {
 }
 
 fn coordinate(command: &'static [u8]) -> Request {
-    let (coordinator, key, command) = ("readers".into(), "t".into(), command.into());
+    let coordinator = "readers".into();
+    let key = "t".into();
+    let command = command.into();
     Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
         coordinator,
         key,

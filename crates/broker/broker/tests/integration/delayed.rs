@@ -97,7 +97,8 @@ fn delayed_message_due_on_full_disk_is_delivered_after_restart() {
 #[test]
 fn delayed_messages_are_limited_by_their_setting() {
     let config = TestConfig { max_delayed_bytes: Some(1_500), ..TestConfig::default() };
-    let (mut broker, body) = (TestBroker::with(Arc::new(memory()), config), "x".repeat(1_000));
+    let mut broker = TestBroker::with(Arc::new(memory()), config);
+    let body = "x".repeat(1_000);
     publish_delayed(&mut broker, &body, 1_000);
     let reply = publish_delayed(&mut broker, &body, 1_000);
     assert!(matches!(reply, Some(Reply::Error(RequestError::Limit(_)))), "{reply:?}");
@@ -114,7 +115,8 @@ fn random_delays_end_in_order_across_sorts_restarts_and_failed_writes() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = TestBroker::with(engine.clone(), config());
     broker.subscribe(conn(2), 1, "a", false);
-    let (mut waiting, mut random) = (Vec::new(), 1_u64);
+    let mut waiting = Vec::new();
+    let mut random = 1_u64;
     for second in 0..60 {
         for number in 0..if second < 30 { 100 } else { 0 } {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -192,7 +194,8 @@ fn message_and_will_wait_for_full_stream_without_blocking_others() {
 
 #[test]
 fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
-    let (mut broker, source) = (TestBroker::new(), Exchange::named("exchange/later"));
+    let mut broker = TestBroker::new();
+    let source = Exchange::named("exchange/later");
     broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("later"))));
     let options = QueueOptions {
         max_messages: Some(2),

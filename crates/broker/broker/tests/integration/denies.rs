@@ -54,7 +54,8 @@ fn publish_in_a_run_gets_no_permission_or_route_from_its_neighbor() {
     bind(&mut broker, conn(8), "a");
     deny(&mut broker, &["deny publish subject secret"]);
     let to = |subject| message(subject, "1", STORED);
-    let (mut replying, mut copied) = (to("a"), to("a"));
+    let mut replying = to("a");
+    let mut copied = to("a");
     replying.record.properties_mut().reply_to = Some(to("secret").to);
     copied.extras.to_mut().extra_addresses.push(to("secret").to);
     let read = [

@@ -146,7 +146,9 @@ fn atomic(queue: &'static str) -> WriteRequest {
 }
 
 fn append(stream: &'static str) -> WriteRequest {
-    let (stream, batch, ack_level) = (name(stream), bytes(""), AckLevel::Stored);
+    let stream = name(stream);
+    let batch = bytes("");
+    let ack_level = AckLevel::Stored;
     WriteRequest::Append(Append { stream, partition: 0, batch, transaction: None, ack_level })
 }
 
@@ -171,18 +173,22 @@ fn purge(stream: &'static str) -> WriteRequest {
 }
 
 fn fetch(stream: &'static str) -> ReadRequest {
-    let (stream, isolation) = (name(stream), Isolation::Committed);
+    let stream = name(stream);
+    let isolation = Isolation::Committed;
     let item = ReadItem { stream, partition: 0, offset: 0, isolation, max_bytes: 1 };
     ReadRequest::Batches(Read { items: vec![item], min_bytes: 0, max_bytes: 1, wait_ms: 0 })
 }
 
 fn tail(stream: &'static str) -> ReadRequest {
-    let (stream, filter, from) = (name(stream), filter("wide/x"), StartPosition::First);
+    let stream = name(stream);
+    let filter = filter("wide/x");
+    let from = StartPosition::First;
     ReadRequest::Tail(Tail { number: 1, stream, filter, from, known_partitions: None })
 }
 
 fn get(stream: &'static str) -> GetRecords {
-    let (stream, selector) = (name(stream), RecordSelector::Last(filter("wide/x")));
+    let stream = name(stream);
+    let selector = RecordSelector::Last(filter("wide/x"));
     GetRecords { stream, partition: 0, selector, batch: None, max_bytes: 1, direct: false }
 }
 
@@ -205,8 +211,8 @@ fn add_partitions(stream: &'static str) -> StreamRequest {
 }
 
 fn alter(stream: &'static str) -> StreamRequest {
-    let (stream, retention) =
-        (name(stream), Retention { max_records: Some(9), ..Retention::default() });
+    let stream = name(stream);
+    let retention = Retention { max_records: Some(9), ..Retention::default() };
     StreamRequest::Alter(Box::new(Alter {
         stream,
         retention,
@@ -292,7 +298,8 @@ fn is_denied(kinds: &[&str], more: &[&str], request: Request) -> bool {
     };
     // A lookup can give a view or the audit stream a row.
     let is_lookup = matches!(request, Request::Stream(StreamRequest::Describe { .. }));
-    let (text, before) = (format!("{request:?}"), definitions(&broker));
+    let text = format!("{request:?}");
+    let before = definitions(&broker);
     let reply = broker.request(ada, request);
     let is_denied = is_permission_denied(reply.as_ref());
     let is_change =

@@ -39,9 +39,10 @@ fn inbox_is_delivered_only_to_its_owner() {
             Request::Queue(QueueRequest::Bind(binding(Exchange::SHARED, "q", filter)))
         };
         assert!(matches!(broker.request(conn(8), bind()), Some(Reply::Done)), "no user exists yet");
-        let (ada, ada_too) =
-            (connect(&mut broker, 2, "ada", ALL), connect(&mut broker, 3, "ada", ALL));
-        let (eve, anonymous) = (connect(&mut broker, 4, "eve", ALL), conn(5));
+        let ada = connect(&mut broker, 2, "ada", ALL);
+        let ada_too = connect(&mut broker, 3, "ada", ALL);
+        let eve = connect(&mut broker, 4, "eve", ALL);
+        let anonymous = conn(5);
         assert!(listen(&mut broker, ada, 1, &format!("{inbox}.1")));
         assert!(listen(&mut broker, ada_too, 1, ">"));
         for other in [eve, anonymous] {
@@ -72,7 +73,8 @@ fn inbox_is_delivered_only_to_its_owner() {
 #[test]
 fn inbox_without_owner_is_not_delivered_to_wildcards() {
     let mut broker = setup();
-    let (ada, eve) = (connect(&mut broker, 2, "ada", &[]), connect(&mut broker, 3, "eve", ALL));
+    let ada = connect(&mut broker, 2, "ada", &[]);
+    let eve = connect(&mut broker, 3, "eve", ALL);
     let inbox = format!("_INBOX.{UNIQUE}");
     assert!(listen(&mut broker, eve, 1, ">") && listen(&mut broker, eve, 2, "_INBOX.reply.>"));
     assert!(listen(&mut broker, ada, 1, &inbox));

@@ -85,7 +85,8 @@ impl Workers {
 
     /// Attaches a durable session that is subscribed to `a`, and returns its backlog.
     fn attach(&mut self, conn: ConnId) -> Vec<String> {
-        let (name, expiry) = ("s".into(), Expiry::Never);
+        let name = "s".into();
+        let expiry = Expiry::Never;
         let attach =
             AttachSession { name, clean: false, expiry, window: 100, will: None, claim: None };
         let reply = self.request(conn, SessionRequest::Attach(attach));

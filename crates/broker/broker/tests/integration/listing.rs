@@ -10,7 +10,8 @@ use crate::harness::{TestBroker, conn, message};
 
 /// Collects the names from all pages of a listing.
 fn names(mut page: impl FnMut(&[u8]) -> (Vec<Bytes>, Option<Bytes>)) -> Vec<String> {
-    let (mut names, mut after) = (Vec::new(), Bytes::new());
+    let mut names = Vec::new();
+    let mut after = Bytes::new();
     loop {
         let (items, next) = page(&after);
         names.extend(items.iter().map(|name| String::from_utf8_lossy(name).into_owned()));

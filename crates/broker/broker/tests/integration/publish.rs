@@ -227,7 +227,8 @@ fn stored_batch_has_the_highest_timestamp_in_its_header() {
     let mut unset = producer_batch(&["1"]).to_vec();
     unset[35..43].fill(0xff);
     batch::reseal(&mut unset);
-    let (stream, ack_level) = (name("k.b"), AckLevel::Stored);
+    let stream = name("k.b");
+    let ack_level = AckLevel::Stored;
     let append = Append { transaction: None, stream, partition: 0, batch: unset.into(), ack_level };
     broker.request(conn(2), WriteRequest::Append(append));
     let reply = broker.request(conn(9), read_from(name("k.b"), 0, 0));
@@ -261,7 +262,8 @@ fn large_batch_is_delivered_in_slices_and_before_later_commits() {
 #[test]
 fn batch_for_an_unknown_stream_id_is_not_decoded() {
     let mut broker = TestBroker::new();
-    let (stream, batch) = (StreamRef::Id([7; 16]), Bytes::from_static(&[0; 70]));
+    let stream = StreamRef::Id([7; 16]);
+    let batch = Bytes::from_static(&[0; 70]);
     let invalid =
         Append { transaction: None, stream, partition: 0, batch, ack_level: AckLevel::Stored };
     let reply = broker.request(conn(2), WriteRequest::Append(invalid));
@@ -309,7 +311,8 @@ fn publish_in_flight_during_promotion_is_readable() {
     broker.run_until_idle();
     assert!(matches!(broker.sink.replies[&device], Reply::Published(_)));
     assert!(matches!(broker.sink.replies[&producer], Reply::Appended(_)));
-    let (mut values, mut offset) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut offset = 0;
     while values.len() < 3 {
         let read = records(broker.request(conn(9), read_from(name("p.x"), offset, 0)));
         offset = read.last().expect("more records exist").0 + 1;

@@ -185,7 +185,8 @@ fn deletion_delivers_assigned_messages_and_does_not_count_the_queue_as_empty() {
 fn message_is_unrouted_if_its_empty_queue_is_deleted_during_its_write() {
     let mut broker = broker_with(QueueOptions::default());
     let mut publish = message("unused", "job", DeliveryGuarantee::AtLeastOnce);
-    (publish.to, publish.ack_level) = (Address::Queue(QUEUE), broker_api::AckLevel::Stored);
+    publish.to = Address::Queue(QUEUE);
+    publish.ack_level = broker_api::AckLevel::Stored;
     let published = broker.start(conn(9), Request::Publish(publish));
     assert!(matches!(broker.request(conn(2), delete(true)), Some(Reply::Deleted(0))));
     let reply = &broker.sink.replies[&published];

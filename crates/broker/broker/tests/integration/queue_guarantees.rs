@@ -185,7 +185,8 @@ fn unacknowledged_message_counts_as_transient_until_it_is_settled() {
 fn nothing_is_delivered_after_a_clean_shutdown_was_recorded() {
     let mut broker = with_one_delivery(Arc::new(FaultyEngine::new()));
     broker.tenants.flush(broker.now);
-    let (queue, prefetch_ids) = (Bytes::from("q"), Vec::new());
+    let queue = Bytes::from("q");
+    let prefetch_ids = Vec::new();
     let consume = Consume {
         number: 1,
         queue,

@@ -29,7 +29,8 @@ fn is_limit_error(reply: Option<&Reply>) -> bool {
 }
 
 fn attach(broker: &mut TestBroker, conn: ConnId, name: &'static str) -> Option<Reply> {
-    let (name, expiry) = (bytes(name), Expiry::Never);
+    let name = bytes(name);
+    let expiry = Expiry::Never;
     broker.request(
         conn,
         SessionRequest::Attach(AttachSession {
@@ -287,7 +288,8 @@ fn user_over_storage_quota_cannot_create_streams() {
         |broker: &mut TestBroker| broker.publish(eve, "temp", "x", DeliveryGuarantee::AtLeastOnce);
     assert!(matches!(publish(&mut broker), Reply::Published(_)));
     set_storage_quota(&mut broker, 0);
-    let (streams, create) = (Some(vec![name("temp")]), true);
+    let streams = Some(vec![name("temp")]);
+    let create = true;
     let view = broker.request(ada, StreamRequest::Describe { streams, create });
     assert!(matches!(view, Some(Reply::Streams(_))), "{view:?}");
     assert!(is_over_quota(append(&mut broker, ada, "temp").as_ref()));
@@ -396,7 +398,8 @@ fn resource_quota_counts_across_restarts_until_deletion() {
         );
     }
     broker.request(ada, StreamRequest::Delete(StreamRef::Name(bytes("one"))));
-    let (if_unused, if_empty) = (false, false);
+    let if_unused = false;
+    let if_empty = false;
     broker.request(
         ada,
         QueueRequest::Delete(Delete::Queue { name: bytes("one"), if_unused, if_empty }),

@@ -99,7 +99,9 @@ fn attach(broker: &mut TestBroker, conn: ConnId, clean: bool) -> Option<Reply> {
 fn session_cannot_be_attached_by_another_user() {
     let engine = Arc::new(memory());
     let mut broker = setup_on(engine.clone());
-    let (ada, bob, anyone) = (conn(1), conn(2), conn(3));
+    let ada = conn(1);
+    let bob = conn(2);
+    let anyone = conn(3);
     for (conn, who) in [(ada, "ada"), (bob, "bob")] {
         put_user(&broker, who, ALL);
         log_in(&mut broker, conn, who, "secret");
@@ -134,7 +136,9 @@ fn session_cannot_be_attached_by_another_user() {
 fn offline_session_of_another_user_is_replaced_when_granted() {
     const OWN: &[&str] = &["allow consume session ${user}"];
     let mut broker = setup();
-    let (fleet, device, eve) = (conn(1), conn(2), conn(3));
+    let fleet = conn(1);
+    let device = conn(2);
+    let eve = conn(3);
     for (conn, who, grants) in [(fleet, "fleet", ALL), (device, "c", OWN), (eve, "eve", ALL)] {
         put_user(&broker, who, grants);
         log_in(&mut broker, conn, who, "secret");

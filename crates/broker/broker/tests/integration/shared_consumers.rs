@@ -26,7 +26,8 @@ use crate::harness::{TestBroker, conn};
 const WAIT_MS: u64 = 1_000;
 
 pub fn request_for(stream: &str, name: &str, operation: ConsumerOperation) -> Request {
-    let (stream, name) = (stream.to_owned().into(), name.to_owned().into());
+    let stream = stream.to_owned().into();
+    let name = name.to_owned().into();
     let consumer = ConsumerName { stream, partition: 0, name };
     Request::Consumer(Box::new(ConsumerRequest { consumer, operation }))
 }

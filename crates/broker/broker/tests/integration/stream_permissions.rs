@@ -123,7 +123,8 @@ fn stream_append_needs_permission_for_the_written_subject() {
     ];
     for (subject, stream, allowed) in rows {
         let (mut broker, ada) = setup(&[&format!("allow publish subject {subject}")]);
-        let (stream, batch) = (name(stream), Bytes::new());
+        let stream = name(stream);
+        let batch = Bytes::new();
         let append =
             Append { transaction: None, stream, partition: 0, batch, ack_level: AckLevel::Stored };
         let reply = broker.request(ada, WriteRequest::Append(append));

@@ -127,7 +127,8 @@ fn tail_waits_while_connection_is_paused() {
 #[test]
 fn tail_replies_are_limited_and_continue_without_gaps() {
     let mut broker = filled(400);
-    let (mut start, mut got) = (at(0), Vec::new());
+    let mut start = at(0);
+    let mut got = Vec::new();
     while got.len() < 800 {
         let one = tail_batch(broker.request(conn(READER), tail("#", start)));
         assert!((1..=256).contains(&one.messages.len()));

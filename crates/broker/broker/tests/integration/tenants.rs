@@ -313,7 +313,8 @@ fn tenants_record_their_clean_shutdown_together() {
             .request(conn, Request::Publish(Publish { to: Address::Queue("q".into()), ..stored }));
     }
     engine.hold_writes(true);
-    let (tenants, deadline) = (broker.tenants.clone(), Instant::now() + Duration::from_secs(10));
+    let tenants = broker.tenants.clone();
+    let deadline = Instant::now() + Duration::from_secs(10);
     let shutdown = std::thread::spawn(move || tenants.record_clean_shutdown());
     // One write waits for the flushes, and then both rows are in flight.
     for count in [1, 2] {

@@ -203,7 +203,8 @@ fn delayed_fetch_waits_for_min_bytes_unless_max_bytes_is_reached() {
             offset: 0,
             max_bytes,
         };
-        let (items, max_bytes) = (vec![item], 1 << 20);
+        let items = vec![item];
+        let max_bytes = 1 << 20;
         Request::Read(ReadRequest::Batches(Read {
             items,
             min_bytes: 20_000,
@@ -238,7 +239,8 @@ fn view_of_rare_subject_is_read_in_bounded_steps() {
         offset: 0,
         max_bytes: 1 << 20,
     };
-    let (items, max_bytes) = (vec![item], 1 << 20);
+    let items = vec![item];
+    let max_bytes = 1 << 20;
     let read = Read { items, min_bytes: 10_000, max_bytes, wait_ms: 10_000 };
     let found = records(broker.request(conn(9), ReadRequest::Batches(read)));
     assert!((10..20).contains(&found.len()), "{}", found.len());

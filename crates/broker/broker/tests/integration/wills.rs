@@ -90,7 +90,8 @@ fn claim(
     claim: SessionClaim,
 ) -> SessionClaim {
     let will = Some(Box::new(Will { delay_ms: 0, publish: will(AtLeastOnce) }));
-    let (name, claim) = (client.to_string().into(), Some(claim));
+    let name = client.to_string().into();
+    let claim = Some(claim);
     let attach = AttachSession { name, clean: false, expiry, window: 1, will, claim };
     match broker.request(conn(client), SessionRequest::Attach(attach)) {
         Some(Reply::SessionAttached(attached)) => SessionClaim::Replay(attached.claim.unwrap()),

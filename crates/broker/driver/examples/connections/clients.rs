@@ -78,7 +78,8 @@ impl<'a> Clients<'a> {
     /// Connects a client and subscribes it to its own topic and to `shared`, with QoS 1. Returns
     /// its number. An overloaded server rejects connections, so it tries until one is accepted.
     pub(crate) fn connect(&mut self, durable: bool, shared: Option<&str>) -> Result<u32> {
-        let (client, began) = (u32::try_from(self.connections.len())?, Instant::now());
+        let client = u32::try_from(self.connections.len())?;
+        let began = Instant::now();
         let connection = loop {
             match self.network.connect(ListenerInfo::default(), client, self.peer.clone()) {
                 Some(connection) => break connection,
@@ -145,7 +146,8 @@ impl<'a> Clients<'a> {
     /// Handles whole packets of less than 128 bytes, which is all that the server writes here.
     fn on_data(&mut self, client: u32, mut bytes: Bytes) -> Result<()> {
         while !bytes.is_empty() {
-            let (first, length) = (bytes.get_u8(), bytes.get_u8());
+            let first = bytes.get_u8();
+            let length = bytes.get_u8();
             let body = bytes.split_to(length.into());
             match (first, &body[..]) {
                 (0x20, [_, 0]) | (0xD0, []) => {}

@@ -92,7 +92,8 @@ fn serve_until(devices: &mut Clients<'_>, is_done: impl Fn() -> Result<bool>) ->
 
 pub(crate) fn run(options: &Options, data_dir: &Path, out: &mut dyn Write) -> Result<()> {
     let start = || ClusterNode::start(options.workers);
-    let (nodes, engine) = ([start()?, start()?, start()?], open_engine(data_dir)?);
+    let nodes = [start()?, start()?, start()?];
+    let engine = open_engine(data_dir)?;
     let result = measure(options, &nodes, &engine, out);
     // Without a kernel, the end of the connections publishes no wills.
     nodes.iter().for_each(|node| node.home.host.close());
@@ -107,7 +108,8 @@ fn measure(
     engine: &Arc<dyn Engine>,
     out: &mut dyn Write,
 ) -> Result<()> {
-    let (count, network) = (options.connections, broker.driver.memory_network());
+    let count = options.connections;
+    let network = broker.driver.memory_network();
     let devices = &mut Clients::new(&network, "devices");
     devices.will_topic = Some(devices.topic(0));
     lead(&broker.meta, broker.settings.clone(), Arc::new(MemoryEngine::new()), 1)?;
@@ -116,14 +118,17 @@ fn measure(
     serve_until(devices, || Ok(tenants.has_metadata()))?;
     writeln!(out, "{count} devices have connected, {}", connect(devices, count, true)?)?;
 
-    let (began, stats) = (Instant::now(), || broker.home.shard_conns.stats().failover);
+    let began = Instant::now();
+    let stats = || broker.home.shard_conns.stats().failover;
     let mut report =
         |event: &str| writeln!(out, "{:6.1} s: {event}", began.elapsed().as_secs_f64());
     old.home.host.close();
     old.home.shard_conns.clear_epoch();
     serve_until(devices, || Ok(stats().interrupted == u64::from(count)))?;
     devices.publish(count - 1, "unused", 1);
-    let (home, settings, engine) = (new.home.clone(), new.settings.clone(), engine.clone());
+    let home = new.home.clone();
+    let settings = new.settings.clone();
+    let engine = engine.clone();
     let opening = std::thread::spawn(move || lead(&home, settings, engine, 2));
     serve_until(devices, || broker.follow(new).map(|()| broker.home.shard_conns.is_available()))?;
     opening.join().expect("a kernel opens without a panic")?;

@@ -129,7 +129,8 @@ impl<'a> Benchmark<'a> {
             is_over.store(true, Ordering::Relaxed);
             (result, probe.join().expect("the bystander does not panic"))
         });
-        let (result, [qos0, qos1]) = (result?, round_trips?.map(millis));
+        let result = result?;
+        let [qos0, qos1] = round_trips?.map(millis);
         let step = millis(self.server.take_longest_step());
         writeln!(self.out, "| {name} | {result} | {step:.1} | {qos0:.1} / {qos1:.1} |")?;
         Ok(())
@@ -161,7 +162,8 @@ fn publish_and_wait(
     qos: u8,
     receivers: u32,
 ) -> Result<Duration> {
-    let (before, began) = (clients.counts, Instant::now());
+    let before = clients.counts;
+    let began = Instant::now();
     clients.publish(from, topic, qos);
     let expected = (before.received + receivers, before.acknowledged + u32::from(qos));
     clients.wait(|counts| (counts.received, counts.acknowledged) == expected)?;
@@ -221,7 +223,8 @@ fn broadcast_offline(devices: &mut Clients<'_>) -> Result<String> {
     let mut longest = Duration::ZERO;
     for _ in 0..3 {
         idle(devices, Duration::from_millis(500))?;
-        let (before, began) = (devices.counts, Instant::now());
+        let before = devices.counts;
+        let began = Instant::now();
         devices.publish(publisher, BROADCAST, 1);
         devices.connect(false, None)?;
         devices.wait(|counts| {

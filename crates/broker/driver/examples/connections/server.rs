@@ -32,7 +32,8 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(data_dir: &Path, workers: u16) -> Result<Self> {
-        let (engine, settings) = (open_engine(data_dir)?, settings(Node::default()));
+        let engine = open_engine(data_dir)?;
+        let settings = settings(Node::default());
         let (polls, worker_queues) = driver::worker_queues(workers)?;
         let copy = settings.clone();
         let options = Box::new(move || broker_options(&copy));

@@ -110,7 +110,8 @@ fn write_request(request: &WriteRequest) -> String {
     match request {
         WriteRequest::PublishSystem(_) => "publish a system event".to_owned(),
         WriteRequest::Append(append) => {
-            let (to, bytes) = (stream(&append.stream), append.batch.len());
+            let to = stream(&append.stream);
+            let bytes = append.batch.len();
             format!("append to {to} partition {}, {bytes} bytes", append.partition)
         }
         WriteRequest::Records(write) => format!("write {} records", write.records.len()),
@@ -133,8 +134,8 @@ fn read_request(request: &ReadRequest) -> String {
             format!("list an offset of {} partition {partition}", stream(reference))
         }
         ReadRequest::Tail(follow) => {
-            let (reference, from) =
-                (stream(&follow.stream), format!("{:?}", follow.from).to_lowercase());
+            let reference = stream(&follow.stream);
+            let from = format!("{:?}", follow.from).to_lowercase();
             format!("tail {} of {reference} from {from}", follow.filter)
         }
         ReadRequest::CountReceivers(_) => "count the receivers of a subject".to_owned(),

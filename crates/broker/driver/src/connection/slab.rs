@@ -148,7 +148,8 @@ mod tests {
     fn slab_grows_without_moving_a_full_page() {
         let full = std::iter::repeat_with(SlabEntry::default).take(PAGE_SLOTS).collect();
         let mut slab = Slab { pages: vec![full], len: 4_096, ..Slab::default() };
-        let (address, (slot, _)) = (slab.pages[0].as_ptr(), slab.vacant());
+        let address = slab.pages[0].as_ptr();
+        let (slot, _) = slab.vacant();
         let (socket, _) = UnixStream::pair().expect("file descriptors are available");
         let socket = Socket::System(mio::net::TcpStream::from_std(OwnedFd::from(socket).into()));
         slab.insert(Connection::new(socket, None, None, 0));

@@ -30,7 +30,8 @@ pub(crate) struct MemoryLedger {
 
 impl MemoryLedger {
     pub(crate) fn new(default_account: Arc<MemoryAccount>) -> Self {
-        let (accounts, large) = (HashMap::new(), HashMap::new());
+        let accounts = HashMap::new();
+        let large = HashMap::new();
         Self {
             own_account: default_account.clone(),
             default_account,
@@ -144,7 +145,8 @@ impl<C> ConnectionTable<C> {
 
     /// Returns the next connection of this worker that must be closed for its incomplete frame.
     pub(crate) fn next_incomplete_eviction(&mut self) -> Option<ConnId> {
-        let (budget, workers) = (&self.shared.settings.budget, self.shared.loads.workers());
+        let budget = &self.shared.settings.budget;
+        let workers = self.shared.loads.workers();
         let slot = self.memory.incomplete.select(budget, workers, self.now.instant)?;
         Some(self.id(slot))
     }
@@ -157,7 +159,8 @@ impl<C> ConnectionTable<C> {
 
     /// Returns the next connection, of any worker, that must be closed to free memory.
     pub(crate) fn next_eviction(&mut self) -> Option<(ConnId, MemoryLimit)> {
-        let (large, budget) = (&self.shared.large, &self.shared.settings.budget);
+        let large = &self.shared.large;
+        let budget = &self.shared.settings.budget;
         if self.has_grown()
             && let Some(selected) = large.take_selected(self.worker)
         {

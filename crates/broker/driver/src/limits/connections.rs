@@ -35,7 +35,8 @@ impl FromStr for PortLimit {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let (port, connections) = text.split_once('=').ok_or(())?;
-        let (port, connections) = (port.trim().parse(), connections.trim().parse());
+        let port = port.trim().parse();
+        let connections = connections.trim().parse();
         Ok(Self { port: port.map_err(drop)?, connections: connections.map_err(drop)? })
     }
 }

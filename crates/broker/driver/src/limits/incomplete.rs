@@ -90,8 +90,10 @@ mod tests {
 
     #[test]
     fn oldest_frames_are_selected_only_while_they_cause_pressure() {
-        let (budget, start) = (MemoryBudget::new(100_000), Instant::now());
-        let (mut frames, later) = (IncompleteFrames::default(), start + GRACE);
+        let budget = MemoryBudget::new(100_000);
+        let start = Instant::now();
+        let mut frames = IncompleteFrames::default();
+        let later = start + GRACE;
         for slot in 0..4 {
             frames.set(slot, 4000, start);
         }
@@ -107,8 +109,10 @@ mod tests {
 
     #[test]
     fn recent_frames_are_selected_before_publishes_are_rejected() {
-        let (budget, start) = (MemoryBudget::new(100_000), Instant::now());
-        let (mut frames, later) = (IncompleteFrames::default(), start + CRITICAL_GRACE);
+        let budget = MemoryBudget::new(100_000);
+        let start = Instant::now();
+        let mut frames = IncompleteFrames::default();
+        let later = start + CRITICAL_GRACE;
         frames.set(0, 20_000, start);
         budget.set(MemoryClass::Connections, 83_000);
         assert_eq!(frames.select(&budget, 1, later), None);

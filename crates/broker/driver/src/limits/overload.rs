@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn loop_latency_ignores_one_slow_iteration_and_resets_when_idle() {
-        let (mut latency, second) = (LoopLatency::default(), Duration::from_secs(1));
+        let mut latency = LoopLatency::default();
+        let second = Duration::from_secs(1);
         latency.record(second / 2, Duration::ZERO);
         assert_eq!(latency.load(), OverloadLevel::Normal);
         for _ in 0..20 {

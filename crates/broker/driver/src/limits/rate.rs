@@ -71,7 +71,8 @@ impl RateLimiter {
         block(&mut self.reads_at, now, wait);
         self.partial_bytes = self.partial_bytes.saturating_add(bytes);
         if let Some(average) = self.partial_bytes.checked_div(messages) {
-            (self.message_bytes, self.partial_bytes) = (average, 0);
+            self.message_bytes = average;
+            self.partial_bytes = 0;
         }
         self.pace.take_if(|(_, until)| *until <= now);
         if let Some((bucket, _)) = &mut self.pace {
@@ -172,7 +173,8 @@ impl RateLimiters {
         let limiter = self.by_slot.entry(slot).or_default();
         let current = limiter.pace.take().filter(|(_, until)| *until > now);
         let starts = current.is_none();
-        let (per_second, tokens) = (PACED_BYTES_PER_SECOND, PACED_BURST_BYTES);
+        let per_second = PACED_BYTES_PER_SECOND;
+        let tokens = PACED_BURST_BYTES;
         let bucket = current
             .map_or(TokenBucket { per_second, tokens, updated_at: now }, |(bucket, _)| bucket);
         limiter.pace = Some((bucket, now + PACED_FOR));
@@ -289,9 +291,11 @@ mod tests {
 
     #[test]
     fn debt_delays_publishers_and_new_connections_but_no_acknowledgement() {
-        let (node, now) = (SharedRates::default(), Instant::now());
+        let node = SharedRates::default();
+        let now = Instant::now();
         let connect = || limiter(&node, Quota { messages_in: Some(10), ..Quota::default() }, now);
-        let (mut publisher, mut other) = (connect(), connect());
+        let mut publisher = connect();
+        let mut other = connect();
         publisher.received(now, 20, 0);
         other.received(now, 0, 100);
         assert!(other.can_read() && !connect().can_read());
@@ -301,7 +305,8 @@ mod tests {
 
     #[test]
     fn fetched_records_are_charged_after_their_write() {
-        let (quota, now) = (Quota { messages_out: Some(10), ..Quota::default() }, Instant::now());
+        let quota = Quota { messages_out: Some(10), ..Quota::default() };
+        let now = Instant::now();
         let mut limiter = limiter(&SharedRates::default(), quota, now);
         limiter.fetched(30);
         assert!(limiter.can_write());

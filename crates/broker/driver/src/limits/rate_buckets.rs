@@ -185,7 +185,8 @@ impl SharedRates {
         let QuotaBuckets { buckets, unreported, .. } = &mut *lock(&quota);
         for (index, bucket) in buckets.iter_mut().enumerate() {
             if let Some(bucket) = bucket {
-                (bucket.tokens, bucket.updated_at) = (balances[index] - unreported[index], now);
+                bucket.tokens = balances[index] - unreported[index];
+                bucket.updated_at = now;
             }
         }
     }
@@ -204,7 +205,8 @@ mod tests {
 
     #[test]
     fn unused_bucket_is_removed_only_without_a_debt() {
-        let (node, now) = (SharedRates::default(), Instant::now());
+        let node = SharedRates::default();
+        let now = Instant::now();
         buckets(&node, "busy", now).take(now, Rate::MessagesIn, 300.0);
         for number in 0..1_000 {
             buckets(&node, &number.to_string(), now);
@@ -215,9 +217,11 @@ mod tests {
 
     #[test]
     fn three_nodes_share_one_rate() {
-        let (nodes, start) = (<[SharedRates; 3]>::default(), Instant::now());
+        let nodes = <[SharedRates; 3]>::default();
+        let start = Instant::now();
         let cluster = SharedRates::default();
-        let (mut sent, mut resumes_at) = ([0; 3], [start; 3]);
+        let mut sent = [0; 3];
+        let mut resumes_at = [start; 3];
         for ms in 0..60_000 {
             let now = start + Duration::from_millis(ms);
             for (index, node) in nodes.iter().enumerate() {

@@ -343,7 +343,9 @@ impl ProtocolTotals {
             return;
         }
         add(&self.deliveries, deliveries.len());
-        let (mut manual_ack, mut from_streams, mut from_queues) = (0, 0, 0);
+        let mut manual_ack = 0;
+        let mut from_streams = 0;
+        let mut from_queues = 0;
         for delivery in deliveries {
             manual_ack += usize::from(delivery.tag.is_some());
             let is_consumed = delivery.settled && delivery.message.envelope.is_some();

@@ -278,7 +278,8 @@ impl WorkerTracer {
         outcomes: &[ReadOutcome],
         name_of: impl Fn(&StreamRef) -> Option<Bytes>,
     ) {
-        let (mut left, mut spans_left) = (READ_MAX, RECORDS_MAX);
+        let mut left = READ_MAX;
+        let mut spans_left = RECORDS_MAX;
         for ReadOutcome { stream, batches, .. } in outcomes {
             let contexts = batches.iter().flat_map(|batch| sampled(batch, &mut left));
             let contexts: Vec<_> = contexts.take(spans_left).collect();

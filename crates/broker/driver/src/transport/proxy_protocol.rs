@@ -69,7 +69,8 @@ fn read_text(bytes: &[u8]) -> ProxyHeader {
         [_, Ok("TCP4" | "TCP6"), Ok(from), Ok(to), Ok(from_port), Ok(to_port)] => {
             let address =
                 |ip: &str, port: &str| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?));
-            let (remote, local) = (address(from, from_port), address(to, to_port));
+            let remote = address(from, from_port);
+            let local = address(to, to_port);
             remote.zip(local).map(|(remote, local)| Some(SocketAddrs { remote, local }))
         }
         _ => None,
@@ -79,14 +80,16 @@ fn read_text(bytes: &[u8]) -> ProxyHeader {
 
 fn read_binary(bytes: &[u8]) -> ProxyHeader {
     let Some(mut head) = bytes.get(BINARY.len()..BINARY_HEAD) else { return ProxyHeader::Partial };
-    let (command, family) = (head.get_u8(), head.get_u8());
+    let command = head.get_u8();
+    let family = head.get_u8();
     let total = BINARY_HEAD + usize::from(head.get_u16());
     if total > BINARY_MAX || !matches!(command, 0x20 | 0x21) {
         return ProxyHeader::Missing;
     }
     let Some(mut rest) = bytes.get(BINARY_HEAD..total) else { return ProxyHeader::Partial };
     let mut addrs = |address: fn(&mut &[u8]) -> IpAddr| {
-        let (from, to) = (address(&mut rest), address(&mut rest));
+        let from = address(&mut rest);
+        let to = address(&mut rest);
         let remote = SocketAddr::new(from, rest.get_u16());
         Some(SocketAddrs { remote, local: SocketAddr::new(to, rest.get_u16()) })
     };

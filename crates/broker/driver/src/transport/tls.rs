@@ -322,7 +322,8 @@ impl Tls {
         incoming: &mut [u8],
         plaintext: &mut [u8],
     ) -> Result<(usize, usize), Error> {
-        let (mut filled, mut used) = (0, 0);
+        let mut filled = 0;
+        let mut used = 0;
         loop {
             let UnbufferedStatus { mut discard, state } =
                 self.rustls.process_tls_records(&mut incoming[used..]);

@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn large_frame_is_charged_once_and_in_full_until_all_have_written_it() {
-        let (account, mut charges) = (Arc::<MemoryAccount>::default(), FrameCharges::default());
+        let account = Arc::<MemoryAccount>::default();
+        let mut charges = FrameCharges::default();
         let message = Bytes::from(vec![1; 2 * SHARED_BYTES]);
         let [mut first, second] = [(); 2].map(|()| {
             let mut buffer = WriteBuffer::default();

@@ -79,7 +79,8 @@ impl FrameDecoder {
         bytes: &mut [u8],
         pongs: &mut BytesMut,
     ) -> Result<Decoded, ProtocolError> {
-        let (mut at, mut payload) = (0, 0);
+        let mut at = 0;
+        let mut payload = 0;
         while at < bytes.len() && self.closed.is_none() {
             if !self.in_frame {
                 at += self.read_head(&bytes[at..])?;

@@ -24,7 +24,8 @@ impl<R: BrokerApi> Worker<R> {
                 i64::from(connection.connected_at_secs) * 1000
             }
         };
-        let (port, protocol) = (connection.admission.port, usize::from(connection.protocol));
+        let port = connection.admission.port;
+        let protocol = usize::from(connection.protocol);
         let protocol = self.table.shared.settings.protocols.get(protocol);
         let report = ConnectionReport {
             id: self.connection_ids.hash_one(conn),

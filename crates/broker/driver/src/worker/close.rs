@@ -122,7 +122,8 @@ impl<R: BrokerApi> Worker<R> {
             | CloseReason::Gone => None,
         };
         let reason = announced.map_or(reason, CloseReason::Closed);
-        (connection.buffered, connection.session_bytes) = (None, 0);
+        connection.buffered = None;
+        connection.session_bytes = 0;
         if let Some(transport) = &mut connection.transport {
             transport.stage = None;
         }

@@ -77,7 +77,8 @@ impl<R: BrokerApi> Worker<R> {
         #[cfg(feature = "memory-transport")]
         let timeout = self.before_memory_poll(timeout);
         self.table.shared.counters.end_iteration(self.table.worker);
-        let (began, poll_start) = (self.now.instant, Instant::now());
+        let began = self.now.instant;
+        let poll_start = Instant::now();
         match self.poll.poll(events, timeout) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return true,
@@ -130,7 +131,8 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Updates the overload level from the loop latency and the memory pressure.
     fn update_load(&mut self, level: PressureLevel) {
-        let (before, now) = (self.load, self.latency.load());
+        let before = self.load;
+        let now = self.latency.load();
         self.table.is_overloaded =
             now >= OverloadLevel::Transient || level >= PressureLevel::RejectPublishes;
         if before == now {
@@ -214,7 +216,8 @@ impl<R: BrokerApi> Worker<R> {
         }
         let Some(acceptor) = &mut self.acceptor else { return };
         let mut own = Vec::new();
-        let (table, instant) = (&mut self.table, self.now.instant);
+        let table = &mut self.table;
+        let instant = self.now.instant;
         acceptor.accept(instant, |stream, info, worker| {
             let stream = Socket::System(stream);
             let Some(info) = table.shared.admit(info) else { return };
@@ -288,7 +291,8 @@ impl<R: BrokerApi> Worker<R> {
         };
         if !waits {
             let info = ListenerInfo { encrypted: connection.is_encrypted(), ..info };
-            let (port, first) = (addrs.local.port(), connection.first_stream_prefix());
+            let port = addrs.local.port();
+            let first = connection.first_stream_prefix();
             connection.session = match connection.outgoing() {
                 Some(outgoing) => self.new_outgoing_session(conn, outgoing, protocol, addrs),
                 None => self.new_session(conn, info, addrs, port, first),

@@ -113,7 +113,8 @@ impl<R: BrokerApi> Worker<R> {
     /// Starts TLS if the client's first byte begins a handshake. Returns `false` until that byte
     /// has arrived.
     fn detect_tls(&mut self, slot: u32) -> Result<bool, CloseReason> {
-        let (shared, now) = (self.table.shared.clone(), self.now.instant);
+        let shared = self.table.shared.clone();
+        let now = self.now.instant;
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         if !connection.readable {
             return Ok(false);
@@ -142,7 +143,8 @@ impl<R: BrokerApi> Worker<R> {
         if let Some(stage) =
             connection.transport.as_mut().and_then(|transport| transport.stage.as_mut())
         {
-            (stage.detects_tls, stage.listener.encrypted) = (false, config.is_some());
+            stage.detects_tls = false;
+            stage.listener.encrypted = config.is_some();
         }
         self.start_session(slot)?;
         Ok(true)
@@ -314,7 +316,8 @@ impl<R: BrokerApi> Worker<R> {
             shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }
-        let (encrypted, node) = (info.encrypted, Arc::clone(&settings.node.get()));
+        let encrypted = info.encrypted;
+        let node = Arc::clone(&settings.node.get());
         let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
         Some(match first {
             Some(first) => handler.open_stream(self.now, peer, first),

@@ -163,7 +163,8 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Handles an expired deadline: that of a stalled write, or that of the session.
     fn on_timeout(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
-        let (now, limit) = (self.now.instant, self.table.shared.settings.stalled_max);
+        let now = self.now.instant;
+        let limit = self.table.shared.settings.stalled_max;
         let is_due =
             |output: &WriteBuffer| output.stalled_since.is_some_and(|since| since + limit <= now);
         let is_throttled = self.table.rate_limiters.is_write_throttled(slot);
@@ -342,7 +343,8 @@ impl<R: BrokerApi> Worker<R> {
         let mut before = 0;
         for entry in inbox.events.drain(..) {
             let (first, others) = rest.split_at(entry.after - before);
-            (rest, before) = (others, entry.after);
+            rest = others;
+            before = entry.after;
             self.feed_deliveries(slot, first, batch, out)?;
             match entry.event {
                 InboxEvent::Published(replies) => self.feed_published(slot, &replies, out)?,
@@ -522,7 +524,8 @@ impl<R: BrokerApi> Worker<R> {
             // The connection may also be blocked by its outbound rate limit.
             output.get_or_insert_default();
         }
-        let (socket, blocked) = (&mut connection.socket, connection.blocked);
+        let socket = &mut connection.socket;
+        let blocked = connection.blocked;
         let outcome = match &mut connection.tls {
             None => write(socket, blocked, &mut ready, buffer, &mut output),
             Some(tls) => {

@@ -69,7 +69,8 @@ impl<R: BrokerApi> Worker<R> {
 
     #[cold]
     fn announce_brokers(&mut self, changes: usize) {
-        let (table, state) = (&mut self.table, &mut self.announcement);
+        let table = &mut self.table;
+        let state = &mut self.announcement;
         if std::mem::replace(&mut state.changes, changes) != changes {
             state.connections = table.slab.slots().into_iter().map(|slot| table.id(slot)).collect();
         }

@@ -27,7 +27,8 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Reports the end of an iteration, and returns the poll timeout in place of `timeout`.
     pub(super) fn before_memory_poll(&self, timeout: Option<Duration>) -> Option<Duration> {
-        let (polls, worker) = (&self.table.shared.memory_polls, self.table.worker);
+        let polls = &self.table.shared.memory_polls;
+        let worker = self.table.worker;
         if let Some(observer) = polls.observer.get() {
             observer(worker);
         }

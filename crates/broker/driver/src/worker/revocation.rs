@@ -46,7 +46,8 @@ impl<R: BrokerApi> Worker<R> {
     /// Starts or continues a scan. No connection may be in processing.
     #[cold]
     pub(super) fn close_revoked(&mut self) {
-        let (scan, provider) = (&mut self.revocation, self.table.shared.settings.tls.as_ref());
+        let scan = &mut self.revocation;
+        let provider = self.table.shared.settings.tls.as_ref();
         let Some(version) = provider.and_then(|provider| provider.revocation_version()) else {
             scan.due = None;
             return;

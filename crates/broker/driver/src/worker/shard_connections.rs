@@ -178,7 +178,8 @@ impl WorkerShardConnections {
     }
 
     fn report(&mut self, unix_ms: i64, worker: u16, router: &ShardRouter) {
-        let (of_router, routing) = (router.stats(), router.routing_stats());
+        let of_router = router.stats();
+        let routing = router.routing_stats();
         let dropped = of_router.failover.dropped_messages - self.logged_drops;
         if dropped > 0 && self.log.admit(unix_ms).is_some() {
             self.logged_drops += dropped;
@@ -254,7 +255,8 @@ impl<R: BrokerApi> Worker<R> {
         message: WorkerMessage<R::Completion>,
     ) -> Option<WorkerMessage<R::Completion>> {
         let Some(router) = self.broker.router() else { return Some(message) };
-        let (now, table) = (self.now, &mut self.table);
+        let now = self.now;
+        let table = &mut self.table;
         match message {
             WorkerMessage::Deliver(conn, delivery) => {
                 router.forward(now, ShardId::META, conn, Output::Delivery(delivery), table);
@@ -329,7 +331,9 @@ impl<R: BrokerApi> Worker<R> {
                 return router.add_shard(shard, *dispatcher);
             }
             ShardConnectionCommand::Proxy(conn, command) => {
-                let (now, owner, table) = (self.now, (shard, conn), &mut self.table);
+                let now = self.now;
+                let owner = (shard, conn);
+                let table = &mut self.table;
                 return match command {
                     ProxyCommand::Open(login) => router.open_proxy(now, owner, login, table),
                     ProxyCommand::Request(id, request) => {
@@ -396,7 +400,8 @@ impl<R: BrokerApi> Worker<R> {
             else {
                 return;
             };
-            let (is_available, now) = (router.is_available(), self.now.instant);
+            let is_available = router.is_available();
+            let now = self.now.instant;
             match shard_conns.waiting.pop_front_if(|(until, _)| is_available || *until <= now) {
                 Some((_, (socket, info, bridged))) if is_available => {
                     self.adopt(socket, info, bridged);

@@ -16,7 +16,8 @@ impl<R: BrokerApi> Worker<R> {
         slot: u32,
         requests: &mut [(Option<RequestId>, Request)],
     ) {
-        let (conn, protocol) = (self.id(slot), self.protocol_of(slot));
+        let conn = self.id(slot);
+        let protocol = self.protocol_of(slot);
         let Some(tracing) = &mut self.tracing else { return };
         for (token, request) in requests {
             tracing.request(conn, protocol, *token, request);
@@ -24,7 +25,8 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     pub(super) fn otel_inbox(&mut self, slot: u32, inbox: &Inbox) {
-        let (conn, protocol) = (self.id(slot), self.protocol_of(slot));
+        let conn = self.id(slot);
+        let protocol = self.protocol_of(slot);
         let Some(tracing) = &mut self.tracing else { return };
         inbox.for_each_reply(|token, reply| {
             tracing.reply(conn, token, reply);

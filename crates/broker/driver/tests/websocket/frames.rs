@@ -22,8 +22,11 @@ type DecodeResult = (Vec<u8>, Vec<u8>, Option<u16>);
 
 /// Decodes the bytes in chunks of these sizes.
 fn read(bytes: &[u8], sizes: &[usize]) -> Result<DecodeResult, u16> {
-    let (mut decoder, mut pongs, mut all) = (FrameDecoder::default(), BytesMut::new(), Vec::new());
-    let (mut rest, mut sizes) = (bytes.to_vec(), sizes.iter().cycle());
+    let mut decoder = FrameDecoder::default();
+    let mut pongs = BytesMut::new();
+    let mut all = Vec::new();
+    let mut rest = bytes.to_vec();
+    let mut sizes = sizes.iter().cycle();
     let mut closed = None;
     while !rest.is_empty() {
         let size = rest.len().min(*sizes.next().unwrap());
@@ -45,7 +48,9 @@ proptest! {
         sizes in prop::collection::vec(1..700_usize, 1..20),
         mask: [u8; 4],
     ) {
-        let (mut sent, mut payloads, mut pongs) = (Vec::new(), Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut payloads = Vec::new();
+        let mut pongs = Vec::new();
         for (number, message) in messages.iter().enumerate() {
             for (index, size) in message.iter().enumerate() {
                 let payload: Vec<u8> = (0..*size).map(|i| (i + number) as u8).collect();

@@ -99,8 +99,8 @@ impl Leader {
     ) -> Result<(), ShardConnectionError> {
         let connections = &mut self.connections;
         let Some(shard_conn) = connections.shard_conns.get_mut(&id) else { return Ok(()) };
-        let (cost, known) =
-            (request_cost(body.len()), shard_conn.connections.get(&target).copied());
+        let cost = request_cost(body.len());
+        let known = shard_conn.connections.get(&target).copied();
         let frame = decode(body);
         if matches!(frame, Ok(ToLeader::Request(..)) | Err(_)) {
             shard_conn.owed += cost;
@@ -148,7 +148,8 @@ impl Leader {
 
     /// Reserves an id whose slot the brokers do not use.
     fn reserve(&self, host: &mut dyn Host) -> ConnId {
-        let (mut conn, mut taken) = (host.reserve(), Vec::new());
+        let mut conn = host.reserve();
+        let mut taken = Vec::new();
         while self.connections.slots.is_taken(conn) {
             taken.push(std::mem::replace(&mut conn, host.reserve()));
         }
@@ -185,7 +186,8 @@ impl Leader {
         };
         self.remote_count += 1;
         shard_conn.connections.insert(target, conn);
-        let (node, tenant) = (&shard_conn.transport.peer, tenants.tenant_of(conn));
+        let node = &shard_conn.transport.peer;
+        let tenant = tenants.tenant_of(conn);
         host.observe(conn, Activity::Connected { node, client, tenant });
         let limits = tenants.rate_limits(conn);
         if !limits.is_empty() {

@@ -240,7 +240,8 @@ impl ResumableConnection {
         let bytes = recovery.memory();
         self.saved_bytes += bytes;
         self.last_number += 1;
-        let (number, is_prompt) = (self.last_number, is_answered_promptly(&request));
+        let number = self.last_number;
+        let is_prompt = is_answered_promptly(&request);
         self.sent.push_back(SentRequest { number, id, recovery, is_prompt, bytes });
         (Some(RequestId(number)), request)
     }
@@ -614,7 +615,9 @@ impl ResumableConnection {
             return None;
         }
         let Some(HeldRequest { id, request, bytes, .. }) = self.held.pop_front() else {
-            (self.phase, self.deadline, self.held) = (Phase::Active, None, VecDeque::new());
+            self.phase = Phase::Active;
+            self.deadline = None;
+            self.held = VecDeque::new();
             return None;
         };
         self.queued_bytes -= bytes;
@@ -684,7 +687,8 @@ impl ResumableConnection {
 
     /// Gives the connection up. Returns the number of lost messages that their sender will not repeat.
     pub(super) fn fail(&mut self) -> usize {
-        (self.phase, self.deadline) = (Phase::Failed, None);
+        self.phase = Phase::Failed;
+        self.deadline = None;
         let in_flight = self.last_messages_in_flight();
         self.forget_sent();
         let held = self.take_held().filter(|request| is_unconfirmed(request, &self.client.routing));

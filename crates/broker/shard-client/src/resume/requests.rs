@@ -62,7 +62,9 @@ impl Recovery {
                 keep,
                 handover: _,
             })) => {
-                let (expiry, discard_will, keep) = (*expiry, *discard_will, keep.clone());
+                let expiry = *expiry;
+                let discard_will = *discard_will;
+                let keep = keep.clone();
                 let detach = DetachSession { expiry, discard_will, keep, handover: None };
                 repeat(Request::Session(SessionRequest::Detach(detach)))
             }

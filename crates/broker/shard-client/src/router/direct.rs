@@ -163,7 +163,8 @@ impl ShardRouter {
         id: ShardConnectionId,
         error: ShardConnectionError,
     ) {
-        let (outgoing, incoming) = (self.routes_to(Peer::Remote(id)), self.routes_from(id));
+        let outgoing = self.routes_to(Peer::Remote(id));
+        let incoming = self.routes_from(id);
         let closed = self.direct.shard_conns.close(id, error, outgoing.len() + incoming.len());
         self.direct.closed.extend(closed);
         outgoing.into_iter().for_each(|number| self.stop_route(cx, number));

@@ -97,7 +97,8 @@ impl ShardRouter {
         read: Read,
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
-        let (tenant, home) = (connection.tenant(), connection.home());
+        let tenant = connection.tenant();
+        let home = connection.home();
         let shard_of = |item: &ReadItem| {
             let placed = self.placements.find(tenant, (&item.stream).into());
             placed.and_then(|placed| placed.shard(item.partition)).unwrap_or(home)
@@ -196,11 +197,12 @@ impl ShardRouter {
         reply: Reply,
     ) {
         let Some(gather) = self.gather(conn, number) else { return };
-        let (is_unanswered, has_moved) =
-            (split::is_unanswered(&reply), matches!(reply, Reply::Moved(..)));
+        let is_unanswered = split::is_unanswered(&reply);
+        let has_moved = matches!(reply, Reply::Moved(..));
         gather.parts[index].1 = Some(reply);
         gather.missing -= 1;
-        let (is_complete, now) = (gather.missing == 0, cx.now.instant);
+        let is_complete = gather.missing == 0;
+        let now = cx.now.instant;
         match &gather.merge {
             // The client asks again for the partitions of a failed shard, after the others' poll.
             Merge::Read(..) if !is_complete && (has_moved || !is_unanswered) => {
@@ -368,7 +370,8 @@ impl ShardRouter {
         detail: &StreamDetail,
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
-        let (tenant, home) = (connection.tenant(), connection.home());
+        let tenant = connection.tenant();
+        let home = connection.home();
         let (merge, parts) = if *detail == StreamDetail::Usage {
             let mut shards = self.placements.shards_of(tenant);
             shards.retain(|shard| *shard != home);

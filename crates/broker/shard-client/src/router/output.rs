@@ -186,8 +186,8 @@ impl ShardRouter {
 
     fn on_notice(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, notice: Notice) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        let (is_home, is_proxy) =
-            (shard == connection.home(), connection.kind == ConnectionKind::Proxy);
+        let is_home = shard == connection.home();
+        let is_proxy = connection.kind == ConnectionKind::Proxy;
         let is_passed = match notice {
             Notice::BrokerClosed => return self.on_lost(cx, shard, conn, true),
             Notice::Interrupted => return self.on_interrupted(cx, shard, conn),
@@ -246,7 +246,8 @@ impl ShardRouter {
             return;
         }
         let has_moved = connection.login.as_ref().is_some_and(|old| old.tenant != login.tenant);
-        (connection.login, connection.unidentified) = (Some(login), None);
+        connection.login = Some(login);
+        connection.unidentified = None;
         connection.hold.take_if(|hold| *hold == HoldReason::Login);
         connection.attachments.iter_mut().for_each(|attachment| attachment.is_marked = false);
         let entry = connection.entry;
@@ -306,7 +307,8 @@ impl ShardRouter {
         if !connection.is_attached(shard) {
             return;
         }
-        let (is_home, routing) = (shard == connection.home(), connection.routing);
+        let is_home = shard == connection.home();
+        let routing = connection.routing;
         let is_logged_in = connection.login.as_ref().is_some_and(|login| !login.must_authenticate);
         let is_lost_login =
             |pending: &PendingRequest| pending.shard == shard && pending.is_essential && !is_home;

@@ -195,7 +195,9 @@ impl ShardPaths {
     ) -> R {
         let Self { worker, paths, events, owners, delayed } = self;
         let ShardPath { shard, gateway, .. } = &mut paths[at];
-        let (worker, shard, host) = (*worker, *shard, &mut *cx.host);
+        let worker = *worker;
+        let shard = *shard;
+        let host = &mut *cx.host;
         call(gateway, &mut ShardHost { worker, shard, events, owners, delayed, host })
     }
 

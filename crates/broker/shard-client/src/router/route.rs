@@ -93,7 +93,8 @@ impl ShardRouter {
     fn find_route(&self, conn: ConnId, request: &Request) -> Option<Route> {
         let connection = self.connections.get(conn)?;
         let destination = request.destination(connection.routing.publishes_directly);
-        let (home, tenant) = (connection.home(), connection.tenant());
+        let home = connection.home();
+        let tenant = connection.tenant();
         // The home must learn the publisher of a message, to keep it from its own subscriptions.
         let passes_home = connection.has_no_local
             && connection.kind != ConnectionKind::Proxy

@@ -113,7 +113,8 @@ impl ShardRouter {
         // A request that has moved needs an id, so that its hops are counted.
         let id = (hops > 0 || !matches!(waiter, Waiter::None)).then(|| {
             self.last_id += 1;
-            let (id, is_query) = (self.last_id, is_query(&request));
+            let id = self.last_id;
+            let is_query = is_query(&request);
             // The gateway of the home repeats requests itself. A client that does not publish
             // directly follows the leaders of its partitions, so it must hear of the failure.
             let has_session = is_essential && connection.session.is_some();
@@ -183,7 +184,8 @@ impl ShardRouter {
         connection.awaits_home &= !is_home;
         let has_subscriptions = (is_home && connection.kind != ConnectionKind::Proxy)
             || connection.mirrors.contains(&shard);
-        let (now, is_paused) = (cx.now, connection.is_paused);
+        let now = cx.now;
+        let is_paused = connection.is_paused;
         self.adopt(cx, shard, conn);
         if is_paused {
             self.paths.call(cx, shard, |gateway, host| gateway.set_paused(now, conn, true, host));
@@ -230,7 +232,8 @@ impl ShardRouter {
             && !matches!(waiter, Waiter::None)
         {
             self.last_id += 1;
-            let (id, hops) = (self.last_id, HOPS_MAX);
+            let id = self.last_id;
+            let hops = HOPS_MAX;
             let pending = PendingRequest {
                 id,
                 shard,
@@ -461,13 +464,15 @@ impl ShardRouter {
 
     /// Fails the requests that have waited too long for an unavailable shard.
     fn expire_path(&mut self, cx: &mut Context<'_>, at: usize) {
-        let (now, path) = (cx.now.instant, self.paths.at(at));
+        let now = cx.now.instant;
+        let path = self.paths.at(at);
         if path.expire_at.is_some_and(|at| now < at) {
             return;
         }
         path.expire_at = Some(now + EXPIRE_INTERVAL);
         path.detached.retain(|conn| self.connections.get(*conn).is_some());
-        let (shard, down_since) = (path.shard, path.down_since.unwrap_or(now));
+        let shard = path.shard;
+        let down_since = path.down_since.unwrap_or(now);
         for mut waiting in std::mem::take(&mut path.waiting) {
             let conn = waiting.conn;
             let until = match waiting.outgoing.is_essential {
@@ -532,7 +537,8 @@ impl ShardRouter {
                 connection.entry = ShardId::DEFAULT_HOME;
                 connection.attachments.push(Attachment::new(connection.entry, false));
             }
-            let (entry, has_login) = (connection.entry, connection.login.is_some());
+            let entry = connection.entry;
+            let has_login = connection.login.is_some();
             self.end_wait(cx, conn, &mut outgoing);
             match has_login {
                 true => self.route(cx, conn, outgoing),

@@ -146,8 +146,8 @@ impl Connection {
         if shard == self.home() {
             return self.routing.publishes_directly.then_some(ShardRequest::PublishDirectly);
         }
-        let (client, user) =
-            (self.session.as_ref()?.name.clone(), self.login.as_ref()?.unverified_user.clone());
+        let client = self.session.as_ref()?.name.clone();
+        let user = self.login.as_ref()?.unverified_user.clone();
         Some(ShardRequest::IdentifyPublisher { client, user })
     }
 
@@ -177,11 +177,12 @@ impl ShardRouter {
         outgoing: OutgoingRequest,
     ) -> Option<OutgoingRequest> {
         let connection = self.connections.get_mut(conn)?;
-        let (home, tenant) = (connection.home(), connection.tenant());
+        let home = connection.home();
+        let tenant = connection.tenant();
         let Some(session) = connection.session.as_deref_mut() else {
             if let Request::Session(SessionRequest::Attach(attach)) = &outgoing.request {
-                let (name, hash) =
-                    (Bytes::copy_from_slice(&attach.name), partition_hash(&attach.name));
+                let name = Bytes::copy_from_slice(&attach.name);
+                let hash = partition_hash(&attach.name);
                 let session = SessionPublisher { name, hash, ..SessionPublisher::default() };
                 self.state_bytes += connection.session.insert(Box::new(session)).memory();
             }
@@ -303,7 +304,8 @@ impl ShardRouter {
         reply: &Reply,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        let (home, now) = (connection.home(), cx.now.instant);
+        let home = connection.home();
+        let now = cx.now.instant;
         let Some(session) = connection.session.as_deref_mut() else { return };
         match (session.awaited.take(), matches!(reply, Reply::Done)) {
             (None, _) => return,

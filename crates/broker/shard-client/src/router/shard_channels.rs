@@ -57,7 +57,8 @@ impl ShardRouter {
         if path.watcher.is_some() || path.retry_at.is_some() {
             return;
         }
-        let (shard, conn) = (path.shard, cx.host.reserve());
+        let shard = path.shard;
+        let conn = cx.host.reserve();
         if !path.gateway.connect(cx.now, conn, internal_client()) {
             path.retry_at = Some(cx.now.instant + RECONNECT_DELAY);
             return cx.host.release(conn);
@@ -112,7 +113,8 @@ impl ShardRouter {
     }
 
     fn open_shard_channel(&mut self, cx: &mut Context<'_>, at: usize, epoch: u64) {
-        let (ShardChannel { from, to, .. }, conn) = (&self.shard_channels[at], cx.host.reserve());
+        let ShardChannel { from, to, .. } = &self.shard_channels[at];
+        let conn = cx.host.reserve();
         let ends = [(*to, *from, false), (*from, *to, true)];
         self.shard_channels[at].state = ShardChannelState::Open(conn);
         // The initiator sends at once, so the other end opens first.
@@ -126,8 +128,8 @@ impl ShardRouter {
     }
 
     fn close_shard_channel(&mut self, cx: &mut Context<'_>, at: usize) {
-        let (shard_channel, until) =
-            (&mut self.shard_channels[at], cx.now.instant + RECONNECT_DELAY);
+        let shard_channel = &mut self.shard_channels[at];
+        let until = cx.now.instant + RECONNECT_DELAY;
         if let ShardChannelState::Open(conn) =
             std::mem::replace(&mut shard_channel.state, ShardChannelState::Closed(until))
         {
@@ -182,7 +184,8 @@ impl ShardRouter {
         if is_end(&event) {
             let at = cx.now.instant + RECONNECT_DELAY;
             if let Some(path) = self.paths.get_mut(shard) {
-                (path.watcher, path.retry_at) = (None, Some(at));
+                path.watcher = None;
+                path.retry_at = Some(at);
             }
             self.paths.disconnect(cx, shard, conn);
             cx.host.release(conn);

@@ -66,7 +66,8 @@ impl ShardRouter {
         subscribe: Subscribe,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        let (home, number) = (connection.home(), subscribe.number);
+        let home = connection.home();
+        let number = subscribe.number;
         if !connection.routing.receives_consumer_output || subscribe.durable {
             let outgoing =
                 OutgoingRequest::new(id, Request::Session(SessionRequest::Subscribe(subscribe)));
@@ -100,7 +101,8 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.has_no_local = true;
-        let (home, mut waiter) = (connection.home(), id.map_or(Waiter::None, Waiter::Session));
+        let home = connection.home();
+        let mut waiter = id.map_or(Waiter::None, Waiter::Session);
         if let LeafLinkRequest::Subscribe(subscribe) = &*request {
             waiter = Waiter::Subscribe(id, subscribe.number);
             self.record(cx, conn, of_leaf_link(subscribe));
@@ -118,7 +120,8 @@ impl ShardRouter {
                 Request::Session(SessionRequest::Subscribe(copy_subscription(&subscribe)));
             self.paths.request(cx, shard, conn, None, request);
         }
-        let (number, filter) = (subscribe.number, subscribe.filter.clone());
+        let number = subscribe.number;
+        let filter = subscribe.filter.clone();
         let shards = self.placements.push_subjects.shards_for(connection.tenant(), &filter);
         self.state_bytes += memory(&subscribe);
         if let Some(replaced) = connection.subscriptions.insert(number, Box::new(subscribe)) {

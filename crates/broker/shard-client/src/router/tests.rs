@@ -49,8 +49,10 @@ impl Fixture {
         let dispatcher = |id| BrokerHost::new(Arc::new(NoEvents), 1, ShardId(id)).dispatcher(0);
         let mut router = ShardRouter::new(0, dispatcher(0), Arc::default());
         (1..SHARDS).for_each(|id| router.add_shard(ShardId(id), dispatcher(id)));
-        let (mut worker, now) = (Worker::default(), Now { instant: Instant::now(), unix_ms: 0 });
-        let (conn, shard_conns) = (worker.new_id(), vec![ShardConnectionId(0); SHARDS.into()]);
+        let mut worker = Worker::default();
+        let now = Now { instant: Instant::now(), unix_ms: 0 };
+        let conn = worker.new_id();
+        let shard_conns = vec![ShardConnectionId(0); SHARDS.into()];
         let mut this =
             Self { router, worker, now, shard_conns, watcher: Target::SHARD_CONNECTION, conn };
         (0..SHARDS).for_each(|shard| this.shard_conn(shard));
@@ -133,7 +135,9 @@ impl Fixture {
         let shard_conn = self.shard_conns[usize::from(shard)];
         let bytes = self.router.output(shard_conn).to_vec();
         self.router.consume(shard_conn, bytes.len());
-        let (mut reader, mut input, mut sent) = (FrameReader::default(), &bytes[..], Vec::new());
+        let mut reader = FrameReader::default();
+        let mut input = &bytes[..];
+        let mut sent = Vec::new();
         while let Some((target, body)) = reader.next(&mut input).unwrap() {
             if target == Target::of(self.conn)
                 && let ToLeader::Request(id, request) = decode(body).unwrap()
@@ -166,7 +170,8 @@ fn stream() -> StreamRef {
 }
 
 fn append(partition: u32, bytes: usize) -> Request {
-    let (batch, ack_level) = (vec![0; bytes].into(), AckLevel::Stored);
+    let batch = vec![0; bytes].into();
+    let ack_level = AckLevel::Stored;
     Request::Write(WriteRequest::Append(Append {
         stream: stream(),
         partition,
@@ -206,7 +211,8 @@ fn read(max_bytes: usize) -> Request {
 
 fn outcome(partition: u32, sizes: &[usize]) -> Reply {
     let batches = sizes.iter().map(|size| vec![0; *size].into()).collect();
-    let (stream, error) = (stream(), None);
+    let stream = stream();
+    let error = None;
     Reply::Read(vec![ReadOutcome {
         stream,
         partition,
@@ -228,7 +234,8 @@ fn at(partition: u32, offset: u64) -> PartitionOffset {
 }
 
 fn tail() -> Request {
-    let (filter, from) = (Filter::nats(b"a").unwrap(), vec![at(0, 5), at(1, 6)]);
+    let filter = Filter::nats(b"a").unwrap();
+    let from = vec![at(0, 5), at(1, 6)];
     Request::Read(ReadRequest::Tail(Tail {
         number: 3,
         stream: stream(),
@@ -371,7 +378,8 @@ fn long_poll_ends_on_all_shards_when_one_has_records() {
     let mut fixture = Fixture::new();
     fixture.place(&[1, 2]);
     fixture.request(Some(1), read(100));
-    let ((first, _), (second, _)) = (fixture.only(1), fixture.only(2));
+    let (first, _) = fixture.only(1);
+    let (second, _) = fixture.only(2);
     fixture.reply(2, second, outcome(1, &[10]));
     let (_, end) = fixture.only(1);
     assert!(
@@ -390,7 +398,8 @@ fn merged_read_exceeds_its_limit_only_with_the_first_batch() {
     let mut fixture = Fixture::new();
     fixture.place(&[1, 2]);
     fixture.request(Some(1), read(100));
-    let ((first, _), (second, _)) = (fixture.only(1), fixture.only(2));
+    let (first, _) = fixture.only(1);
+    let (second, _) = fixture.only(2);
     fixture.reply(1, first, outcome(0, &[150]));
     fixture.reply(2, second, outcome(1, &[150]));
     let [(1, Reply::Read(outcomes))] = &fixture.replies()[..] else { panic!("no reply") };
@@ -416,7 +425,8 @@ fn tail_keeps_the_offsets_of_an_idle_shard() {
     let mut fixture = Fixture::new();
     fixture.place(&[1, 2]);
     fixture.request(Some(1), tail());
-    let ((first, _), (second, _)) = (fixture.only(1), fixture.only(2));
+    let (first, _) = fixture.only(1);
+    let (second, _) = fixture.only(2);
     let batch = TailBatch { number: 3, messages: Vec::new(), next_offsets: vec![at(1, 8)] };
     fixture.reply(2, second, Reply::TailBatch(batch));
     fixture.advance(5);
@@ -462,7 +472,8 @@ fn loss_of_a_data_shard_leaves_the_connection_open() {
 fn publish_with_id(value: &'static str) -> Request {
     let Request::Publish(publish) = publish(value) else { panic!("not a publish") };
     let write = StreamWrite { message_id: Some(value.into()), ..StreamWrite::default() };
-    let (stream_write, ack_level) = (Some(Box::new(write)), AckLevel::Captured);
+    let stream_write = Some(Box::new(write));
+    let ack_level = AckLevel::Captured;
     Request::Publish(Publish { extras: BoxedExtras::of_write(stream_write), ack_level, ..publish })
 }
 

@@ -35,7 +35,9 @@ impl Cluster {
 
     /// Connects a client of the broker node with a durable session that is subscribed to `a`.
     fn durable(&mut self) -> ConnId {
-        let (conn, name, expiry) = (self.resumable(), "client".into(), Expiry::Never);
+        let conn = self.resumable();
+        let name = "client".into();
+        let expiry = Expiry::Never;
         let attach =
             AttachSession { name, clean: false, expiry, window: 9, will: None, claim: None };
         self.broker.request(
@@ -223,7 +225,8 @@ fn leader_without_a_quorum_publishes_no_will_of_an_ended_shard_conn() {
 #[test]
 fn live_messages_in_flight_on_an_ended_shard_conn_are_counted_at_both_ends() {
     let mut cluster = Cluster::new();
-    let (conn, publisher) = (cluster.resumable(), cluster.leader.connect(cluster.now, 1));
+    let conn = cluster.resumable();
+    let publisher = cluster.leader.connect(cluster.now, 1);
     cluster.broker.request(cluster.now, conn, None, subscribe());
     cluster.broker.request(cluster.now, conn, None, publish("a", 1));
     cluster.advance(100);
@@ -289,8 +292,8 @@ fn connection_that_closes_during_a_handover_sends_its_messages_to_the_next_leade
 #[test]
 fn leader_keeps_a_connection_that_closes_during_its_handover_until_the_epoch_ends() {
     let mut cluster = Cluster::new();
-    let (conn, client) =
-        (cluster.leader.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+    let conn = cluster.leader.worker.new_id();
+    let client = Client::new(([10, 0, 0, 1], 5).into(), 1);
     assert!(cluster.leader.gateway.connect_resumable(cluster.now, conn, client.clone()));
     cluster.hand_over(HandoverStep::HoldRequests);
     let Cluster { leader, now, .. } = &mut cluster;
@@ -337,8 +340,8 @@ fn connection_that_needs_a_handover_survives_only_a_complete_one() {
         [(&[HoldRequests][..], "BrokerClosed"), (&[HoldRequests, Finish][..], "Interrupted")]
     {
         let mut cluster = Cluster::new();
-        let (conn, mut client) =
-            (cluster.broker.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+        let conn = cluster.broker.worker.new_id();
+        let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
         client.routing.needs_handover = true;
         assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
         steps.iter().for_each(|step| assert_eq!(cluster.hand_over(*step), Some(*step)));
@@ -349,8 +352,8 @@ fn connection_that_needs_a_handover_survives_only_a_complete_one() {
 
 /// Returns a connection that needs a handover, after the last step of one.
 fn handed_over(cluster: &mut Cluster) -> ConnId {
-    let (conn, mut client) =
-        (cluster.broker.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+    let conn = cluster.broker.worker.new_id();
+    let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
     client.routing.needs_handover = true;
     assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
     cluster.hand_over(HandoverStep::HoldRequests);
@@ -390,8 +393,8 @@ fn persistent_message_without_a_confirm_is_counted_when_its_connection_has_faile
 fn connection_closes_when_a_transient_message_is_requeued_too_late_for_its_leader() {
     for is_held in [true, false] {
         let mut cluster = Cluster::new();
-        let (conn, mut client) =
-            (cluster.broker.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+        let conn = cluster.broker.worker.new_id();
+        let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
         client.routing.needs_handover = true;
         assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
         cluster.hand_over(HandoverStep::HoldRequests);

@@ -75,7 +75,8 @@ impl Executor {
             }
             assert!(!self.timers.is_empty(), "no task can make progress");
             if let Some(((deadline, _), waker)) = self.timers.pop_first() {
-                (self.now, self.polls_at_instant) = (deadline, 0);
+                self.now = deadline;
+                self.polls_at_instant = 0;
                 waker.wake();
             }
         }

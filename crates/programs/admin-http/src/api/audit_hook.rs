@@ -72,8 +72,10 @@ pub(super) async fn observe(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let (slot, began_ms) = (CallerSlot::default(), service::now_ms());
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let slot = CallerSlot::default();
+    let began_ms = service::now_ms();
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let peer = request.extensions().get::<ConnectInfo<Peer>>();
     let address = peer.map(|peer| peer.address.ip().to_canonical());
     request.extensions_mut().insert(slot.clone());

@@ -148,11 +148,13 @@ pub(super) async fn authorize_read(
     parts: &Parts,
     area: &str,
 ) -> ApiResult<()> {
-    let (client, services) = (client(front, parts)?, &front.services);
+    let client = client(front, parts)?;
+    let services = &front.services;
     if client.has_cluster_secret || !needs_credentials(services, parts) {
         return Ok(());
     }
-    let (request, key) = (question(client, parts, area, None), approval_key(parts, area));
+    let request = question(client, parts, area, None);
+    let key = approval_key(parts, area);
     let approvals = &front.approvals;
     let keys =
         key.zip(key.and_then(|key| approvals.throttle_keys(parts, key, client.address.ip())));
@@ -204,7 +206,8 @@ fn question(client: HttpClient, parts: &Parts, area: &str, change: Option<String
     let headers = parts.headers.iter().map(|(name, value)| {
         (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
     });
-    let (method, area) = (parts.method.as_str().to_owned(), area.to_owned());
+    let method = parts.method.as_str().to_owned();
+    let area = area.to_owned();
     AdminRequest::Authorize(Authorize { client, method, headers: headers.collect(), area, change })
 }
 

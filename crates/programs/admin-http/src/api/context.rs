@@ -432,7 +432,8 @@ impl ApiContext {
     /// Returns `true` unless all grants of the caller come from its built-in user. A local
     /// credential would not have the others, so it could escape a deny, also a later one.
     pub(super) fn has_external_grants(&self) -> bool {
-        let (identity, policy) = (&self.identity, self.broker().policy());
+        let identity = &self.identity;
+        let policy = self.broker().policy();
         let is_own =
             |role| policy.user(&identity.user).is_some_and(|user| user.roles.contains(role));
         let is_local =
@@ -561,7 +562,8 @@ impl ApiContext {
 
 fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, HttpError> {
     let mut all = headers.get_all(name).iter();
-    let (first, second) = (all.next(), all.next());
+    let first = all.next();
+    let second = all.next();
     match (first.map(|value| value.to_str()), second) {
         (None, _) => Ok(None),
         (Some(Ok(text)), None) => Ok(Some(text)),
@@ -658,7 +660,8 @@ pub(super) fn credentials(text: &str) -> Result<Credentials, HttpError> {
     }
     let pair = Bytes::from(STANDARD.decode(rest.trim()).map_err(|_| unknown())?);
     let colon = pair.iter().position(|byte| *byte == b':').ok_or_else(unknown)?;
-    let (user, password) = (pair.slice(..colon), Secret(pair.slice(colon + 1..)));
+    let user = pair.slice(..colon);
+    let password = Secret(pair.slice(colon + 1..));
     Ok(Credentials::Password { user, password })
 }
 

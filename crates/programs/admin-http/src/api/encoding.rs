@@ -66,7 +66,8 @@ pub(super) fn properties_of(message: &broker_api::Message) -> MessageProperties 
     // The fields depend only on the record, so these protocols belong to no server.
     static DECODERS: LazyLock<Vec<Box<dyn Protocol>>> = LazyLock::new(protocols::all);
 
-    let (record, none) = (&message.record, Properties::default());
+    let record = &message.record;
+    let none = Properties::default();
     let properties = record.properties.as_deref().unwrap_or(&none);
     let fields = protocols::message_fields(&DECODERS, record);
     let spelling = Spelling::of_protocol(protocols::publisher_of(record));

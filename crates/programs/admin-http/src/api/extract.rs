@@ -67,7 +67,8 @@ impl<F: DeserializeOwned, S: DeserializeOwned> FromRequestParts<Arc<ServerStatus
             .into_iter()
             .partition(|pair| matches!(pair.split('=').next(), Some("sort" | "regex")));
         let query: PageQuery = parse(&page)?;
-        let (path, cursors) = (parts.uri.path().to_owned(), status.cursors.clone());
+        let path = parts.uri.path().to_owned();
+        let cursors = status.cursors.clone();
         Ok(Self {
             page: PageRequest { query, path, cursors },
             filter: parse(&filter)?,

@@ -64,8 +64,10 @@ struct CallerView {
 
 impl CallerView {
     async fn page(&self, listing: Listing, query: PageQuery) -> ApiResult<Value> {
-        let (path, cursors) = (format!("/mcp/{listing:?}"), self.status.cursors.clone());
-        let (cx, paginator) = (&self.cx, Paginator::of(PageRequest { query, path, cursors })?);
+        let path = format!("/mcp/{listing:?}");
+        let cursors = self.status.cursors.clone();
+        let cx = &self.cx;
+        let paginator = Paginator::of(PageRequest { query, path, cursors })?;
         Ok(match listing {
             Listing::Streams => json!(streams::page(cx, &paginator).await?),
             Listing::Groups => json!(groups::page(cx, &paginator).await?),
@@ -123,8 +125,11 @@ async fn read_body(
         return Ok(body);
     }
     limits.stream_body();
-    let (mut parts, mut request) = (body.into_data_stream(), RequestBody::new(endpoint));
-    let (mut received, mut metered, mut charged) = (0_usize, 0_usize, 0_usize);
+    let mut parts = body.into_data_stream();
+    let mut request = RequestBody::new(endpoint);
+    let mut received = 0_usize;
+    let mut metered = 0_usize;
+    let mut charged = 0_usize;
     while let Some(part) = parts.try_next().await.map_err(unreadable)? {
         received += part.len();
         if announced.unwrap_or(received as u64) > LARGE_BYTES_MAX {
@@ -185,7 +190,9 @@ async fn challenge(status: State<Arc<ServerStatus>>, request: Request, next: Nex
 /// Returns the metadata of an MCP endpoint (RFC 9728 §2), whose path can have the proxy's prefix.
 async fn resource_metadata(status: State<Arc<ServerStatus>>, uri: Uri) -> ApiResult<Json<Value>> {
     let config = status.node().ok_or_else(HttpError::not_ready)?.config.at_startup();
-    let (agents, issuer, path) = (&config.agents, config.mcp_issuer(), uri.path());
+    let agents = &config.agents;
+    let issuer = config.mcp_issuer();
+    let path = uri.path();
     let mut endings = path.match_indices("/mcp").map(|(start, _)| &path[start..]).take(2);
     let missing = || HttpError::not_found("OAuth metadata", path).hint("check agents.mcp_url");
     let resource = endings.find_map(|ending| agents.resource_at(ending)).ok_or_else(missing)?;

@@ -163,7 +163,8 @@ impl HistoryStore {
         now_ms: u64,
         measurements: impl IntoIterator<Item = Measurement>,
     ) -> bool {
-        let (admission_bytes, mut is_full) = (self.admission_bytes(kind), false);
+        let admission_bytes = self.admission_bytes(kind);
+        let mut is_full = false;
         self.change(kind, |table, bytes| {
             for Measurement { key, id, values } in measurements {
                 let sample: Vec<_> = once(now_ms).chain(values).collect();
@@ -216,7 +217,8 @@ impl HistoryStore {
 
     /// Returns the history of a resource. `figures` must describe the values of its kind.
     pub(super) fn read(&self, kind: Kind, key: &Key, figures: &[Figure]) -> History {
-        let (now_ms, unix_ms) = (self.now_ms(), driver::read_clocks().unix_ms);
+        let now_ms = self.now_ms();
+        let unix_ms = driver::read_clocks().unix_ms;
         let samples = {
             let tables = self.lock();
             let series = tables.series.get(&kind).and_then(|table| table.get(key));
@@ -271,7 +273,8 @@ mod tests {
 
     /// A queue with 100 messages per second and a backlog that varies by thousands.
     fn busy_queue(number: u64, round: u64) -> Measurement {
-        let (total, ready) = (round * 1000, round * 7919 % 5000);
+        let total = round * 1000;
+        let ready = round * 7919 % 5000;
         let values = vec![total, total, total, round, ready, ready % 100, 3];
         Measurement::new(key(number), values)
     }

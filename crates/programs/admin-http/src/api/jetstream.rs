@@ -87,7 +87,8 @@ pub(super) struct JetStreamConsumer {
 impl JetStreamConsumer {
     /// Names a consumer of a stream that has `partitions` partitions.
     pub(super) fn new(consumer: &ConsumerName, partitions: u32) -> ApiResult<Self> {
-        let (name, partition) = (text(&consumer.name), consumer.partition);
+        let name = text(&consumer.name);
+        let partition = consumer.partition;
         if name.contains('.') {
             return Err(HttpError::invalid(format!("consumer name {name:?} must not have a dot")));
         }
@@ -107,7 +108,8 @@ impl JetStreamConsumer {
     ) -> ApiResult<(Self, ConsumerStatus)> {
         let status = call_consumer(cx, consumer, Call::describe_consumer).await?;
         if !is_client_consumer(&status.config.metadata) {
-            let (name, stream) = (text(&status.consumer.name), text(&status.consumer.stream));
+            let name = text(&status.consumer.name);
+            let stream = text(&status.consumer.stream);
             let message = format!("{name:?} of stream {stream:?} is not a JetStream consumer");
             let hint = "it holds the position of a group, a mirror or a service";
             return Err(HttpError::conflict(message).hint(hint));

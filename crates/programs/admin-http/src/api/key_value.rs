@@ -66,7 +66,8 @@ impl KeyValueStore {
         let details = page.partitions.pop().filter(|it| it.declaration.partitions == 1);
         let details = details.ok_or_else(|| HttpError::not_found("bucket", name))?;
         let bucket = store.bucket.clone().stored_in(&details);
-        (store.is_mirror, store.bucket) = (bucket != store.bucket, bucket);
+        store.is_mirror = bucket != store.bucket;
+        store.bucket = bucket;
         Ok(store)
     }
 
@@ -95,7 +96,8 @@ impl KeyValueStore {
         batch: Option<u32>,
         max_bytes: usize,
     ) -> ApiResult<FoundRecords> {
-        let (stream, max_bytes) = (self.stream(), max_bytes as u64);
+        let stream = self.stream();
+        let max_bytes = max_bytes as u64;
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
         self.read(Call::get_records(get)).await
     }
@@ -113,7 +115,8 @@ impl KeyValueStore {
 
     /// Waits for up to `wait_ms` until the bucket has a record at `offset` or after it.
     pub(super) async fn await_offset(&self, offset: u64, wait_ms: u64) -> ApiResult<()> {
-        let (stream, isolation) = (self.stream(), Isolation::Committed);
+        let stream = self.stream();
+        let isolation = Isolation::Committed;
         let item = ReadItem { stream, partition: 0, offset, isolation, max_bytes: 1 };
         self.read_batches(Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms }).await
     }
@@ -136,7 +139,8 @@ impl KeyValueStore {
         value: Bytes,
         expected: Option<u64>,
     ) -> ApiResult<u64> {
-        let (subject, name) = (self.subject(key)?, self.bucket.name());
+        let subject = self.subject(key)?;
+        let name = self.bucket.name();
         if self.is_mirror {
             let error = HttpError::conflict(format!("bucket {name:?} is a mirror"));
             return Err(error.hint("write to the bucket that it copies"));

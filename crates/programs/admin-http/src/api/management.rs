@@ -89,7 +89,8 @@ async fn execute(
     // The unread responses of earlier requests can have taken the caller's memory meanwhile.
     limits.reserve(0)?;
     let lists = parts.method.is_safe().then(|| limits.clone());
-    let (node, admin) = (services.config.node(), admin.with_state(status.clone()));
+    let node = services.config.node();
+    let admin = admin.with_state(status.clone());
     let backend = Caller { admin, status: status.clone(), node, peer, identity, lists };
     Ok(rabbitmq_management::handle(&backend, request).await)
 }

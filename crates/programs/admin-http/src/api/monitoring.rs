@@ -70,7 +70,9 @@ fn timestamp(unix_ms: i64) -> String {
 /// Formats milliseconds as in `2d0h5m7s`.
 fn uptime(ms: i64) -> String {
     let seconds = ms.max(0) / 1000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     let parts = [(days / 365, 'y'), (days % 365, 'd'), (hours % 24, 'h'), (minutes % 60, 'm')];
     let larger = parts.into_iter().skip_while(|(count, _)| *count == 0);
     larger.chain([(seconds % 60, 's')]).map(|(count, unit)| format!("{count}{unit}")).collect()
@@ -140,7 +142,8 @@ async fn varz(
     let services = status.services().ok_or_else(HttpError::not_ready)?;
     authorize_metrics(&mut request.into_parts().0, &status).await?;
     let totals = totals::current(&status, services).await;
-    let (index, now_ms) = (protocol_index(services), read_clocks().unix_ms);
+    let index = protocol_index(services);
+    let now_ms = read_clocks().unix_ms;
     let read = |name| totals.of_protocol(name, protocols::MONITORED);
     let closed = |reason| {
         let labels = [("protocol", protocols::MONITORED), ("reason", reason)];
@@ -351,8 +354,10 @@ async fn list_connections(
         found.sort_unstable_by_key(|one| query.sort.key(one));
         found.truncate(kept);
     };
-    let (index, mut scan) = (protocol_index(services), ConnectionScan::from(services, 0, 0));
-    let (mut found, mut total) = (Vec::new(), 0);
+    let index = protocol_index(services);
+    let mut scan = ConnectionScan::from(services, 0, 0);
+    let mut found = Vec::new();
+    let mut total = 0;
     while let Some(mut seen) = scan.next().await {
         seen.retain(|one| usize::from(one.protocol) == index);
         let clients = client_infos(services, &seen);
@@ -368,8 +373,10 @@ async fn list_connections(
         }
     }
     keep_first(&mut found);
-    let (now_ms, with_user) = (read_clocks().unix_ms, is_set(&query.auth));
-    let (mut connections, mut bytes) = (Vec::new(), 0);
+    let now_ms = read_clocks().unix_ms;
+    let with_user = is_set(&query.auth);
+    let mut connections = Vec::new();
+    let mut bytes = 0;
     for one in found.into_iter().skip(query.offset) {
         let broker = is_set(&query.subs).then(|| services.tenants.broker(&one.client.0)).flatten();
         let held =

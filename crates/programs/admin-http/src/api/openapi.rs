@@ -71,7 +71,8 @@ fn describe(document: &mut OpenApi) {
              `ErrorResponse` body. The `Tenant` header selects another tenant."
             .to_owned(),
     );
-    (document.info.license, document.info.contact) = (None, None);
+    document.info.license = None;
+    document.info.contact = None;
     let components = document.components.get_or_insert_with(Components::default);
     let mut schemas = vec![(ErrorResponse::name().into_owned(), ErrorResponse::schema())];
     ErrorResponse::schemas(&mut schemas);

@@ -239,7 +239,8 @@ impl Paginator {
         mut next_batch: impl FnMut(&[u8], usize) -> BrokerPage<T>,
         cursor: impl Fn(&T) -> String,
     ) -> ApiResult<SortedPage<T>> {
-        let (mut pager, mut budget) = (self.pager(fields), self.budget());
+        let mut pager = self.pager(fields);
+        let mut budget = self.budget();
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
         let scanned = loop {
             let BrokerPage { items, next } = next_batch(&after, SCAN_BATCH);

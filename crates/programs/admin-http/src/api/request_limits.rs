@@ -116,10 +116,11 @@ impl RequestLimits {
         is_forwarded: bool,
     ) -> Response {
         request.extensions_mut().insert(self.clone());
-        let (limits, awaits_continue) =
-            (self.clone(), request.headers().contains_key(header::EXPECT));
+        let limits = self.clone();
+        let awaits_continue = request.headers().contains_key(header::EXPECT);
         let request = request.map(|body| {
-            let (json, keys) = (JsonEstimator::default(), KeyChecker::default());
+            let json = JsonEstimator::default();
+            let keys = KeyChecker::default();
             Body::new(LimitedBody { body, limits, bytes: 0, json, keys, awaits_continue })
         });
         let Ok(response) = router.call(request).await;
@@ -142,7 +143,8 @@ impl RequestLimits {
         // already has its buffers, so there this charge covers the handler and its copy of the headers.
         let charge = pool.charge(user, connection.memory().max(HANDLER_BYTES));
         let mut progress = self.lock();
-        (progress.charge, progress.body) = (Some(charge), body);
+        progress.charge = Some(charge);
+        progress.body = body;
         Ok(())
     }
 
@@ -308,7 +310,8 @@ impl Drop for LimitedBody {
         if self.body.is_end_stream() || self.awaits_continue {
             return;
         }
-        let (mut rest, mut bytes) = (std::mem::take(&mut self.body).into_data_stream(), 0);
+        let mut rest = std::mem::take(&mut self.body).into_data_stream();
+        let mut bytes = 0;
         runtime.spawn(async move {
             while bytes <= 2 * BODY_BYTES_MAX
                 && let Some(Ok(part)) = rest.next().await

@@ -97,7 +97,8 @@ pub(crate) async fn charge_response(
     let response = next.run(request).await;
     // A forwarded response is charged where it is built.
     let Some(limits) = limits.filter(|limits| !limits.is_streamed()) else { return Ok(response) };
-    let (user, (mut head, body)) = (limits.user(), response.into_parts());
+    let user = limits.user();
+    let (mut head, body) = response.into_parts();
     let body = match body.size_hint().exact().and_then(|length| usize::try_from(length).ok()) {
         Some(..=CHUNK_BYTES) => body,
         Some(length) => {

@@ -13,18 +13,22 @@ const DIFF_TIME: Duration = Duration::from_millis(200);
 /// Adds line breaks and indentation to a valid schema. The order of fields and the spelling of numbers
 /// stay. A Protobuf file that has lines or comments keeps the layout of its author.
 pub(super) fn formatted(format: &str, schema: &str) -> String {
-    let (is_json, schema) = (format != "PROTOBUF", schema.trim());
+    let is_json = format != "PROTOBUF";
+    let schema = schema.trim();
     if !is_json && ["\n", "//", "/*"].iter().any(|mark| schema.contains(mark)) {
         return schema.to_owned();
     }
     let (opening, closing, separator) = if is_json { ("{[", "}]", ',') } else { ("{", "}", ';') };
-    let (mut out, mut depth, mut is_line_complete) = (String::new(), 0_usize, false);
+    let mut out = String::new();
+    let mut depth = 0_usize;
+    let mut is_line_complete = false;
     let mut letters = schema.chars();
     while let Some(letter) = letters.next() {
         if letter.is_whitespace() && (is_json || is_line_complete) {
             continue;
         }
-        let (opens, closes) = (opening.contains(letter), closing.contains(letter));
+        let opens = opening.contains(letter);
+        let closes = closing.contains(letter);
         if closes {
             depth = depth.saturating_sub(1);
             is_line_complete = !out.ends_with(['{', '[']);
@@ -64,9 +68,11 @@ pub(super) fn diff(old: &str, new: &str) -> Vec<DiffLine> {
     fn compared<'a>(lines: &[&'a str]) -> Vec<&'a str> {
         lines.iter().map(|line| line.trim_end_matches(',')).collect()
     }
-    let (old, new): (Vec<_>, Vec<_>) = (old.lines().collect(), new.lines().collect());
+    let old: Vec<_> = old.lines().collect();
+    let new: Vec<_> = new.lines().collect();
     let deadline = Some(Instant::now() + DIFF_TIME);
-    let (before, after) = (compared(&old), compared(&new));
+    let before = compared(&old);
+    let after = compared(&new);
     let steps = similar::capture_diff_slices_deadline(Algorithm::Myers, &before, &after, deadline);
     let line = |old: Option<usize>, new: Option<usize>, text: &str| {
         let number = |index: usize| index as u64 + 1;

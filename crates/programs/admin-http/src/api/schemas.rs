@@ -57,7 +57,8 @@ pub(super) struct Decoder {
 
 impl Decoder {
     pub(super) fn of(cx: &ApiContext, stream: &str) -> Option<Self> {
-        let ((registry, permissions), stream) = (open(cx)?, stream.to_owned());
+        let (registry, permissions) = open(cx)?;
+        let stream = stream.to_owned();
         let found = cx.with_handle(|handle, conn| handle.stream(conn, &stream.clone().into()));
         let required = found.and_then(|stream| stream.retention.rules?.schema.clone());
         Some(Self { registry, permissions, stream, required })
@@ -143,7 +144,8 @@ fn convert(error: HttpError) -> ApiError {
 
 async fn execute(cx: ApiResult<ApiContext>, request: Request) -> Result<String, ApiError> {
     let cx = cx.map_err(convert)?;
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let body = Bytes::from_request(request, &()).await;
     let body = body.map_err(|rejection| {
         ApiError::new(rejection.status().as_u16().into(), rejection.body_text())

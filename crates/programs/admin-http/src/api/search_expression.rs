@@ -53,7 +53,8 @@ pub(super) struct Verdicts {
 
 impl Candidate {
     pub(super) fn of(message: &Message) -> Self {
-        let (record, subject) = (&message.record, message.subject());
+        let record = &message.record;
+        let subject = message.subject();
         Self {
             subject: subject.map(|it| text(it.as_bytes())).unwrap_or_default(),
             time_ms: record.timestamp_ms,
@@ -130,7 +131,8 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates the expression for each message. Without messages, it only checks the expression.
     pub(super) async fn evaluate(&self, messages: Vec<Arc<Message>>) -> ApiResult<Verdicts> {
-        let (runner, expression) = (self.slot.runner(), self.expression.to_owned());
+        let runner = self.slot.runner();
+        let expression = self.expression.to_owned();
         #[cfg(feature = "standard")]
         let decoder = self.decoder.clone();
         let run = tokio::task::spawn_blocking(move || {

@@ -63,10 +63,13 @@ fn too_long() -> HttpError {
 
 async fn sort_pages(mut parts: Parts, next: Next, paginator: &Paginator) -> ApiResult<Response> {
     let _turn = SORTS.acquire().await;
-    let (first, mut after) = (first_page(&parts), String::new());
+    let first = first_page(&parts);
+    let mut after = String::new();
     let field = paginator.spec.order.as_ref().and_then(|order| order.field.clone());
     let pointer = format!("/{}", field.as_deref().unwrap_or_default().replace('.', "/"));
-    let (mut pager, mut room, mut has_field) = (paginator.pager(FIELDS), LIST_BYTES_MAX, false);
+    let mut pager = paginator.pager(FIELDS);
+    let mut room = LIST_BYTES_MAX;
+    let mut has_field = false;
     loop {
         parts.uri = format!("{first}{after}").parse().map_err(|_| too_long())?;
         let response = next.clone().run(Request::from_parts(parts.clone(), Body::empty())).await;

@@ -105,7 +105,8 @@ impl<'a> SubjectScan<'a> {
             is_complete: false,
         };
         let logs = logs.into_iter().map(Some).chain(with_retained.then_some(None));
-        let (range, sources) = (scan_range(filter), logs.map(source).collect());
+        let range = scan_range(filter);
+        let sources = logs.map(source).collect();
         let mut scan = Self { cx, index, range, sources, heads: BTreeSet::new() };
         for index in 0..scan.sources.len() {
             scan.advance(index)?;
@@ -147,7 +148,8 @@ impl<'a> SubjectScan<'a> {
             let source = &mut self.sources[index];
             source.buffer.retain(|(subject, _)| OrderedSubject(subject.clone()) > last);
             if source.buffer.is_empty() {
-                (source.after, source.batch) = (Some(last.0.clone()), BATCH_MIN);
+                source.after = Some(last.0.clone());
+                source.batch = BATCH_MIN;
             }
             self.advance(index)?;
         }

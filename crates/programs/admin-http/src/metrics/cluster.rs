@@ -42,7 +42,8 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
 
 /// Emits the metrics of this node's links, replication and failovers.
 fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
-    let (node, links) = (front.node.metrics(), front.shard_conns.stats());
+    let node = front.node.metrics();
+    let links = front.shard_conns.stats();
     let help = "Open links between the workers of broker nodes and the leader.";
     out.gauge("cluster_links", help, links.shard_conns)?;
     let help = "Clients of other nodes that this leader serves.";

@@ -70,7 +70,8 @@ fn own_load(status: &ServerStatus) -> io::Result<NodeMetrics> {
 
 async fn own_metrics(status: &Arc<ServerStatus>) -> NodeMetrics {
     let measured = prepare(status, broker_api::ShardId::META).await;
-    let (collector, mut metrics) = (ServerCollector(measured), Recording::default());
+    let collector = ServerCollector(measured);
+    let mut metrics = Recording::default();
     let result = collector.emit(&mut MetricsEncoder::Recording(&mut metrics));
     debug_assert!(result.is_ok(), "a recording accepts all metrics");
     NodeMetrics { started_ms: status.started_ms, metrics }
@@ -117,7 +118,8 @@ pub(crate) async fn page(status: &Arc<ServerStatus>) -> String {
             all.add_labeled(&answer.metrics, (NODE_LABEL, name));
         }
     }
-    let (mut registry, mut text) = (Registry::with_prefix("robust"), String::new());
+    let mut registry = Registry::with_prefix("robust");
+    let mut text = String::new();
     registry.register_collector(Box::new(Replay(all)));
     prometheus_text::encode(&mut text, &registry).expect("writing to a string does not fail");
     text

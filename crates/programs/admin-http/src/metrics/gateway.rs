@@ -7,7 +7,8 @@ use agent_gateway::{Counted, Gateway};
 use super::encoder::MetricsEncoder;
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, gateway: &Gateway) -> fmt::Result {
-    let (stats, help) = (gateway.stats(), "MCP tool calls and A2A requests, by kind and result.");
+    let stats = gateway.stats();
+    let help = "MCP tool calls and A2A requests, by kind and result.";
     let mut family = out.counters("gateway_operations_total", help)?;
     for (kind, name) in Counted::ALL {
         for (is_ok, result) in [(true, "ok"), (false, "error")] {

@@ -40,8 +40,8 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, registry: &imports::Registry)
     let help = "Messages that an import dropped, by cause: overload, rejected or late.";
     let mut family = out.counters("import_dropped_messages_total", help)?;
     for import in &all {
-        let ([tenant, name], ImportDrops { overload, rejected, late }) =
-            (labels(import), import.dropped);
+        let [tenant, name] = labels(import);
+        let ImportDrops { overload, rejected, late } = import.dropped;
         for (cause, count) in [("overload", overload), ("rejected", rejected), ("late", late)] {
             family.sample(&[tenant, name, ("cause", cause)], count)?;
         }

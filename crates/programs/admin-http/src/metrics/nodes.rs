@@ -96,7 +96,8 @@ impl NodeHistory {
                 if known.last.started_ms != answer.started_ms {
                     known.ended.add(counters_of(&known.last.metrics));
                 }
-                (known.asked, known.last) = (Some(asked), answer.clone());
+                known.asked = Some(asked);
+                known.last = answer.clone();
             }
             sum.add(known.ended.families());
             match answer {

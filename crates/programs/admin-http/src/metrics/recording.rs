@@ -42,7 +42,8 @@ impl Recording {
         is_counter: bool,
     ) -> &mut RecordedFamily {
         let at = self.0.iter().position(|family| family.name == name).unwrap_or_else(|| {
-            let (name, help) = (name.to_owned(), help.to_owned());
+            let name = name.to_owned();
+            let help = help.to_owned();
             self.0.push(RecordedFamily { name, help, is_counter, samples: Vec::new() });
             self.0.len() - 1
         });

@@ -57,7 +57,8 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
         "Times that the uploads or downloads of a site can have lost an unknown number of records.";
     out.gauge("sync_gaps", help, sum(|site| site.gaps))?;
     sites.sort_by_key(|(_, site)| Reverse((site.backlog_records, site.dropped_records)));
-    let (largest, now_ms) = (&sites[..sites.len().min(TOP_COUNT)], service::now_ms());
+    let largest = &sites[..sites.len().min(TOP_COUNT)];
+    let now_ms = service::now_ms();
     let mut each = |name: &str, help: &str, value: &dyn Fn(&Site) -> u64| -> fmt::Result {
         let mut family = out.gauges(name, help)?;
         for (tenant, site) in largest {

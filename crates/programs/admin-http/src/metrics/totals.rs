@@ -91,7 +91,8 @@ pub(crate) fn of_kernel(status: &ServerStatus, services: &Services) -> KernelTot
     let TenantStats {
         exclusive, ready, pending, consumers, lag_records, lag_is_upper_bound, ..
     } = with_total_lag(services);
-    let (opened_ms, mut metrics) = (status.other_shards.opened_ms, Recording::default());
+    let opened_ms = status.other_shards.opened_ms;
+    let mut metrics = Recording::default();
     let result = summed(&mut MetricsEncoder::Recording(&mut metrics), status, services, &exclusive);
     debug_assert!(result.is_ok(), "a recording accepts all metrics");
     KernelTotals { opened_ms, metrics, ready, pending, consumers, lag_records, lag_is_upper_bound }
@@ -109,7 +110,8 @@ pub(crate) async fn refresh(status: &ServerStatus) -> Vec<u16> {
     let view = front.node.view().borrow().clone();
     let shards =
         view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id).chain([0]);
-    let (own, asked) = (services.tenants.shard().0, Instant::now());
+    let own = services.tenants.shard().0;
+    let asked = Instant::now();
     let mut questions = Vec::new();
     for shard in shards.filter(|shard| *shard != own) {
         questions.push(async move {

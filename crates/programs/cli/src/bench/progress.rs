@@ -149,7 +149,8 @@ impl<'a> ProgressView<'a> {
         let (sent, arrived) = self.shared.progress();
         let seconds = took.as_secs_f64().max(f64::MIN_POSITIVE);
         let rate = |now: u64, before: u64| (now - before) as f64 / seconds;
-        let (out, back) = (rate(sent, self.before.0), rate(arrived, self.before.1));
+        let out = rate(sent, self.before.0);
+        let back = rate(arrived, self.before.1);
         self.before = (sent, arrived);
         if sent == 0 && arrived == 0 {
             return;

@@ -243,7 +243,8 @@ fn server_usage_between(
     before: Option<Usage>,
     after: Option<Usage>,
 ) -> Option<ServerUsage> {
-    let (before, after) = (before?, after?);
+    let before = before?;
+    let after = after?;
     Some(ServerUsage {
         pids: options.server_pid.clone(),
         cpu_seconds: after.cpu_seconds - before.cpu_seconds,
@@ -257,8 +258,10 @@ fn server_usage_between(
 fn summarize(report: &mut Report, shared: &Shared, all: &[Counts], latency: &Histogram<u64>) {
     let (sent, acknowledged) = shared.progress();
     let sum = |count: fn(&Counts) -> u64| -> u64 { all.iter().map(count).sum() };
-    let (published, arrived) = (sum(|one| one.published), sum(|one| one.arrived));
-    let (mut lost, mut duplicates) = (sum(|one| one.lost), sum(|one| one.duplicates));
+    let published = sum(|one| one.published);
+    let arrived = sum(|one| one.arrived);
+    let mut lost = sum(|one| one.lost);
+    let mut duplicates = sum(|one| one.duplicates);
     if shared.options.scenario == Scenario::Publish {
         // Without subscribers, unacknowledged messages count as lost.
         lost = sent.saturating_sub(acknowledged);

@@ -64,7 +64,8 @@ impl FromStr for Threshold {
             .ok_or("expected a condition such as p99>5ms, lost>0 or p99>+10%")?;
         let (name, rest) = text.split_at(at);
         let (sign, value) = rest.split_at(1);
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         let metric = METRICS.iter().find(|one| one.name == name).ok_or_else(|| {
             let names: Vec<&str> = METRICS.iter().map(|one| one.name).collect();
             format!("unknown metric {name:?}; expected one of {}", names.join(", "))
@@ -182,7 +183,8 @@ mod tests {
 
     #[test]
     fn threshold_supports_values_units_changes_and_percentages() {
-        let (before, after) = (result(1000.0, 0), result(1200.0, 3));
+        let before = result(1000.0, 0);
+        let after = result(1200.0, 3);
         for (condition, expected) in [
             ("p99>1ms", true),
             ("p99>1200us", false),

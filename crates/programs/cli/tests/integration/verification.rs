@@ -67,7 +67,8 @@ fn relay(fault: fn(u64) -> Fault) -> String {
     let relay = Arc::new(Mutex::new(Relay::default()));
     thread::spawn(move || {
         for stream in listener.incoming().take(2) {
-            let (stream, relay) = (stream.expect("a client"), Arc::clone(&relay));
+            let stream = stream.expect("a client");
+            let relay = Arc::clone(&relay);
             thread::spawn(move || serve(stream, &relay, fault));
         }
     });
@@ -76,7 +77,8 @@ fn relay(fault: fn(u64) -> Fault) -> String {
 
 fn serve(mut stream: TcpStream, relay: &Mutex<Relay>, fault: fn(u64) -> Fault) {
     stream.write_all(b"INFO {}\r\n").expect("the client is connected");
-    let (mut decoder, mut input) = (ClientDecoder::default(), BytesMut::new());
+    let mut decoder = ClientDecoder::default();
+    let mut input = BytesMut::new();
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = stream.read(&mut buffer) {
         input.extend_from_slice(&buffer[..length]);
@@ -102,7 +104,8 @@ fn serve(mut stream: TcpStream, relay: &Mutex<Relay>, fault: fn(u64) -> Fault) {
 }
 
 fn traffic(messages: u64, fault: fn(u64) -> Fault) -> Traffic {
-    let (address, messages) = (relay(fault), messages.to_string());
+    let address = relay(fault);
+    let messages = messages.to_string();
     let words = ["robust-bench", "pairs", "--protocol", "nats", "--json", "--address", &address];
     let cli = Cli::parse_from([&words[..], &["--messages", &messages]].concat());
     let Command::Load(workload) = cli.command else { panic!("expected a workload command") };

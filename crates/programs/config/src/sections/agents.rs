@@ -112,7 +112,8 @@ fn parse_endpoint(item: &str) -> Option<(String, &str)> {
 impl Config {
     /// Returns the identity provider at which MCP clients log in.
     pub fn mcp_issuer(&self) -> &str {
-        let (oidc, jwt) = (&self.auth.oidc.issuer, &self.auth.jwt.issuer);
+        let oidc = &self.auth.oidc.issuer;
+        let jwt = &self.auth.jwt.issuer;
         if oidc.is_empty() { jwt } else { oidc }
     }
 }
@@ -135,7 +136,8 @@ impl AgentsConfig {
 
     /// Returns the invalid key of the embedding settings and the reason.
     fn check_embeddings(&self) -> Result<(), (&'static str, String)> {
-        let (url, directory) = (&self.embeddings_url, &self.embeddings_directory);
+        let url = &self.embeddings_url;
+        let directory = &self.embeddings_directory;
         let dependent_keys = [
             ("agents.embeddings_url", "openai", !url.is_empty()),
             ("agents.embeddings_api_key", "openai", self.embeddings_api_key != Secret::default()),

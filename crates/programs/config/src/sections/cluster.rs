@@ -209,7 +209,8 @@ mod tests {
 
     #[test]
     fn incomplete_cluster_settings_are_rejected() {
-        let (listen, name) = ("cluster.listen=127.0.0.1:7400", "node.name=a");
+        let listen = "cluster.listen=127.0.0.1:7400";
+        let name = "node.name=a";
         assert_eq!(error(&[listen, name]), "");
         assert!(error(&[listen]).starts_with("node.name"));
         assert!(error(&["cluster.peers=a:7400"]).contains("set cluster.listen"));

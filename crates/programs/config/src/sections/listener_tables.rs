@@ -89,7 +89,9 @@ impl Config {
             if is_set { own.clone() } else { general.clone() }
         }
         let Some(table) = self.listener_table(port) else { return self.tls.clone() };
-        let (own, tls, is_set) = (&table.values, &self.tls, |key| table.is_set(key));
+        let own = &table.values;
+        let tls = &self.tls;
+        let is_set = |key| table.is_set(key);
         let mode =
             pick(is_set("client_certificates"), &own.client_certificates, &tls.client_certificates);
         let has_own_lists = is_set("crl_files") || mode == ClientCertificates::None;

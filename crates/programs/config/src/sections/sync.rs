@@ -97,7 +97,8 @@ impl Config {
         if !self.is_site() {
             return Ok(None);
         }
-        let (link, hub) = (&self.leafnode.remote, &self.sync.hub);
+        let link = &self.leafnode.remote;
+        let hub = &self.sync.hub;
         if !hub.is_empty() {
             RemoteUrl::parse(hub).map_err(|text| ("sync.hub", text))?;
             if !link.urls.is_empty() {

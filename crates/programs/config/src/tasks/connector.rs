@@ -78,7 +78,8 @@ pub(super) fn definition(table: &Connector) -> Result<Definition, ConfigError> {
         return Err(table.invalid(key, message));
     }
     let (system, remote) = remote(table)?;
-    let (mut batch_size, mut batch_timeout) = (keys.batch_size, keys.batch_timeout.0);
+    let mut batch_size = keys.batch_size;
+    let mut batch_timeout = keys.batch_timeout.0;
     if let System::Table(store) = system {
         if !table.is_set("batch_size") {
             batch_size = table_sink::BATCH_SIZE;
@@ -152,8 +153,8 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
         (System::Kafka, false) if keys.keep_offsets => topic_copies(table)?,
         (System::Kafka, false) => {
             table.forbid(&["batch_size"], "in a Kafka source")?;
-            let (topic, start) =
-                (topic(table, "from", remote_from()?)?, start(table, &keys.start)?);
+            let topic = topic(table, "from", remote_from()?)?;
+            let start = start(table, &keys.start)?;
             Kind::KafkaSource { topic, start, to: destination(table)? }
         }
         (System::Amqp, true) => {
@@ -200,7 +201,8 @@ fn topic_copies(table: &Connector) -> Result<Kind, ConfigError> {
 }
 
 fn registry(table: &Connector) -> Result<Remote, ConfigError> {
-    let (key, keys) = ("schema_registry", &table.values);
+    let key = "schema_registry";
+    let keys = &table.values;
     let malformed =
         || table.invalid(key, "expected a URL without credentials, such as http://host:8081");
     let (scheme, rest) = keys.schema_registry.split_once("://").ok_or_else(malformed)?;
@@ -337,7 +339,8 @@ fn tls(table: &Connector) -> Result<Arc<TlsSettings>, ConfigError> {
     };
     let authorities =
         CaCertificates::load(&keys.ca_file).map_err(|reason| table.invalid("ca_file", reason))?;
-    let (chain, key) = (read("cert_file", &keys.cert_file)?, read("key_file", &keys.key_file)?);
+    let chain = read("cert_file", &keys.cert_file)?;
+    let key = read("key_file", &keys.key_file)?;
     if chain.is_some() != key.is_some() {
         return Err(table.invalid("cert_file", "set both `cert_file` and `key_file`, or neither"));
     }

@@ -82,7 +82,8 @@ impl RuleText {
             identified::<ConnectorConfig>(parse::<ConnectorConfig>(text)?, name, tenant)?;
         let kept = stored.map(|stored| stored.secrets.clone()).unwrap_or_default();
         let shown = parse::<ConnectorConfig>(stored.map_or("", |stored| &stored.public))?;
-        let (mut before, mut kept_key) = (shown.clone(), None);
+        let mut before = shown.clone();
+        let mut kept_key = None;
         before.extend(kept.iter().map(|(key, secret)| (key.clone(), secret.clone().into())));
         for (key, value) in keys.iter_mut().filter(|(key, value)| is_hidden(key, value)) {
             let secret = kept.get(key).filter(|_| shown.get(key) == Some(&*value));

@@ -135,7 +135,8 @@ fn columns(table: &Connector) -> Result<Vec<Column>, ConfigError> {
     if count > COLUMNS_MAX || (table.is_set("columns") && keys.columns.0.is_empty()) {
         return Err(table.invalid("columns", format!("expected 1 to {COLUMNS_MAX} columns")));
     }
-    let (mut columns, mut names) = (Vec::new(), BTreeSet::new());
+    let mut columns = Vec::new();
+    let mut names = BTreeSet::new();
     for (key, Fields(fields)) in [("tags", &keys.tags), ("columns", &keys.columns)] {
         for (name, source) in fields {
             if !names.insert(name) {

@@ -361,7 +361,8 @@ mod tests {
 
     #[test]
     fn password_or_token_authenticates_only_its_user() {
-        let (builtin, policy) = (builtin(), policy());
+        let builtin = builtin();
+        let policy = policy();
         let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
         assert_accepted(&check(password("ada", "password")), "ada");
         assert_accepted(&check(password("ada", "token")), "ada");
@@ -394,7 +395,8 @@ mod tests {
 
     #[test]
     fn nkey_requires_signature_of_its_seed() {
-        let (ada, bob) = (KeyPair::new_user(), KeyPair::new_user());
+        let ada = KeyPair::new_user();
+        let bob = KeyPair::new_user();
         let mut policy = AccessPolicy::default();
         let credentials = vec![Credential::nkey(&ada.public_key()).unwrap()];
         policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
@@ -412,7 +414,8 @@ mod tests {
 
     #[test]
     fn changed_password_is_not_served_from_the_cache() {
-        let (builtin, policy) = (builtin(), policy());
+        let builtin = builtin();
+        let policy = policy();
         assert_accepted(&decide(&builtin, &attempt(password("ada", "password"), &policy)), "ada");
         let mut changed = policy.clone();
         let credentials = credentials_of("another one").unwrap();
@@ -422,7 +425,8 @@ mod tests {
 
     #[test]
     fn unknown_user_needs_hash_like_wrong_password() {
-        let (builtin, policy) = (builtin(), policy());
+        let builtin = builtin();
+        let policy = policy();
         let check_without_hash = |credentials| {
             let attempt = AuthAttempt { stage: Stage::First, ..attempt(credentials, &policy) };
             builtin.check(&attempt).unwrap_or_else(|| builtin.reject_unknown_user(&attempt))
@@ -440,7 +444,8 @@ mod tests {
 
     #[test]
     fn scram_uses_two_messages_of_one_connection() {
-        let (builtin, policy) = (builtin(), policy());
+        let builtin = builtin();
+        let policy = policy();
         let say = |message: &'static [u8]| {
             let message = Secret(Bytes::from_static(message));
             decide(
@@ -468,7 +473,8 @@ mod tests {
 
     #[test]
     fn generated_passwords_differ() {
-        let (one, other) = (generate_secret().unwrap(), generate_secret().unwrap());
+        let one = generate_secret().unwrap();
+        let other = generate_secret().unwrap();
         assert!(credentials_of(&one).unwrap()[0].is_generated());
         assert_ne!(one, other);
     }

@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn digest_covers_all_parts_and_expires() {
         let cache = CredentialCache::new().unwrap();
-        let (proof, now) = (cache.digest(&[b"ada", b"secret"]), Instant::now());
+        let proof = cache.digest(&[b"ada", b"secret"]);
+        let now = Instant::now();
         assert!(!cache.contains(&proof, now));
         cache.add(proof, now);
         assert!(cache.contains(&cache.digest(&[b"ada", b"secret"]), now));
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn cache_is_bounded() {
-        let (cache, now) = (CredentialCache::new().unwrap(), Instant::now());
+        let cache = CredentialCache::new().unwrap();
+        let now = Instant::now();
         for number in 0..3 * GENERATION {
             cache.add(cache.digest(&[&number.to_be_bytes()]), now);
         }

@@ -107,7 +107,8 @@ impl ExternalBackends {
         attempt: &AuthAttempt,
     ) -> Result<Option<ExternalUser>, BackendUnavailable> {
         if let Some(token) = attempt.secret() {
-            let (resource, until) = (attempt.resource.as_deref(), attempt.deadline);
+            let resource = attempt.resource.as_deref();
+            let until = attempt.deadline;
             let mut user = self
                 .jwt(attempt)
                 .map_or(Err(JwtError::Invalid), |jwt| jwt.read(token, resource, until));

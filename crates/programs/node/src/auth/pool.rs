@@ -46,7 +46,8 @@ impl<J: Send + 'static> ThreadPool<J> {
         let mut queue = self.shared.lock();
         let has_free_thread = queue.busy_threads + queue.jobs.len() < queue.threads;
         if !has_free_thread && queue.threads < self.threads_max {
-            let (shared, thread) = (self.shared.clone(), std::thread::Builder::new());
+            let shared = self.shared.clone();
+            let thread = std::thread::Builder::new();
             match thread.name(self.name.to_owned()).spawn(move || shared.run()) {
                 Ok(_) => queue.threads += 1,
                 Err(error) => tracing::error!(%error, "failed to start a login thread"),
@@ -102,7 +103,8 @@ mod tests {
     #[test]
     fn full_queue_returns_the_job() {
         let (gate, closed) = channel::<()>();
-        let (closed, (sender, done)) = (Mutex::new(closed), channel());
+        let closed = Mutex::new(closed);
+        let (sender, done) = channel();
         let pool = ThreadPool::new("test", 1, 1, move |job: u32| {
             let _ = closed.lock().unwrap().recv();
             sender.send(job).unwrap();

@@ -32,7 +32,8 @@ pub(super) struct Rehasher {
 
 impl Rehasher {
     pub(super) fn new(broker: Weak<Broker>, threads: usize) -> Self {
-        let (waiting, batch) = (Arc::<AtomicUsize>::default(), Mutex::new(Vec::<Change>::new()));
+        let waiting = Arc::<AtomicUsize>::default();
+        let batch = Mutex::new(Vec::<Change>::new());
         let remaining = waiting.clone();
         let work = move |job: Job| {
             let change = (broker.strong_count() > 0).then(|| job.into_change()).flatten();

@@ -69,7 +69,8 @@ impl SingleSignOn {
     ) -> Result<Identity, OidcError> {
         let user =
             self.run(address, move |client, until| client.authenticate(&flow, &callback, until));
-        let (user, throttle) = (user.await?, &self.chain.throttle);
+        let user = user.await?;
+        let throttle = &self.chain.throttle;
         throttle.on_success(&throttle.single_sign_on_keys(address), Instant::now());
         self.chain.external_identity(policy, user).map_err(|user| OidcError::Rejected {
             user: Some(user),
@@ -83,7 +84,8 @@ impl SingleSignOn {
         address: IpAddr,
         step: impl FnOnce(&OidcClient, Instant) -> Result<T, OidcError> + Send + 'static,
     ) -> Result<T, OidcError> {
-        let (throttle, now) = (self.chain.throttle.clone(), Instant::now());
+        let throttle = self.chain.throttle.clone();
+        let now = Instant::now();
         let keys = throttle.single_sign_on_keys(address);
         // A code cannot be guessed, so the throttle only protects the provider from made-up ones.
         // For an exempt address, the size of the pool does that.

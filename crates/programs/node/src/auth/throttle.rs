@@ -250,7 +250,8 @@ impl LoginThrottle {
         keys: &ThrottleKeys,
         deadline: Instant,
     ) -> Option<GuessPermit<'_>> {
-        let (digest, now) = (keys.secret?.digest, Instant::now());
+        let digest = keys.secret?.digest;
+        let now = Instant::now();
         let user = keys.user.unwrap_or(keys.user_at_address).key;
         let is_guess = |state: &ThrottleState| {
             !state.known_secrets.contains(digest, now) && !state.wrong_secrets.contains(digest, now)
@@ -281,7 +282,8 @@ impl LoginThrottle {
     }
 
     fn keys_of(&self, address: Option<IpAddr>, name: Name<'_>) -> ThrottleKeys {
-        let (network, hasher) = (address.map(network), &self.hasher);
+        let network = address.map(network);
+        let hasher = &self.hasher;
         let user = match name {
             // External backends can accept several spellings of one name.
             Name::User(user) => {
@@ -421,7 +423,8 @@ mod tests {
         user: &str,
         secret: impl ToString,
     ) -> ThrottleKeys {
-        let (user, password) = (user.to_owned().into(), Secret(secret.to_string().into()));
+        let user = user.to_owned().into();
+        let password = Secret(secret.to_string().into());
         let credentials = Credentials::Password { user, password };
         throttle
             .keys(Some(IpAddr::V4(host.into())), &credentials, Verifier::Remote { client: b"" })
@@ -439,7 +442,8 @@ mod tests {
 
     #[test]
     fn each_limit_allows_a_burst_and_then_its_rate() {
-        let (throttle, start) = (&LoginThrottle::default(), Instant::now());
+        let throttle = &LoginThrottle::default();
+        let start = Instant::now();
         let verified = |now| {
             [
                 guess(throttle, now, |_| keys(throttle, 1, "ada", "old")),
@@ -454,7 +458,8 @@ mod tests {
 
     #[test]
     fn repeated_secret_is_one_guess() {
-        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let throttle = &LoginThrottle::default();
+        let now = Instant::now();
         assert_eq!(guess(throttle, now, |n| keys(throttle, n, "fleet", "old")), 200);
         assert_eq!(guess(throttle, now, |n| keys(throttle, n, "fleet", n)), 30);
         let behind_nat = |n: u32| keys(throttle, 1, &(n % 50).to_string(), "old");
@@ -464,7 +469,8 @@ mod tests {
 
     #[test]
     fn new_secrets_of_one_user_wait_for_each_other() {
-        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let throttle = &LoginThrottle::default();
+        let now = Instant::now();
         let deadline = now + Duration::from_millis(50);
         let begin =
             |secret: usize| throttle.begin_guess(&keys(throttle, 1, "ada", secret), deadline);
@@ -478,7 +484,8 @@ mod tests {
 
     #[test]
     fn user_is_exempt_only_where_it_has_logged_in() {
-        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let throttle = &LoginThrottle::default();
+        let now = Instant::now();
         let right = |host| keys(throttle, host, "ada", "right");
         throttle.on_success(&right(1), now);
         throttle.on_success(&keys(throttle, 2, "ADA", "of another user"), now);
@@ -492,7 +499,8 @@ mod tests {
 
     #[test]
     fn cache_is_not_consulted_after_many_misses() {
-        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let throttle = &LoginThrottle::default();
+        let now = Instant::now();
         let look_up =
             |is_hit| throttle.limit_cache_lookup(&keys(throttle, 1, "ada", is_hit), now, || is_hit);
         assert!((0..100).all(|_| look_up(true)));
@@ -502,7 +510,8 @@ mod tests {
 
     #[test]
     fn full_table_keeps_throttled_sources_and_counts_new_ones() {
-        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let throttle = &LoginThrottle::default();
+        let now = Instant::now();
         guess(throttle, now, |n| keys(throttle, 1, "ada", n));
         for n in 9..KEYS_MAX as u32 / 2 {
             throttle.on_failure(&keys(throttle, n, &n.to_string(), n), now);

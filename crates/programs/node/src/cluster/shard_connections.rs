@@ -52,7 +52,8 @@ pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
     node.set_handler(Purpose::Direct, Arc::new(accept));
     let mut dials = shard_conns.enable_direct_routes(node.name());
     while let Some(dial) = dials.recv().await {
-        let (node, shard_conns) = (node.clone(), shard_conns.clone());
+        let node = node.clone();
+        let shard_conns = shard_conns.clone();
         tokio::spawn(async move {
             // A new node serves its clients before all other nodes have heard of it.
             let mut view = node.view();

@@ -77,6 +77,7 @@ pub fn status(config: &Config) -> io::Result<Status> {
 ///
 /// Returns a message for the operator.
 pub fn promote(config: &Config, is_forced: bool) -> io::Result<Status> {
-    let (network, site) = (network(config)?, site_addresses(config));
+    let network = network(config)?;
+    let site = site_addresses(config);
     new_runtime()?.block_on(standby::promote(&network, &site[0], is_forced))
 }

@@ -59,7 +59,8 @@ pub(super) async fn reach(url: &RemoteUrl, config: &RemoteConfig) -> Result<Reac
     };
     stream.set_nodelay(true).map_err(text)?;
     let addresses = (stream.peer_addr().map_err(text)?, stream.local_addr().map_err(text)?);
-    let (mut greeting, mut requires_tls) = (Bytes::new(), false);
+    let mut greeting = Bytes::new();
+    let mut requires_tls = false;
     if !url.is_websocket && !config.tls_first {
         let mut line = BytesMut::with_capacity(1024);
         while !line.contains(&b'\n') && line.len() < GREETING_BYTES_MAX {

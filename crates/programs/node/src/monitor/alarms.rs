@@ -205,7 +205,8 @@ impl State {
             if load >= 1.0 {
                 tracing::warn!(alarm = kind.name(), "alarm raised: {message}");
                 self.last += 1;
-                let (number, cleared_ms) = (self.last, None);
+                let number = self.last;
+                let cleared_ms = None;
                 let alarm = Alarm { number, kind, message, raised_ms: unix_ms, cleared_ms };
                 *slot = Some(ActiveAlarm { alarm, samples_below: 0 });
             }

@@ -39,7 +39,8 @@ pub fn unrepaired_records(records: &[LostRange], tenants: &Tenants) -> Option<St
 #[cfg(feature = "standard")]
 fn describe_lost(records: &[LostRange], tenants: &Tenants, remedy: &str) -> String {
     let owners = find_owners(tenants, Broker::lost_logs);
-    let (mut named, mut commands) = (Vec::new(), std::collections::BTreeSet::new());
+    let mut named = Vec::new();
+    let mut commands = std::collections::BTreeSet::new();
     for (log, offsets) in records.iter().take(LOST_NAMED_MAX) {
         let owner = owners.get(log);
         commands.extend(owner.and_then(TenantLog::purge_command));
@@ -136,7 +137,8 @@ impl DamageSampler {
         tier: &storage_journal::tier::ObjectTier,
         tenants: Option<&Tenants>,
     ) -> Option<String> {
-        let (fault, records) = (tier.fault()?, tier.lost_offsets());
+        let fault = tier.fault()?;
+        let records = tier.lost_offsets();
         let Some(tenants) = tenants.filter(|_| !records.is_empty()) else { return Some(fault) };
         if records != self.lost.0 {
             let text = describe_lost(&records, tenants, "put the objects back");

@@ -103,13 +103,17 @@ pub fn serve(
     builder.worker_threads(threads.max(1).into()).thread_name("quic");
     let runtime = builder.enable_all().build()?;
     let entered = runtime.enter();
-    let (mut endpoints, memory) = (Vec::new(), QuicMemory::new(budget));
+    let mut endpoints = Vec::new();
+    let memory = QuicMemory::new(budget);
     for QuicListener { socket, info, alpn } in listeners {
         let local = socket.local_addr()?;
-        let (certificates, workers) = (certificates.clone(), workers.clone());
-        let (memory, pending) = (memory.clone(), Arc::default());
+        let certificates = certificates.clone();
+        let workers = workers.clone();
+        let memory = memory.clone();
+        let pending = Arc::default();
         let listener = QuicEndpoint { certificates, workers, info, alpn, local, memory, pending };
-        let (own, runtime) = (EndpointConfig::default(), Arc::new(TokioRuntime));
+        let own = EndpointConfig::default();
+        let runtime = Arc::new(TokioRuntime);
         endpoints.push((
             Endpoint::new(own, Some((*listener.config()?).clone()), socket, runtime)?,
             listener,
@@ -260,8 +264,10 @@ impl QuicEndpoint {
             let mut streams = JoinSet::new();
             while let Ok((send, receive)) = connection.accept_bi().await {
                 while streams.try_join_next().is_some() {}
-                let (listener, client, mut preamble, flow) =
-                    (self.clone(), client.clone(), preamble.clone(), flow.clone());
+                let listener = self.clone();
+                let client = client.clone();
+                let mut preamble = preamble.clone();
+                let flow = flow.clone();
                 streams.spawn(async move {
                     let first = preamble.wait_for(Option::is_some).await;
                     let first_stream_prefix = first.map_err(io::Error::other)?.clone();
@@ -334,7 +340,8 @@ async fn relay(
     flow: &FlowControl,
 ) -> io::Result<()> {
     let (from, to) = worker.into_split();
-    let (inwards, outwards) = (relay_inbound(receive, to, flow), relay_outbound(from, send, flow));
+    let inwards = relay_inbound(receive, to, flow);
+    let outwards = relay_outbound(from, send, flow);
     tokio::pin!(inwards, outwards);
     // When the client stops sending, the worker sees the end of input and closes the other
     // direction.

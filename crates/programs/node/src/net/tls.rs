@@ -248,7 +248,8 @@ impl TlsProvider for CertificateStore {
 
     fn check_revocation(&self, port: u16, chain: &[CertificateDer<'_>]) -> Result<i64, String> {
         let [own, intermediates @ ..] = chain else { return Ok(i64::MAX) };
-        let (files, now) = (self.files_of(port), unix_seconds());
+        let files = self.files_of(port);
+        let now = unix_seconds();
         let clients = &files.current().clients;
         let ends = chain.iter().filter_map(|certificate| expiry::expires_at(certificate));
         let (past, future): (Vec<i64>, Vec<i64>) = ends.partition(|end| *end < now);

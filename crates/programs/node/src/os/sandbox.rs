@@ -217,7 +217,8 @@ impl JobRunner {
         socket.set_read_timeout(Some(CANCEL_INTERVAL))?;
         write_json(socket, job)?;
         socket.shutdown(Shutdown::Write)?;
-        let (mut reader, mut output) = (socket.take(OUTPUT_BYTES_MAX), Vec::new());
+        let mut reader = socket.take(OUTPUT_BYTES_MAX);
+        let mut output = Vec::new();
         while let Err(error) = reader.read_to_end(&mut output) {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(error.into());

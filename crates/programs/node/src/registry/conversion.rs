@@ -41,7 +41,8 @@ pub fn check_complete(config: &Config) -> Result<(), String> {
 ///
 /// Fails if the directory is in use or cannot be written, or if this node could not found a cluster.
 pub fn convert_single_node(config: &Config) -> io::Result<()> {
-    let (root, directories) = (&config.data_dir, ShardDirectories::new(config));
+    let root = &config.data_dir;
+    let directories = ShardDirectories::new(config);
     let home = directories.path(ShardId::DEFAULT_HOME.0);
     if check_complete(config).is_ok() {
         if home.exists() || !is_of_single_node(config)? {

@@ -104,7 +104,8 @@ fn check_same_engine(data_dir: &Path, engine: EngineKind) -> Result<(), String> 
 #[cfg(feature = "rocksdb")]
 fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
     // Only these settings apply. Any other would be ignored, so it must have its default value.
-    let (configured, defaults) = (options(config), Options::default());
+    let configured = options(config);
+    let defaults = Options::default();
     let supported = Options {
         max_pending_bytes: configured.max_pending_bytes,
         tail_cache_bytes: configured.tail_cache_bytes,
@@ -272,7 +273,8 @@ mod tests {
 
     #[test]
     fn storage_defaults_match_journal_defaults() {
-        let (configured, own) = (options(&StorageConfig::default()), Options::default());
+        let configured = options(&StorageConfig::default());
+        let own = Options::default();
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
     }
 }

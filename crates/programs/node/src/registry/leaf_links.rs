@@ -22,7 +22,8 @@ pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
     for link in links.all() {
         let remote = link.remote.and_then(|label| remotes.remove(label));
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let (conn, counters) = (link.conn, &link.counters);
+        let conn = link.conn;
+        let counters = &link.counters;
         all.push(admin_api::Link {
             id: format!("{} {}-{}", link.name, conn.worker, conn.slot),
             name: link.name.clone(),

@@ -300,13 +300,15 @@ mod tests {
 
     #[test]
     fn tier_defaults_match_journal_defaults() {
-        let (configured, own) = (tier_options(&TierConfig::default(), 0), TierOptions::default());
+        let configured = tier_options(&TierConfig::default(), 0);
+        let own = TierOptions::default();
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
     }
 
     #[test]
     fn catalog_without_a_key_has_the_rows_of_every_coordinator() {
-        let (protocols, mut omitted) = (crate::registry::protocols::all(), BTreeSet::new());
+        let protocols = crate::registry::protocols::all();
+        let mut omitted = BTreeSet::new();
         let hosted = protocols.iter().flat_map(|it| it.coordinators(broker_api::Seed([0; 32])));
         for table in hosted.chain(crate::registry::coordinators()).map(|it| it.name()) {
             let of_tenant = [b"\0\0\0\x01", table.as_bytes(), b"\0key"].concat();

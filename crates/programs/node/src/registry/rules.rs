@@ -315,12 +315,14 @@ impl Rules {
             }
         };
         for plan in config::pipeline_plans(config)? {
-            let (name, tenant) = (plan.definition().name.clone(), plan.definition().tenant.clone());
+            let name = plan.definition().name.clone();
+            let tenant = plan.definition().tenant.clone();
             start(RuleKind::Pipeline, name, tenant, Compiled::Pipeline(plan));
         }
         #[cfg(feature = "standard")]
         for definition in config::connector_definitions(config)? {
-            let (name, tenant) = (definition.name.clone(), definition.tenant.clone());
+            let name = definition.name.clone();
+            let tenant = definition.tenant.clone();
             start(RuleKind::Connector, name, tenant, Compiled::Connector(Box::new(definition)));
         }
         let tenants = context.tenants().into_iter().filter_map(|name| context.broker(&name));
@@ -354,7 +356,8 @@ impl Rules {
                 tracing::warn!("skipped a stored rule that a newer version has written");
                 continue;
             };
-            let (kind, name) = (row.kind, row.name.clone());
+            let kind = row.kind;
+            let name = row.name.clone();
             let key = RuleKey { kind, name, tenant: tenant.tenant().to_string() };
             if self.lock().contains_key(&key) {
                 tracing::warn!(
@@ -467,7 +470,8 @@ impl Rules {
     ///
     /// Returns the first key that is invalid or not allowed.
     pub async fn compile(&self, key: &RuleKey, text: &RuleText) -> Result<Compiled, String> {
-        let (RuleKey { kind, tenant, .. }, text) = (key.clone(), text.clone());
+        let RuleKey { kind, tenant, .. } = key.clone();
+        let text = text.clone();
         #[cfg(feature = "standard")]
         let config = self.config.clone();
         let compile = move || match kind {
@@ -647,7 +651,8 @@ async fn store(
     key: &RuleKey,
     rule: Option<StoredRule>,
 ) -> Result<(), RuleError> {
-    let (tenant, name) = (tenant.clone(), key.to_string());
+    let tenant = tenant.clone();
+    let name = key.to_string();
     let stored = tokio::task::spawn_blocking(move || tenant.put_rule(&name, rule)).await;
     stored.map_err(unavailable)?.map_err(unavailable)
 }

@@ -41,7 +41,8 @@ struct NodeApi<'a> {
 impl NodeApi<'_> {
     /// Sends a request. It is repeated while the node is unreachable or unavailable.
     fn request(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
-        let (began, Self { address, secret }) = (Instant::now(), self);
+        let began = Instant::now();
+        let Self { address, secret } = self;
         let head = format!(
             "{method} /api/v1/{path} HTTP/1.1\r\n{CLUSTER_SECRET_HEADER}: {secret}\r\n\
              Content-Type: application/json\r\n"

@@ -136,7 +136,8 @@ fn restore(
     destination.reconcile()?;
     destination.finish(args.founds()).map_err(one_line)?;
     let shards = args.part.map(|_| format!("shards {own:?} of ")).unwrap_or_default();
-    let (id, name) = (&backup.summary.id, config.data_dir.display());
+    let id = &backup.summary.id;
+    let name = config.data_dir.display();
     print(&format!("restored {shards}backup {id} into {name}\n"))?;
     print_next_step(args, backup.summary.data_shards > 0)
 }

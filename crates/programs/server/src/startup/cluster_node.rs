@@ -57,7 +57,8 @@ pub(super) fn run(
     bound: BoundSockets,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let (config, validated) = (&server.loaded.config, &server.validated);
+    let config = &server.loaded.config;
+    let validated = &server.validated;
     let secrets = config.cluster.secrets();
     let secrets =
         secrets.map_err(|(key, reason)| StartError::Cluster(format!("{key}: {reason}")))?;
@@ -116,7 +117,8 @@ fn serve(
     bound: BoundSockets,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let (config, validated) = (&server.loaded.config, &server.validated);
+    let config = &server.loaded.config;
+    let validated = &server.validated;
     let NodeParts { node, secrets, replica, directories, site } = parts;
     let (polls, worker_queues) = driver::worker_queues(validated.workers)
         .map_err(system("failed to create the event loops"))?;
@@ -178,12 +180,13 @@ fn serve(
         let (_running, stop) = watch::channel(());
         let no_thread = || system("failed to start a thread of the cluster node");
         leaders.start(scope, &stop, 0, meta).map_err(no_thread())?;
-        let (follower, leaders) =
-            (Follower::new(server, &front, &driver, datagrams, directories), &leaders);
+        let follower = Follower::new(server, &front, &driver, datagrams, directories);
+        let leaders = &leaders;
         let follow = move || follower.run(stop.clone(), |view| leaders.follow(scope, &stop, view));
         let thread = std::thread::Builder::new().name("topology".to_owned());
         thread.spawn_scoped(scope, follow).map_err(no_thread())?;
-        let (manager, status) = (&front.services.config, &server.status);
+        let manager = &front.services.config;
+        let status = &server.status;
         let audit = || drop(server.runtime.spawn(Arc::clone(&front).audit_reload()));
         wait_for_shutdown(signals, manager, status, &config.node, &driver, &audit);
         // When the other site takes over, all nodes stop together and their processes continue.
@@ -227,7 +230,9 @@ fn open_or_replace_replica(
         opened => return Ok(opened?),
     };
     tracing::error!("{damage}");
-    let (name, peers, began) = (&config.node.name, &config.cluster.peers, Instant::now());
+    let name = &config.node.name;
+    let peers = &config.cluster.peers;
+    let began = Instant::now();
     let mut keep_waiting = || {
         began.elapsed() < DAMAGED_REPLICA_WAIT
             && !signals.pending().any(|signal| [SIGTERM, SIGINT].contains(&signal))
@@ -311,7 +316,8 @@ fn start_node(
 
 /// Returns the address of one TCP listener for each protocol and transport.
 fn endpoints(server: &Server<'_>, bound: &BoundSockets, advertise: &str) -> Vec<(String, String)> {
-    let (client_host, validated) = (&server.loaded.config.cluster.client_host, &server.validated);
+    let client_host = &server.loaded.config.cluster.client_host;
+    let validated = &server.validated;
     let own_host = advertise.rsplit_once(':').map_or(advertise, |(host, _)| host);
     let transports = [
         (Transport::Plain, ["", ""], &validated.advertised_address),
@@ -392,8 +398,8 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
 
     /// Calls `add_shards` with each view before the sessions learn of it.
     fn run(mut self, mut stop: watch::Receiver<()>, add_shards: impl Fn(&ClusterView)) {
-        let (mut view, mut announcements) =
-            (self.front.node.view(), self.front.announcement.subscribe());
+        let mut view = self.front.node.view();
+        let mut announcements = self.front.announcement.subscribe();
         loop {
             let current = view.borrow_and_update().clone();
             let announcement = announcements.borrow_and_update().clone();
@@ -435,7 +441,8 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
     /// Starts to accept clients when the definitions are imported. Before that, a message could be
     /// confirmed although its binding is still missing (ADR 128).
     fn accept_after_definitions(&mut self, has_leader: bool) {
-        let (server, last) = (self.server, self.announcement.as_ref());
+        let server = self.server;
+        let last = self.announcement.as_ref();
         // The file can have changed since the announcement of an earlier leader was saved.
         let is_current = |last: &Announcement| {
             has_leader

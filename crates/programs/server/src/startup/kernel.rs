@@ -100,7 +100,8 @@ impl Kernel {
         use node::cluster::backup;
         use node::registry::object_storage::start_uploader;
 
-        let (current, cluster) = (services.config.current(), server.status.cluster_source());
+        let current = services.config.current();
+        let cluster = server.status.cluster_source();
         let raft_id = cluster.as_ref().and_then(|cluster| cluster.node.raft_cluster_id());
         let stores = &server.state.object_storage;
         start_uploader(stores, &self.engine, self.shard.0, raft_id, &current.config, context)?;
@@ -124,7 +125,8 @@ impl Kernel {
         running: RunningServices,
         workers: &Arc<dyn InjectConnection>,
     ) -> Result<(), StartError> {
-        let (config, context) = (&server.loaded.config, running.context.clone());
+        let config = &server.loaded.config;
+        let context = running.context.clone();
         #[cfg(feature = "standard")]
         self.start_object_storage(server, node, &context)?;
         let tenants = self.tenants.clone();
@@ -155,12 +157,14 @@ impl Kernel {
             server.state.imports.start(&context, node.config.node());
             server.trusted_accounts.create_tenants(&self.tenants);
             context.spawn(self.auth.clone().follow_password_file(self.tenants.clone()));
-            let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
+            let engine = self.engine.clone();
+            let tenants = self.tenants.clone();
             node.config.set_kernel(Some(KernelTargets { engine, tenants }));
         }
         if self.tenants.first().is_home() {
             node::leaf_links::connect(config, &context, &server.state, workers)?;
-            let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
+            let engine = self.engine.clone();
+            let tenants = self.tenants.clone();
             node.monitor.set_kernel(Some(KernelSources { engine, tenants }));
             if let Some(interval) = config.clients.sys_interval() {
                 context.spawn(sys_topics::publish(status.clone(), interval));
@@ -206,8 +210,10 @@ fn options(
     loaded: &LoadedConfig,
     streams: Vec<StreamDeclaration>,
 ) -> OptionsFactory {
-    let (config, default_stream) = (&loaded.config, default_stream(loaded));
-    let (audit, quota) = (config.audit.options(), config.quota.quota());
+    let config = &loaded.config;
+    let default_stream = default_stream(loaded);
+    let audit = config.audit.options();
+    let quota = config.quota.quota();
     let shared_subscriptions = config.clients.shared_subscriptions();
     let retained = config.clients.retained_limits();
     let max_delayed_bytes = config

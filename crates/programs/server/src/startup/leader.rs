@@ -87,7 +87,8 @@ impl<'a> Leader<'a> {
     /// Follows the leadership until the sender of `stop` is dropped. A kernel that is open then stays
     /// open, so that its clients can be disconnected in order.
     pub(super) fn run(&self, mut stop: watch::Receiver<()>) {
-        let (shard, runtime) = (self.shard, &self.server.runtime);
+        let shard = self.shard;
+        let runtime = &self.server.runtime;
         let mut leadership = self.front.node.shard_leadership(shard);
         while stop.has_changed().is_ok() {
             let current = leadership.borrow_and_update().clone();
@@ -133,7 +134,9 @@ impl<'a> Leader<'a> {
 
     /// Leaves no request unanswered and no delivery unrecorded before a transfer (ADR 118).
     fn finish_work(&self, has_epoch_ended: impl Fn() -> bool) {
-        let (shard, shard_conns, began) = (self.shard, &self.place.shard_conns, Instant::now());
+        let shard = self.shard;
+        let shard_conns = &self.place.shard_conns;
+        let began = Instant::now();
         let Some(tenants) = self.tenants() else { return };
         for action in HandoverAction::SEQUENCE {
             match action {
@@ -167,10 +170,12 @@ impl<'a> Leader<'a> {
     }
 
     fn open_kernel(&self, leadership: &Leadership) -> Result<(), StartError> {
-        let (shard, began) = (self.shard, Instant::now());
+        let shard = self.shard;
+        let began = Instant::now();
         self.front.shards.set_engine(shard, Some(leadership.engine()));
         let open = self.open_services(leadership)?;
-        let (front, tenants) = (self.front.clone(), open.kernel.tenants.clone());
+        let front = self.front.clone();
+        let tenants = open.kernel.tenants.clone();
         self.front.shards.set_kernel(shard, Some(tenants.clone()));
         open.runtime.handle().spawn(report_lost_records(
             front,
@@ -179,7 +184,8 @@ impl<'a> Leader<'a> {
             tenants,
         ));
         *self.lock() = Some(open);
-        let (epoch, took_ms) = (leadership.epoch(), began.elapsed().as_millis());
+        let epoch = leadership.epoch();
+        let took_ms = began.elapsed().as_millis();
         tracing::info!(shard, epoch, "opened the kernel in {took_ms} ms");
         Ok(())
     }
@@ -194,7 +200,8 @@ impl<'a> Leader<'a> {
             &self.settings,
             leadership.engine(),
         )?;
-        let (confirmer, observer) = (leadership.clone(), leadership.clone());
+        let confirmer = leadership.clone();
+        let observer = leadership.clone();
         let quorum = Quorum {
             confirm: Arc::new(move |done| confirmer.confirm(done)),
             is_present: Arc::new(move || observer.has_quorum()),
@@ -215,7 +222,9 @@ impl<'a> Leader<'a> {
     }
 
     fn open_services(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
-        let (server, node, engine) = (self.server, &self.front.services, leadership.engine());
+        let server = self.server;
+        let node = &self.front.services;
+        let engine = leadership.engine();
         if self.shard == 0 {
             let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
             node.config
@@ -227,7 +236,8 @@ impl<'a> Leader<'a> {
                 "the list of shards is incomplete, so configured streams are not spread"
             );
         }
-        let (kernel, clients) = (self.recover(leadership)?, &self.place.local_clients);
+        let kernel = self.recover(leadership)?;
+        let clients = &self.place.local_clients;
         if !self.await_other_shards(leadership, || kernel.tenants.has_metadata()) {
             return Err(StartError::Cluster("shard 0 has not sent the users".to_owned()));
         }
@@ -267,7 +277,8 @@ impl<'a> Leader<'a> {
         status: Arc<ServerStatus>,
         sender: watch::Sender<Option<Announcement>>,
     ) {
-        let (server, front) = (self.server, self.front.clone());
+        let server = self.server;
+        let front = self.front.clone();
         let broker = kernel.tenants.first().clone();
         let definitions = server.definitions.clone().filter(|it| !it.is_imported(&kernel.tenants));
         let is_new = front.node.view().borrow().is_forming;
@@ -296,7 +307,8 @@ impl<'a> Leader<'a> {
 
     /// Closes the kernel, or the parts of it that are open, and waits until it is freed.
     fn close_kernel(&self) {
-        let (node, shard) = (&self.front.services, self.shard);
+        let node = &self.front.services;
+        let shard = self.shard;
         self.front.set_kernel(shard, None);
         let dropped = self.tenants().map_or(0, |tenants| tenants.transient_messages());
         if dropped > 0 {
@@ -409,8 +421,9 @@ async fn report_load(
     tenants: Arc<Tenants>,
 ) {
     let mut applied = None;
-    let (mut since, mut written, mut write_rate) =
-        (Instant::now(), engine.stats().written_bytes, None);
+    let mut since = Instant::now();
+    let mut written = engine.stats().written_bytes;
+    let mut write_rate = None;
     loop {
         let quota = front.services.config.current().config.quota.quota();
         if applied.replace(quota) != Some(quota) {
@@ -420,7 +433,8 @@ async fn report_load(
         if since.elapsed() >= RATE_INTERVAL {
             write_rate =
                 Some(stats.written_bytes.saturating_sub(written) / since.elapsed().as_secs());
-            (since, written) = (Instant::now(), stats.written_bytes);
+            since = Instant::now();
+            written = stats.written_bytes;
         }
         let load = ShardLoad {
             disk_bytes: stats.disk_bytes,
@@ -469,13 +483,15 @@ async fn announce(
     let cluster_id = front.services.config.node().cluster_id.clone();
     let mut next = Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
     next.key_check = front.services.state.secrets.key_check();
-    let (mut brokers, mut views) = (None, front.node.view());
+    let mut brokers = None;
+    let mut views = front.node.view();
     loop {
         let serving = Some(view::serving(&views.borrow_and_update()));
         if serving != brokers {
             let engine = engine.clone();
             let stored = tokio::task::spawn_blocking(move || next_leader_epoch(&*engine)).await;
-            (brokers, next.leader_epoch) = (serving, stored.unwrap_or(next.leader_epoch));
+            brokers = serving;
+            next.leader_epoch = stored.unwrap_or(next.leader_epoch);
         }
         next.is_importing = import.is_importing.load(Ordering::Relaxed);
         next.is_blocked = broker.blocked_reason().is_some();

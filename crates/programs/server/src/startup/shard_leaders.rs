@@ -46,7 +46,8 @@ impl<'a> ShardLeaders<'a> {
         'a: 'scope,
     {
         let leader = Arc::new(Leader::new(self.parts.clone(), shard, place));
-        let (running, stop) = (leader.clone(), stop.clone());
+        let running = leader.clone();
+        let stop = stop.clone();
         let thread = std::thread::Builder::new().name("leader".to_owned());
         thread.spawn_scoped(scope, move || running.run(stop))?;
         self.lock().insert(shard, leader);

@@ -31,7 +31,8 @@ pub(super) async fn share_node(node: Arc<NodeServices>, tenants: Arc<Tenants>) {
         }
         let mut pause = INTERVAL;
         if tenants.count() > 1 {
-            let (node, tenants) = (node.clone(), tenants.clone());
+            let node = node.clone();
+            let tenants = tenants.clone();
             pause = spawn_blocking(move || share_disk(&node, &tenants)).await.unwrap_or(INTERVAL);
         } else {
             tenants.share_disk(0, 0, &BTreeMap::new());
@@ -44,7 +45,8 @@ pub(super) async fn share_node(node: Arc<NodeServices>, tenants: Arc<Tenants>) {
 fn share_disk(node: &NodeServices, tenants: &Tenants) -> Duration {
     let disk = process::disk(&node.config.current().config.data_dir);
     let Some((free, _)) = disk.filter(|(_, size)| *size > 0) else { return INTERVAL };
-    let (used, began) = (node.storage.stats().disk_bytes, Instant::now());
+    let used = node.storage.stats().disk_bytes;
+    let began = Instant::now();
     // Counting visits every extent, and no tenant can have reached its share before this.
     let is_tight = used > 0 && used / SHARE_OF_FREE >= free;
     let stored = if is_tight { node.storage.local_bytes() } else { BTreeMap::new() };

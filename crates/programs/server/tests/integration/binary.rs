@@ -38,7 +38,8 @@ impl Server {
     }
 
     fn request(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
-        let (mut socket, body) = (connect(self.address), body.to_string());
+        let mut socket = connect(self.address);
+        let body = body.to_string();
         let request = format!(
             "{method} /api/v1{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -89,7 +90,8 @@ fn stream_with_nats_filter_captures_matching_subjects() {
     let (_, page) = server.request("GET", "/subjects?filter=factory.*.temp", &Value::Null);
     let items = page["items"].as_array().unwrap();
     let found: Vec<_> = items.iter().map(|item| (&item["name"], &item["stream"])).collect();
-    let (first, second) = (json!("factory/line1/temp"), json!("factory/line2/temp"));
+    let first = json!("factory/line1/temp");
+    let second = json!("factory/line2/temp");
     assert_eq!(found, [(&first, &json!("s")), (&second, &json!("s"))]);
 }
 

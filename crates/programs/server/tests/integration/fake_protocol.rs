@@ -465,7 +465,9 @@ fn spawn_responder(
     worker_queues: &Arc<WorkerQueues<(ConnId, RequestId)>>,
     over: &Arc<AtomicBool>,
 ) -> std::thread::JoinHandle<()> {
-    let (shared, worker_queues, over) = (shared.clone(), worker_queues.clone(), over.clone());
+    let shared = shared.clone();
+    let worker_queues = worker_queues.clone();
+    let over = over.clone();
     std::thread::spawn(move || {
         while !over.load(Ordering::Relaxed) {
             if !shared.replies_held.load(Ordering::Relaxed) {

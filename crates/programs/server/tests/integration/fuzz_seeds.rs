@@ -20,8 +20,8 @@ fn run(target: fn(&[u8]), directory: &str) {
         let mut input = seeds[round % seeds.len()].clone();
         for change in 0..round / seeds.len() % 5 {
             let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((round, change));
-            let ([kind, byte, ..], at) =
-                (random.to_le_bytes(), (random >> 32) as usize % input.len());
+            let [kind, byte, ..] = random.to_le_bytes();
+            let at = (random >> 32) as usize % input.len();
             match kind % 8 {
                 0 => input.truncate(at + 1),
                 1 => input.insert(at, byte),

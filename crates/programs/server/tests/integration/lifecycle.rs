@@ -128,7 +128,8 @@ fn options(settings: Settings) -> OptionsFactory {
 fn broker_reopens_under_traffic_without_losing_acknowledged_messages() {
     let engine =
         Arc::new(JournalEngine::open(Arc::new(SimFs::new(1)), Options::default()).unwrap());
-    let (settings, socket) = (settings(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let settings = settings();
+    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
     let (polls, worker_queues) = driver::worker_queues(WORKERS).unwrap();
     let host = BrokerHost::new(worker_queues.clone(), WORKERS, broker_api::ShardId::META);
@@ -154,7 +155,8 @@ fn broker_reopens_under_traffic_without_losing_acknowledged_messages() {
             subscriber.send(0x82, b"\0\x01\0\x01a\x01").unwrap();
             assert_eq!(subscriber.receive().unwrap().0, 0x90);
         }
-        let (mut publisher, (sender, acknowledged)) = (connect(b'p'), mpsc::channel());
+        let mut publisher = connect(b'p');
+        let (sender, acknowledged) = mpsc::channel();
         let publishing = std::thread::spawn(move || publisher.publish(cycle, &sender));
         missing.extend(acknowledged.iter().take(100));
         host.close();

@@ -27,7 +27,8 @@ struct Server {
 
 impl Server {
     fn start() -> Self {
-        let (authority, dir) = (Authority::new(), TempDir::new());
+        let authority = Authority::new();
+        let dir = TempDir::new();
         let keys = dir.tls_config(&authority, &["localhost"]);
         let clients = dir.write("clients.pem", &authority.pem());
         let mut settings = vec![

@@ -101,7 +101,8 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Starts a server with a certificate for `localhost`, and returns it with its authority.
 fn serve(protocol: FakeProtocol) -> (Server, Authority, TempDir) {
-    let (authority, dir) = (Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let dir = TempDir::new();
     let keys = dir.tls_config(&authority, &["localhost"]);
     let server =
         Server::start_with(2, protocol, Some(CertificateStore::open(&keys, Vec::new()).unwrap()));
@@ -311,7 +312,8 @@ fn shutdown_does_not_wait_for_handshakes() {
 
 #[test]
 fn min_version_is_enforced() {
-    let (authority, dir) = (Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let dir = TempDir::new();
     let keys =
         TlsConfig { min_version: TlsVersion::Tls13, ..dir.tls_config(&authority, &["localhost"]) };
     let server = Server::start_with(
@@ -327,7 +329,9 @@ fn min_version_is_enforced() {
 
 #[test]
 fn client_certificate_is_verified() {
-    let (authority, untrusted, dir) = (Authority::new(), Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let untrusted = Authority::new();
+    let dir = TempDir::new();
     let keys = dir.tls_config(&authority, &["localhost"]);
     let client_authority = dir.write("clients.pem", &authority.pem());
     for mode in [ClientCertificates::Optional, ClientCertificates::Required] {
@@ -369,7 +373,8 @@ fn client_certificate_is_verified() {
 
 #[test]
 fn sni_selects_certificate() {
-    let (authority, dir) = (Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let dir = TempDir::new();
     let names: [&[&str]; 3] = [&["first.example"], &["second.example"], &["*.third.example"]];
     let mut keys = TlsConfig::default();
     for names in names {
@@ -405,7 +410,8 @@ fn sni_selects_certificate() {
 
 #[test]
 fn reload_applies_valid_files_and_ignores_invalid_ones() {
-    let (authority, dir) = (Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let dir = TempDir::new();
     let keys = dir.tls_config(&authority, &["old.example"]);
     let certificates = CertificateStore::open(&keys, Vec::new()).unwrap();
     let server = Server::start_with(1, FakeProtocol::default(), Some(certificates.clone()));
@@ -438,13 +444,15 @@ fn reload_applies_valid_files_and_ignores_invalid_ones() {
 
 #[test]
 fn file_error_is_one_line_with_key_and_path() {
-    let (authority, dir) = (Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let dir = TempDir::new();
     let keys = dir.tls_config(&authority, &["localhost"]);
     let other = dir.tls_config(&authority, &["localhost"]);
     let check = |keys: TlsConfig, expected: String| {
         assert_eq!(CertificateStore::open(&keys, Vec::new()).unwrap_err().to_string(), expected);
     };
-    let (certificate, key) = (keys.certificates[0].clone(), keys.keys[0].clone());
+    let certificate = keys.certificates[0].clone();
+    let key = keys.keys[0].clone();
     check(
         TlsConfig { certificates: vec!["/nowhere/a.pem".to_owned()], ..keys.clone() },
         "tls.certificates: /nowhere/a.pem: failed to read: No such file or directory (os \

@@ -139,7 +139,8 @@ fn frames_of_any_size_are_echoed() {
 
 #[test]
 fn frames_are_echoed_over_tls() {
-    let (authority, dir) = (Authority::new(), TempDir::new());
+    let authority = Authority::new();
+    let dir = TempDir::new();
     let certificates =
         CertificateStore::open(&dir.tls_config(&authority, &["localhost"]), Vec::new()).unwrap();
     let server = Server::start_at(LISTENER, 1, FakeProtocol::default(), Some(certificates));

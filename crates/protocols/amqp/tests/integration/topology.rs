@@ -159,7 +159,8 @@ fn queue_declare_returns_counts() {
     let Request::Queue(QueueRequest::Declare(Declare::Queue(declaration))) = request else {
         panic!("{request:?}")
     };
-    let (durable, default_type) = (true, Some(broker_api::QueueType::Classic));
+    let durable = true;
+    let default_type = Some(broker_api::QueueType::Classic);
     assert_eq!(declaration, QueueDeclaration { durable, default_type, ..queue_declaration("q") });
     harness.reply_to(token, declared(declaration, 5, 2));
     harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 5, consumer_count: 2 });

@@ -106,7 +106,8 @@ impl FrameBuffer {
     /// Frees the memory of the decoded frames, if they are larger than the others.
     pub(super) fn shrink(&mut self) {
         if self.decoded_bytes > self.compressed.len() {
-            (self.compressed, self.decoded_bytes) = (BytesMut::from(&self.compressed[..]), 0);
+            self.compressed = BytesMut::from(&self.compressed[..]);
+            self.decoded_bytes = 0;
         }
     }
 

@@ -285,7 +285,8 @@ impl Config {
         must_be_durable: bool,
         filter: &str,
     ) -> Result<(), ApiError> {
-        let (durable, has_filter) = (&self.durable_name, !filter.is_empty());
+        let durable = &self.durable_name;
+        let has_filter = !filter.is_empty();
         first_error([
             (
                 must_be_durable && durable.is_empty(),
@@ -324,7 +325,8 @@ impl Config {
         name.clone_into(&mut self.name);
         self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
         self.apply_flow_control_acks()?;
-        let (limits, server) = (&stream.consumer_limits, &node.stream_limits);
+        let limits = &stream.consumer_limits;
+        let server = &node.stream_limits;
         let mut replaced = None;
         let mut replace = |field: &'static str, value: &mut i64, new: i64| {
             if std::mem::replace(value, new) != new {
@@ -477,7 +479,8 @@ impl Config {
     }
 
     fn check_mode(&self) -> Result<(), ApiError> {
-        let (is_pull, heartbeat) = (self.deliver_subject.is_empty(), self.idle_heartbeat);
+        let is_pull = self.deliver_subject.is_empty();
+        let heartbeat = self.idle_heartbeat;
         first_error([
             (
                 !is_pull && self.max_waiting > 0,

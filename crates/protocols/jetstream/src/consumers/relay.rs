@@ -83,7 +83,8 @@ impl LocalConsumers {
             return Next::Done;
         }
         let request = request(&StreamName::parse(stream), name, operation);
-        let (consumer, message) = ((stream.to_owned(), name.to_owned()), Box::new(message.clone()));
+        let consumer = (stream.to_owned(), name.to_owned());
+        let message = Box::new(message.clone());
         Next::Request(request, Step::Local { consumer, message, confirm, last_stored })
     }
 

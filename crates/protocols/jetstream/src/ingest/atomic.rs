@@ -195,7 +195,8 @@ impl Batch {
         self.bytes += size_of::<Subject>() + stored.as_bytes().len();
         self.stored.push(stored);
         message.remove_reply_address();
-        let (to, mut record) = (detached_address(&message.publish.to), message.publish.record);
+        let to = detached_address(&message.publish.to);
+        let mut record = message.publish.record;
         detach_record(&mut record);
         self.bytes += size_of::<NewRecord>() + size_of_val(&write) + message.headers.len();
         self.bytes += to.memory() + record.memory();

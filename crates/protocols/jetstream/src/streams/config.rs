@@ -230,13 +230,16 @@ impl StreamConfig {
                 return Err(ErrorCode::PEDANTIC
                     .with("pedantic mode: subject delete markers need message TTLs and roll-ups"));
             }
-            (self.allow_msg_ttl, self.allow_rollup_hdrs, self.deny_purge) = (true, true, false);
+            self.allow_msg_ttl = true;
+            self.allow_rollup_hdrs = true;
+            self.deny_purge = false;
         }
         if self.allow_msg_schedules {
             if is_pedantic && !self.allow_rollup_hdrs {
                 return Err(ErrorCode::PEDANTIC.with("pedantic mode: schedules need roll-ups"));
             }
-            (self.allow_rollup_hdrs, self.deny_purge) = (true, false);
+            self.allow_rollup_hdrs = true;
+            self.deny_purge = false;
         }
         if self.duplicate_window == 0 && self.origins().is_empty() {
             self.duplicate_window =
@@ -257,8 +260,11 @@ impl StreamConfig {
         }
         self.check_processing()?;
         if self.sealed {
-            (self.max_age, self.discard, self.allow_rollup_hdrs) = (0, Discard::New, false);
-            (self.deny_delete, self.deny_purge) = (true, true);
+            self.max_age = 0;
+            self.discard = Discard::New;
+            self.allow_rollup_hdrs = false;
+            self.deny_delete = true;
+            self.deny_purge = true;
         }
         Ok(self)
     }
@@ -314,7 +320,8 @@ impl StreamConfig {
     /// Checks the ranges and combinations of values. The texts are nats-server's where it has one.
     fn check_values(&self) -> Result<(), ApiError> {
         let metadata: usize = self.metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
-        let (age, window) = (self.max_age, self.duplicate_window);
+        let age = self.max_age;
+        let window = self.duplicate_window;
         let per_subject = self.discard_new_per_subject;
         reject_any(&[
             (self.description.len() > DESCRIPTION_BYTES_MAX, "stream description exceeds 4 KiB"),
@@ -429,7 +436,8 @@ impl StreamConfig {
 
     /// Returns the broker's limits. The settings that JetStream does not have are taken from `old`.
     pub(crate) fn retention(&self, old: &Retention) -> Retention {
-        let (max_bytes, max_records) = (limit(self.max_bytes), limit(self.max_msgs));
+        let max_bytes = limit(self.max_bytes);
+        let max_records = limit(self.max_msgs);
         Retention {
             max_age_ms: nanos_to_ms(self.max_age),
             max_bytes,

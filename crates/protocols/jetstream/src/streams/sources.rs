@@ -146,7 +146,8 @@ impl SourceConfig {
         if api == "$JS.API" || api.starts_with("$JS.API.") {
             return Err(API_OVERLAP.into());
         }
-        let (api_prefix, deliver_prefix) = (optional_subject(&api)?, optional_subject(&deliver)?);
+        let api_prefix = optional_subject(&api)?;
+        let deliver_prefix = optional_subject(&deliver)?;
         Ok(StreamSource {
             stream: name.stream,
             partition: name.suffix,
@@ -170,7 +171,8 @@ impl SourceConfig {
             }
             (true, rules) => rules,
         };
-        let (mut filters, mut transforms) = (Vec::<Filter>::new(), Vec::new());
+        let mut filters = Vec::<Filter>::new();
+        let mut transforms = Vec::new();
         for TransformConfig { src, dest } in rules {
             let filter =
                 parse_filter(if src.is_empty() { ">" } else { src }).ok_or(errors.filter)?;
@@ -284,7 +286,8 @@ pub(super) fn has_origins(details: &StreamDetails) -> bool {
 }
 
 fn call(operation: &'static str, value: Bytes) -> Call<Record> {
-    let (service, operation) = (SOURCES_SERVICE.into(), operation.into());
+    let service = SOURCES_SERVICE.into();
+    let operation = operation.into();
     let record = Record { value: Some(value), ..Record::default() };
     Call::service(ServiceCall { service, operation, record })
 }

@@ -203,7 +203,8 @@ impl Restore {
         };
         let StreamDeclaration { filters, retention, mut options, .. } = self.declaration.clone();
         options.copied_filters.append(&mut self.subjects.added);
-        let (filters, options) = (Some(filters), Some(options));
+        let filters = Some(filters);
+        let options = Some(options);
         let alter =
             Alter { stream: StreamRef::Id(id), retention, filters, options, dry_run: false };
         self.request(Request::Stream(StreamRequest::Alter(Box::new(alter))), Stage::Activate)
@@ -303,8 +304,8 @@ impl Restore {
                     // The broker measures the storage only periodically, and a few bytes of an
                     // archive can expand to megabytes.
                     self.record_bytes += found.record.size() as u64;
-                    let (node, (_, is_memory)) =
-                        (&cx.connection.peer.node, self.config.size_limit());
+                    let node = &cx.connection.peer.node;
+                    let (_, is_memory) = self.config.size_limit();
                     account::check_stream(node, Some(self.record_bytes), is_memory)?;
                     self.request_bytes += found.record.memory();
                     self.subjects.add(&found.subject);
@@ -329,10 +330,8 @@ impl Restore {
                 }
                 Some(ArchiveEntry::ConsumerState(name, state)) => {
                     self.request_bytes = size_of_val(&state.unsettled[..]);
-                    let (name, import) = (
-                        String::from_utf8_lossy(&name),
-                        ConsumerOperation::Import(Box::new(state)),
-                    );
+                    let name = String::from_utf8_lossy(&name);
+                    let import = ConsumerOperation::Import(Box::new(state));
                     return Ok(Some(consumers::request(&self.stream, &name, import)));
                 }
             }
@@ -355,7 +354,8 @@ impl Restore {
 fn parse_headers(connection: &Connection<'_>, record: &mut Record) {
     let raw = record.properties.as_mut().and_then(|properties| properties.raw.take());
     if let Some(raw) = raw {
-        let (headers_max, unix_ms) = (connection.peer.node.limits.max_headers, record.timestamp_ms);
+        let headers_max = connection.peer.node.limits.max_headers;
+        let unix_ms = record.timestamp_ms;
         (connection.read_headers)(record, &raw.block, headers_max, unix_ms);
     }
 }

@@ -168,7 +168,8 @@ impl Snapshot {
             }
             (Stage::Describe, reply) => {
                 let response = streams::described_in(&self.stream, reply).map(|(_, details)| {
-                    (self.stage, self.end) = (Stage::Unsubscribed, details.contents.end);
+                    self.stage = Stage::Unsubscribed;
+                    self.end = details.contents.end;
                     let info = streams::stream_info(&details, cx.connection.now.unix_ms);
                     Next::Json(json!({ "config": info["config"], "state": info["state"] }))
                 });

@@ -90,7 +90,8 @@ impl Group {
             }
         }
         if has_changed {
-            let (topics, initial) = (self.consumed(), self.initial_partitions());
+            let topics = self.consumed();
+            let initial = self.initial_partitions();
             let value = (!topics.is_empty())
                 .then(|| [internal::encode(&topics), internal::encode(&initial)].concat().into());
             cx.out.rows.push(([ROW_PREFIX, self.id.as_bytes()].concat().into(), value));
@@ -119,7 +120,8 @@ impl Group {
         });
         let consumed = consumed.collect();
         let assigned = AssignedGroup { is_share: true, consumed, ..AssignedGroup::default() };
-        (self.assigned, self.generation) = (Some(Box::new(assigned)), 1);
+        self.assigned = Some(Box::new(assigned));
+        self.generation = 1;
     }
 
     fn execute_share(

@@ -78,8 +78,8 @@ fn balance(topic: &Subscribed, assigned: &mut [Partitions]) -> usize {
 pub(super) fn range(topics: &[Subscribed], members: usize) -> Vec<Partitions> {
     let mut assigned = vec![Partitions::new(); members];
     for topic in topics {
-        let (count, mut partitions) =
-            (topic.partitions.unsigned_abs() as usize, 0..topic.partitions);
+        let count = topic.partitions.unsigned_abs() as usize;
+        let mut partitions = 0..topic.partitions;
         for (at, member) in topic.members.iter().enumerate() {
             let share = count / topic.members.len() + usize::from(at < count % topic.members.len());
             assigned[*member]

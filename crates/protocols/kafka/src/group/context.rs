@@ -30,7 +30,8 @@ impl Random {
 
     /// Returns a random version 4 UUID.
     pub(super) fn uuid(&mut self) -> String {
-        let (high, low) = (self.0.next_u64(), self.0.next_u64());
+        let high = self.0.next_u64();
+        let low = self.0.next_u64();
         let high = high & !0xf000 | 0x4000;
         let low = low & !(0b11 << 62) | 0b10 << 62;
         format!(

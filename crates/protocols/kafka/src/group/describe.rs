@@ -42,7 +42,8 @@ impl Group {
 
     pub(super) fn to_listed(&self) -> ListedGroup {
         if let Some(assigned) = &self.assigned {
-            let (protocol_type, group_type) = (assigned.type_name(), assigned.type_name());
+            let protocol_type = assigned.type_name();
+            let group_type = assigned.type_name();
             return ListedGroup {
                 group_id: self.id.clone(),
                 protocol_type,

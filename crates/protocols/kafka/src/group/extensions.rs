@@ -81,13 +81,15 @@ impl GroupCoordinator {
             let group = self.groups.entry(id).or_insert_with_key(|id| Group::new(id, 0));
             group.restore_share(value);
             self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
-            (group.accounted_bytes, self.restored) = (group.memory_bytes(), true);
+            group.accounted_bytes = group.memory_bytes();
+            self.restored = true;
         } else if let Some((id, row)) = RowId::parse(key) {
             let rows = self.restored_rows.entry(id.clone()).or_default();
             rows.insert(row, Bytes::copy_from_slice(value));
             let group = self.groups.entry(id).or_insert_with_key(|id| Group::new(id, 0));
             self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
-            (group.accounted_bytes, self.restored) = (group.memory_bytes(), true);
+            group.accounted_bytes = group.memory_bytes();
+            self.restored = true;
         }
     }
 

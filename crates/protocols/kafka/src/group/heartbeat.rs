@@ -173,8 +173,8 @@ impl GroupCoordinator {
         now: Now,
         out: &mut Effects,
     ) -> Bytes {
-        let (id, is_join) =
-            (&heartbeat.request.group_id, heartbeat.request.member_epoch == JOIN_EPOCH);
+        let id = &heartbeat.request.group_id;
+        let is_join = heartbeat.request.member_epoch == JOIN_EPOCH;
         let timing = self.timing(id, heartbeat.is_share);
         let result = heartbeat.check(version).and_then(|()| {
             if is_join && !heartbeat.is_share && !self.allows_consumer_protocol() {
@@ -267,7 +267,8 @@ impl Group {
         timing: Timing,
         cx: &mut Context<'_>,
     ) -> Result<ConsumerGroupHeartbeatResponse, ErrorCode> {
-        let (request, reported) = (&heartbeat.request, heartbeat.reported());
+        let request = &heartbeat.request;
+        let reported = heartbeat.reported();
         let id = if request.member_id.is_empty() {
             Text::from(cx.random.uuid())
         } else {
@@ -284,7 +285,8 @@ impl Group {
         }
         let assigned =
             self.assigned.as_deref_mut().filter(|assigned| assigned.is_share == heartbeat.is_share);
-        let (assigned, group) = (assigned.ok_or(ErrorCode::UnknownMemberId)?, &self.id);
+        let assigned = assigned.ok_or(ErrorCode::UnknownMemberId)?;
+        let group = &self.id;
         let mut has_changed = match request.member_epoch {
             JOIN_EPOCH => assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?,
             _ => assigned.check_member(request, reported.as_ref()).map(|()| false)?,

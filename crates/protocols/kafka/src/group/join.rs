@@ -174,7 +174,8 @@ impl Group {
         self.update_member(&id, |member| {
             member.update(join);
             // The member sent its ID, so it has received it.
-            (member.is_new, member.knows_id) = (false, true);
+            member.is_new = false;
+            member.knows_id = true;
         });
         self.park(&id, ParkedRequest::Join(join.waiter), cx);
         self.touch(&id, None, cx);
@@ -206,7 +207,8 @@ impl Group {
         if self.state == GroupState::Stable && self.select_protocol() == self.protocol {
             self.touch(&id, None, cx);
             if let Some(member) = self.members.get_mut(&id) {
-                (member.knows_id, member.is_new) = (true, false);
+                member.knows_id = true;
+                member.is_new = false;
             }
             cx.respond(join.waiter, &self.replacement_response(&id, leader_before, join.waiter));
             return Ok(());

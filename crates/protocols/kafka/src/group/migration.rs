@@ -36,7 +36,8 @@ fn subscription(member: &Member) -> Result<(Vec<Text>, Vec<NamedPartitions>), De
     let metadata =
         member.protocols.first().map(|(_, metadata)| metadata.clone()).unwrap_or_default();
     let mut reader = Reader::new(metadata, 0, false, &Limits::default());
-    let (version, topics) = (reader.read::<i16>()?, reader.read::<Vec<Text>>()?);
+    let version = reader.read::<i16>()?;
+    let topics = reader.read::<Vec<Text>>()?;
     let _user_data = reader.read_nullable::<Bytes>()?;
     Ok((sorted_names(&topics), if version >= 1 { reader.read()? } else { Vec::new() }))
 }
@@ -129,7 +130,8 @@ impl Group {
         }
         self.close(cx);
         self.statics.clear();
-        (self.state, self.leader) = (GroupState::Empty, None);
+        self.state = GroupState::Empty;
+        self.leader = None;
         Ok(())
     }
 
@@ -159,7 +161,8 @@ impl Group {
         join: &JoinCommand,
         cx: &mut Context<'_>,
     ) -> Result<JoinGroupResponse, ErrorCode> {
-        let (request, classic) = (&join.request, Member::new(join));
+        let request = &join.request;
+        let classic = Member::new(join);
         let assigned = self
             .assigned
             .as_deref_mut()
@@ -208,8 +211,9 @@ impl Group {
         let old = assigned.remove(&self.id, &previous, cx);
         let has_changed =
             old.as_ref().is_none_or(|old| old.names != names || old.classic.is_none());
-        let (instance, client, rebalance_timeout) =
-            (classic.instance.clone(), classic.client.clone(), classic.rebalance_timeout);
+        let instance = classic.instance.clone();
+        let client = classic.client.clone();
+        let rebalance_timeout = classic.rebalance_timeout;
         let (regex, matches) = Default::default();
         let classic = Some(classic);
         assigned.insert(

@@ -265,7 +265,8 @@ mod tests {
         for offset in [committed(""), committed("meta"), with_end] {
             assert_eq!(CommittedOffset::from_row(&offset.to_row()), Some(offset));
         }
-        let (group, topic) = (Text::from("g"), Text::from(""));
+        let group = Text::from("g");
+        let topic = Text::from("");
         let key = row_key(&group, &topic, -7);
         assert_eq!(parse_row_key(&key), Some((group, topic, -7)));
     }

@@ -137,7 +137,8 @@ impl Group {
             };
             cx.respond(waiter, &self.join_response(&id, self.member_list(&id)));
             if let Some(member) = self.members.get_mut(&id) {
-                (member.is_new, member.knows_id) = (false, true);
+                member.is_new = false;
+                member.knows_id = true;
             }
             self.stored.mark(&id);
             self.set_synced(&id, false);

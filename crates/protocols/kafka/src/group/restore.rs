@@ -34,7 +34,8 @@ impl Group {
         timeouts: SessionTimeouts,
         cx: &mut Context<'_>,
     ) {
-        let (mut group, mut members) = (None, Vec::new());
+        let mut group = None;
+        let mut members = Vec::new();
         for (row, value) in rows {
             self.stored.set_stored(row.clone(), Some(&value));
             match row {
@@ -106,7 +107,8 @@ impl AssignedGroup {
         session_timeout: Duration,
         cx: &mut Context<'_>,
     ) {
-        (self.is_share, self.epoch) = (row.is_share, row.epoch);
+        self.is_share = row.is_share;
+        self.epoch = row.epoch;
         self.update_topics(&row.topics);
         for (id, row) in members {
             let Some(mut member) = row.to_assigned() else { continue };

@@ -132,7 +132,8 @@ impl Group {
         cx: &mut Context<'_>,
     ) {
         self.stored.set_stored(row, stored);
-        let (timer, at) = (&mut self.stored.retry_timer, cx.now.instant + RETRY_DELAY);
+        let timer = &mut self.stored.retry_timer;
+        let at = cx.now.instant + RETRY_DELAY;
         cx.timers.set_no_later_than(timer, at, &self.id, &TimerKind::StoreRetry);
     }
 

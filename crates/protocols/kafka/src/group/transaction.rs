@@ -134,7 +134,8 @@ pub fn fence_transaction_row(key: &[u8], value: &[u8]) -> Option<Bytes> {
     let is_commit = row.state == TransactionState::Ended(true);
     let decided = if row.reuses_epoch { Some(row.producer) } else { row.previous };
     (row.state, row.previous) = (TransactionState::Ended(is_commit), decided.filter(|_| is_commit));
-    (row.producer.1, row.reuses_epoch) = (FENCED_EPOCH, true);
+    row.producer.1 = FENCED_EPOCH;
+    row.reuses_epoch = true;
     Some(row.encode())
 }
 
@@ -243,7 +244,8 @@ mod tests {
 
     /// Fences a row, and returns the decision for the records that are open in an epoch.
     fn commits_after_fence(row: &Transaction, epoch: i16) -> bool {
-        let (id, stream) = (Text::from_static("t"), Bytes::from_static(b"topic"));
+        let id = Text::from_static("t");
+        let stream = Bytes::from_static(b"topic");
         let value = fence_transaction_row(&row_key(&id), &row.encode()).unwrap();
         assert_eq!(fence_transaction_row(&row_key(&id), &value), None);
         let mut transactions = Transactions::new(Seed([0; 32]), crate::Settings::default());

@@ -47,7 +47,8 @@ impl GroupCoordinator {
         now: Now,
         out: &mut Effects,
     ) -> Option<Bytes> {
-        let (version, knows_fenced) = (waiter.version, waiter.version >= FIRST_WITH_FENCED);
+        let version = waiter.version;
+        let knows_fenced = waiter.version >= FIRST_WITH_FENCED;
         Some(match request {
             AnyRequest::InitProducerId(request) => {
                 self.init_producer(request, version, now, out).encode(version)
@@ -57,8 +58,8 @@ impl GroupCoordinator {
                 add_partitions_response(request, |_, _| code).encode(version)
             }
             AnyRequest::AddOffsetsToTxn(request) => {
-                let (id, producer) =
-                    (&request.transactional_id, (request.producer_id, request.producer_epoch));
+                let id = &request.transactional_id;
+                let producer = (request.producer_id, request.producer_epoch);
                 let added = self.transactions.extend(id, producer, 0, now, |_, _| {});
                 let error_code = code_of(
                     added.map(|transaction| out.rows.push(transaction.to_row(id))),
@@ -137,7 +138,8 @@ impl GroupCoordinator {
         now: Now,
         out: &mut Effects,
     ) -> Result<(), ErrorCode> {
-        let (id, topics) = (&request.v3_and_below_transactional_id, &request.v3_and_below_topics);
+        let id = &request.v3_and_below_transactional_id;
+        let topics = &request.v3_and_below_topics;
         let producer = (request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
         let bytes = topics
             .iter()
@@ -164,8 +166,8 @@ impl GroupCoordinator {
         now: Now,
         out: &mut Effects,
     ) -> Result<(), ErrorCode> {
-        let (id, producer) =
-            (&request.transactional_id, (request.producer_id, request.producer_epoch));
+        let id = &request.transactional_id;
+        let producer = (request.producer_id, request.producer_epoch);
         self.transactions.check_ongoing(id, producer, version >= FIRST_COMMIT_THAT_BEGINS)?;
         if request.group_id.len() > GROUP_ID_BYTES_MAX {
             return Err(ErrorCode::InvalidGroupId);
@@ -175,7 +177,9 @@ impl GroupCoordinator {
             None if request.generation_id >= 0 => return Err(ErrorCode::IllegalGeneration),
             None => {}
         }
-        let (group, mut offsets, mut bytes) = (request.group_id.detached(), Vec::new(), 0);
+        let group = request.group_id.detached();
+        let mut offsets = Vec::new();
+        let mut bytes = 0;
         for topic in &request.topics {
             let name = topic.name.detached();
             for partition in &topic.partitions {
@@ -185,8 +189,8 @@ impl GroupCoordinator {
                     return Err(ErrorCode::OffsetMetadataTooLarge);
                 }
                 bytes += 2 * (ENTRY_BYTES + group.len() + name.len()) + metadata.len();
-                let (offset, leader_epoch) =
-                    (partition.committed_offset, partition.committed_leader_epoch);
+                let offset = partition.committed_offset;
+                let leader_epoch = partition.committed_leader_epoch;
                 let offset = CommittedOffset {
                     offset,
                     leader_epoch,
@@ -244,7 +248,8 @@ impl GroupCoordinator {
             for partition in &mut topic.partitions {
                 let key = (fetched.group_id.clone(), topic.name.clone(), partition.partition_index);
                 if self.transactions.unstable.contains_key(&key) {
-                    (partition.committed_offset, partition.committed_leader_epoch) = (-1, -1);
+                    partition.committed_offset = -1;
+                    partition.committed_leader_epoch = -1;
                     partition.error_code = ErrorCode::UnstableOffsetCommit.number();
                 }
             }
@@ -343,7 +348,8 @@ impl Group {
         &self,
         request: &TxnOffsetCommitRequest,
     ) -> Result<(), ErrorCode> {
-        let (generation, instance) = (request.generation_id, request.group_instance_id.as_ref());
+        let generation = request.generation_id;
+        let instance = request.group_instance_id.as_ref();
         if generation < 0 && request.member_id.is_empty() && instance.is_none() && !self.is_share()
         {
             return Ok(());

@@ -125,8 +125,8 @@ impl Transactions {
                 let is_current = (producer_id, epoch) == transaction.producer;
                 let is_stored = transaction.state == TransactionState::Ongoing;
                 if !is_stored && is_current && !transaction.reuses_epoch {
-                    (transaction.state, transaction.started_ms) =
-                        (TransactionState::Ongoing, now.unix_ms);
+                    transaction.state = TransactionState::Ongoing;
+                    transaction.started_ms = now.unix_ms;
                 } else if !is_stored {
                     // A fenced id can have begun another transaction after its last commit.
                     let is_decided = transaction.producer.1 != FENCED_EPOCH
@@ -254,8 +254,10 @@ impl Transactions {
             }
         }
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::CoordinatorNotAvailable)?;
-        (transaction.state, transaction.reuses_epoch) = (TransactionState::Empty, false);
-        (transaction.timeout_ms, transaction.updated_ms) = (timeout_ms, now.unix_ms);
+        transaction.state = TransactionState::Empty;
+        transaction.reuses_epoch = false;
+        transaction.timeout_ms = timeout_ms;
+        transaction.updated_ms = now.unix_ms;
         out.rows.push(transaction.to_row(id));
         let producer = transaction.producer;
         self.set_deadline(id, now);
@@ -300,7 +302,8 @@ impl Transactions {
         }
         if transaction.state != TransactionState::Ongoing {
             transaction.state = TransactionState::Ongoing;
-            (transaction.started_ms, transaction.updated_ms) = (now.unix_ms, now.unix_ms);
+            transaction.started_ms = now.unix_ms;
+            transaction.updated_ms = now.unix_ms;
             self.set_deadline(id, now);
         }
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
@@ -339,8 +342,8 @@ impl Transactions {
             // The transactions that were open before the restart are not sorted out yet.
             return Err(ErrorCode::NotEnoughReplicas);
         }
-        let (producer, key) =
-            ((part.producer_id, part.epoch), (text(part.stream), part.partition.cast_signed()));
+        let producer = (part.producer_id, part.epoch);
+        let key = (text(part.stream), part.partition.cast_signed());
         if self.check_ongoing(id, producer, may_join)?.partitions.contains(&key) {
             return Ok(());
         } else if !may_join {
@@ -417,15 +420,15 @@ impl Transactions {
     /// Decides a transaction. Its offsets are stored in the same write as the decision.
     fn decide(&mut self, id: &Text, decision: Decision, now: Now, out: &mut Effects) {
         let Some(transaction) = self.by_id.get_mut(id) else { return };
-        let (Decision { is_commit, raises_epoch, allows_retry, is_timeout }, (producer_id, epoch)) =
-            (decision, transaction.producer);
+        let Decision { is_commit, raises_epoch, allows_retry, is_timeout } = decision;
+        let (producer_id, epoch) = transaction.producer;
         if raises_epoch {
             transaction.previous = allows_retry.then_some(transaction.producer);
             transaction.producer =
                 Self::next_producer(&mut self.random, Some(transaction.producer));
         }
-        (transaction.state, transaction.reuses_epoch) =
-            (TransactionState::Ending(is_commit), !raises_epoch);
+        transaction.state = TransactionState::Ending(is_commit);
+        transaction.reuses_epoch = !raises_epoch;
         transaction.updated_ms = now.unix_ms;
         let mut rows = vec![transaction.to_row(id)];
         rows.extend(transaction.offsets.iter().filter(|_| is_commit).map(

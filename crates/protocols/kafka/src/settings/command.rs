@@ -96,7 +96,8 @@ impl Command {
 /// Encodes the result of a command.
 pub(crate) fn encode_reply(result: Result<Vec<DescribeConfigsResult>, ConfigError>) -> Bytes {
     let results = result.unwrap_or_else(|(code, text)| {
-        let (error_code, error_message) = (code.into(), Some(text.into()));
+        let error_code = code.into();
+        let error_message = Some(text.into());
         vec![DescribeConfigsResult { error_code, error_message, ..Default::default() }]
     });
     DescribeConfigsResponse { results, ..Default::default() }.encode(REPLY_VERSION)

@@ -81,7 +81,8 @@ impl SettingsCoordinator {
                 pause = pause.max(usage[index].charge(now, bytes, rate));
             }
         }
-        let (name, value) = (PAUSE_MS.into(), Some(pause.as_millis().to_string().into()));
+        let name = PAUSE_MS.into();
+        let value = Some(pause.as_millis().to_string().into());
         configs.push(DescribeConfigsResourceResult { name, value, ..Default::default() });
         DescribeConfigsResult { configs, ..Default::default() }
     }
@@ -89,7 +90,8 @@ impl SettingsCoordinator {
     fn alter(&mut self, command: &Command, out: &mut Effects) -> Result<(), ConfigError> {
         let resource = (command.kind, command.name.to_string());
         let values = changed_values(&self.settings.read(), &resource, command)?;
-        let (bytes, row) = (memory(&resource.1, &values), encode_row(&values));
+        let bytes = memory(&resource.1, &values);
+        let row = encode_row(&values);
         let old = self.put(&resource, values);
         let growth = bytes.saturating_sub(memory(&resource.1, &old));
         let mut checked = check_combination(&self.settings.read(), resource.0, &resource.1);

@@ -156,7 +156,8 @@ impl LeafLinkSession {
 
     fn send_connect(&mut self, now: Now, info: &LeafInfo, out: &mut Outbox) {
         let Some(dialed) = &self.dialed else { return };
-        let (node, options) = (&self.peer.node, &dialed.options);
+        let node = &self.peer.node;
+        let options = &dialed.options;
         let imports = options.imports.to_permissions();
         let connect = LeafConnect {
             version: NATS_SERVER_VERSION.to_owned(),
@@ -237,7 +238,8 @@ impl LeafLinkSession {
             return Err(self.violation("a list of permissions has more than 1024 entries"));
         };
         self.details.rules_bytes = imports.memory() + exports.memory();
-        (self.details.imports, self.details.exports) = (imports, exports);
+        self.details.imports = imports;
+        self.details.exports = exports;
         Ok(())
     }
 
@@ -324,7 +326,9 @@ impl LeafLinkSession {
             is_up: AtomicBool::new(false),
         });
         self.links.insert(link.clone());
-        (self.link, self.origin, self.stage) = (Some(link), opened.origin, Stage::Open);
+        self.link = Some(link);
+        self.origin = opened.origin;
+        self.stage = Stage::Open;
         self.sender.dictionary = self.dictionary.is_some().then(Dictionary::default);
         self.tick_at = now.instant + self.links.settings().ping_interval;
         if self.dialed.is_none() {

@@ -132,7 +132,8 @@ impl LeafLinkSession {
         {
             nats::leaf_link::set_trusted_block(&mut publish.record, block);
         }
-        let (origin, is_isolated) = (self.origin, self.details.is_isolated);
+        let origin = self.origin;
+        let is_isolated = self.details.is_isolated;
         let forwarded = Forwarded { origin, is_isolated, groups };
         publish.record.properties_mut().forwarded = Some(Box::new(forwarded));
         self.publish(now, publish, message, out);
@@ -157,7 +158,8 @@ impl LeafLinkSession {
         // The reply subject of a consumer's record expects the acknowledgement of a client.
         let reply = message.reply.filter(|to| !to.starts_with(b"$JS.ACK."));
         if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
-            let (subject, headers) = (message.subject, message.headers.unwrap_or_default());
+            let subject = message.subject;
+            let headers = message.headers.unwrap_or_default();
             let message = IncomingMessage { publish, subject, reply, headers, invalid };
             return self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
         }
@@ -212,7 +214,8 @@ impl LeafLinkSession {
         out: &mut Outbox,
         step: impl FnOnce(&mut JetStream, &mut Connection<'_>),
     ) {
-        let (mut responses, written) = (Vec::new(), out.buffer().len());
+        let mut responses = Vec::new();
+        let written = out.buffer().len();
         let mut connection = Connection {
             now,
             peer: &self.peer,

@@ -80,7 +80,8 @@ impl LeafLinkSession {
 
     /// Converts a message. Returns `None` if it must not cross the link.
     fn convert(&mut self, now: Now, message: &Message) -> Option<Publish> {
-        let (record, subject) = (&message.record, message.subject()?);
+        let record = &message.record;
+        let subject = message.subject()?;
         let is_withheld = record.forwarded().is_some_and(|from| {
             from.origin == self.origin || from.is_isolated || self.details.is_isolated
         });

@@ -161,7 +161,8 @@ fn connect() -> impl Strategy<Value = Connect> {
                 let password = if v5 || user.is_some() { pass } else { None };
                 let will = will.map(|mut will| {
                     if !v5 {
-                        (will.delay_secs, will.properties) = (0, None);
+                        will.delay_secs = 0;
+                        will.properties = None;
                     }
                     will
                 });

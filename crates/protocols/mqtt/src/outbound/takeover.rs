@@ -86,7 +86,8 @@ struct Writer {
 
 impl Writer {
     fn list<T>(&mut self, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Self, T)) {
-        let (start, mut count) = (self.state.len(), 0_u32);
+        let start = self.state.len();
+        let mut count = 0_u32;
         self.state.put_u32(0);
         for item in items {
             write(self, item);
@@ -172,8 +173,10 @@ impl Reader {
 
     fn outgoing(&mut self) -> Option<Outgoing> {
         let qos = Qos::from_u8(self.byte()?)?;
-        let (retain, shared) = (self.flag()?, self.flag()?);
-        let (dup, is_transient) = (self.flag()?, self.flag()?);
+        let retain = self.flag()?;
+        let shared = self.flag()?;
+        let dup = self.flag()?;
+        let is_transient = self.flag()?;
         let tag = self.list(Self::tag)?.pop();
         let ids = self.list(|reader| SubscriptionId::new(reader.number()?))?;
         let stream_offset = self.list(|reader| Some((reader.number()?, reader.offset()?)))?.pop();

@@ -139,7 +139,8 @@ fn outbound_alias_replaces_repeated_topic_name() {
         script
     };
     let mut script = with(1);
-    let (one, other) = (live("a/long/topic", AtMostOnce), live("another/topic", AtLeastOnce));
+    let one = live("a/long/topic", AtMostOnce);
+    let other = live("another/topic", AtLeastOnce);
     let short = live("short", AtMostOnce);
     assert_eq!(
         script.deliver(&[one.clone(), one.clone(), short, other.clone(), other, one.clone()]),

@@ -28,7 +28,8 @@ fn join_at(node: Node, first: &'static [u8]) -> Box<dyn Session> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let conn = ConnId { worker: 0, slot: 0, generation: 0 };
     let node = Arc::new(node);
-    let (auth_required, encrypted) = (true, true);
+    let auth_required = true;
+    let encrypted = true;
     let peer = Peer {
         remote: address,
         local: address,
@@ -48,7 +49,8 @@ fn take_request(out: &mut Outbox) -> (RequestId, Request) {
 
 #[test]
 fn quic_stream_inherits_the_first_streams_client() {
-    let (mut stream, mut out) = (join(FIRST), Outbox::new());
+    let mut stream = join(FIRST);
+    let mut out = Outbox::new();
     let mut bytes = BytesMut::from(PINGREQ);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
     assert!(out.take_pause() && bytes == PINGREQ, "input waits until the session is attached");
@@ -81,8 +83,8 @@ fn quic_stream_skips_auto_subscribe_and_connection_events() {
     // A stream with its own CONNECT is the first stream of another client.
     for (begins, is_first) in [(PINGREQ, false), (FIRST, true)] {
         let auto_subscribe = vec!["to/${client}".to_owned()];
-        let (mut stream, mut out) =
-            (join_at(Node { auto_subscribe, ..node() }, FIRST), Outbox::new());
+        let mut stream = join_at(Node { auto_subscribe, ..node() }, FIRST);
+        let mut out = Outbox::new();
         let mut input = |input: Input<'_>| {
             stream.handle(NOW(), input, &mut out).unwrap();
             std::mem::take(&mut out.requests)
@@ -113,7 +115,8 @@ fn quic_stream_is_rejected_with_enhanced_auth() {
 
 #[test]
 fn quic_stream_with_connect_is_an_independent_connection() {
-    let (mut stream, mut out) = (join(FIRST), Outbox::new());
+    let mut stream = join(FIRST);
+    let mut out = Outbox::new();
     let mut bytes = BytesMut::from(FIRST);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
     let (token, _) = take_request(&mut out);
@@ -125,7 +128,8 @@ fn quic_stream_with_connect_is_an_independent_connection() {
 #[test]
 fn quic_stream_is_rejected_when_first_stream_has_no_connect() {
     for first in [b"".as_slice(), &FIRST[..9], PINGREQ] {
-        let (mut stream, mut out) = (join(first), Outbox::new());
+        let mut stream = join(first);
+        let mut out = Outbox::new();
         let ended = stream.handle(NOW(), Input::Bytes(&mut PINGREQ.into()), &mut out);
         assert!(matches!(ended, Err(Close::Violation(_))));
         assert!(out.requests.is_empty());

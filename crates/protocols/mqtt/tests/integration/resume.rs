@@ -181,7 +181,8 @@ fn inflight_message_does_not_expire() {
         record.properties_mut().expires_at_ms = Some(at);
         Delivery { message: message("a", record), ..stored("a", qos, place) }
     };
-    let (once, twice) = (until(1_001_000, ExactlyOnce, 1), until(1_001_000, AtLeastOnce, 2));
+    let once = until(1_001_000, ExactlyOnce, 1);
+    let twice = until(1_001_000, AtLeastOnce, 2);
     let (mut script, _) = Script::durable(V5, with(None));
     script.deliver(&[once.clone(), twice.clone()]);
     assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1 expires=1; PUBLISH a q1 #2 expires=1");

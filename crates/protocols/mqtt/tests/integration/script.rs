@@ -505,7 +505,8 @@ fn show_request(request: &Request) -> String {
             let will = claim.will.as_ref().map_or_else(String::new, |will| {
                 format!(" will={} after {}s", show_published(&will.publish), will.delay_ms / 1000)
             });
-            let (expiry, window) = (show_expiry(claim.expiry), claim.window);
+            let expiry = show_expiry(claim.expiry);
+            let window = claim.window;
             format!("attach {name}{clean} {expiry} window={window}{will}")
         }
         Request::Access(AccessRequest::Authenticate(login)) => match &login.credentials {

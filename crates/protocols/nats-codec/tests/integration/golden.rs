@@ -8,7 +8,8 @@ use nats_codec::{
 };
 
 fn client_ops(bytes: &[u8]) -> Vec<ClientOp> {
-    let (mut decoder, mut buffer) = (ClientDecoder::default(), BytesMut::from(bytes));
+    let mut decoder = ClientDecoder::default();
+    let mut buffer = BytesMut::from(bytes);
     let mut ops = Vec::new();
     while let Some(op) = decoder.decode(&mut buffer, &Limits::default()).expect("well formed") {
         ops.push(op);
@@ -18,7 +19,8 @@ fn client_ops(bytes: &[u8]) -> Vec<ClientOp> {
 }
 
 fn server_ops(bytes: &[u8]) -> Vec<ServerOp> {
-    let (mut decoder, mut buffer) = (ServerDecoder::default(), BytesMut::from(bytes));
+    let mut decoder = ServerDecoder::default();
+    let mut buffer = BytesMut::from(bytes);
     let mut ops = Vec::new();
     while let Some(op) = decoder.decode(&mut buffer, &Limits::for_client()).expect("well formed") {
         ops.push(op);

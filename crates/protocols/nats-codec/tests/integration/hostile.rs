@@ -26,7 +26,8 @@ fn other_protocol_is_rejected_immediately() {
 
 #[test]
 fn error_without_text_can_be_split_within_its_line_end() {
-    let (start, limits) = (|| BytesMut::from("-ERR\r"), Limits::default());
+    let start = || BytesMut::from("-ERR\r");
+    let limits = Limits::default();
     assert_eq!(ClientDecoder::default().decode(&mut start(), &limits), Ok(None));
     assert_eq!(ServerDecoder::default().decode(&mut start(), &limits), Ok(None));
     assert_eq!(LeafDecoder::default().decode(&mut start(), &limits), Ok(None));
@@ -128,7 +129,8 @@ fn fragmented_message_is_scanned_once() {
     let mut wire = b"PUB a 1048576\r\n".to_vec();
     wire.extend_from_slice(&payload);
     wire.extend_from_slice(b"\r\n");
-    let (mut decoder, mut buffer) = (ClientDecoder::default(), BytesMut::new());
+    let mut decoder = ClientDecoder::default();
+    let mut buffer = BytesMut::new();
     let mut got = None;
     for byte in wire {
         assert_eq!(got, None);

@@ -103,7 +103,9 @@ fn feed<T>(
     let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut % (wire.len() + 1)).collect();
     cuts.push(wire.len());
     cuts.sort_unstable();
-    let (mut buffer, mut ops, mut from) = (BytesMut::new(), Vec::new(), 0);
+    let mut buffer = BytesMut::new();
+    let mut ops = Vec::new();
+    let mut from = 0;
     for cut in cuts {
         buffer.extend_from_slice(&wire[from..cut]);
         from = cut;

@@ -107,7 +107,9 @@ impl NatsSession {
         }
         let subject = render::nats::parse(&op.subject).ok();
         if subject.is_some_and(|subject| !self.subscriptions.matching(&subject).is_empty()) {
-            let (to, reply, payload) = (op.subject.clone(), op.reply.clone(), op.payload.clone());
+            let to = op.subject.clone();
+            let reply = op.reply.clone();
+            let payload = op.payload.clone();
             self.respond(now, Response { to, reply, payload, ..Response::default() }, out);
         }
     }

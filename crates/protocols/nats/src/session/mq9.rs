@@ -270,7 +270,8 @@ impl NatsSession {
         };
         for Header { name, value } in record.headers {
             let Some(subscription) = self.subscriptions.get_mut(number) else { break };
-            let (is_last, payload) = (subscription.count(), value.unwrap_or_default());
+            let is_last = subscription.count();
+            let payload = value.unwrap_or_default();
             if !admit(true, subscription.sid().len(), payload.len(), out) {
                 return;
             }

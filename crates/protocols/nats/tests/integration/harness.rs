@@ -232,7 +232,8 @@ impl TestBroker {
         client.output.push_str(&String::from_utf8_lossy(&out.take_bytes()));
         client.paused = out.take_pause();
         client.closed = ended.err();
-        let (conn, resume) = (client.conn, was_paused && !client.paused && client.closed.is_none());
+        let conn = client.conn;
+        let resume = was_paused && !client.paused && client.closed.is_none();
         let mut events = Vec::new();
         for (token, request) in out.requests.drain(..) {
             self.request(conn, token, request, &mut events);
@@ -303,7 +304,8 @@ impl TestBroker {
     /// a queue group receives the group's copy.
     fn route(&self, message: &Arc<Message>, events: &mut Vec<(ConnId, Event)>) -> u32 {
         let Address::Subject(exchange, subject) = &message.address else { return 0 };
-        let (mut groups, mut receivers) = (Vec::new(), BTreeMap::<ConnId, Vec<u32>>::new());
+        let mut groups = Vec::new();
+        let mut receivers = BTreeMap::<ConnId, Vec<u32>>::new();
         for (conn, subscription) in &self.subscriptions {
             let own = subscription.no_local && message.publisher == Some(*conn);
             if own || subscription.exchange != *exchange || !subscription.filter.matches(subject) {

@@ -148,8 +148,8 @@ impl Clients {
 
     /// Describes the members of a group. Only the first subscriber of a topic lists it.
     pub(super) fn consumers(&self, group: &str) -> Vec<ClientDetails> {
-        let (members, mut topics) =
-            (self.members.get(group).into_iter().flatten(), BTreeSet::new());
+        let members = self.members.get(group).into_iter().flatten();
+        let mut topics = BTreeSet::new();
         let describe = |((id, _), member): (&(String, ConnId), &Member)| {
             let unknown = || ClientDetails { id: id.clone(), ..ClientDetails::default() };
             let mut details = member.details.clone().unwrap_or_else(unknown);
@@ -178,7 +178,8 @@ impl Clients {
     ) {
         let member = self.members.get_mut(group).and_then(|all| all.get_mut(&(client, conn)));
         let Some(member) = member else { return };
-        let (old, new) = (memory_of(member.details.as_ref()), details.memory());
+        let old = memory_of(member.details.as_ref());
+        let new = details.memory();
         if new.saturating_sub(old) <= room {
             self.bytes = self.bytes + new - old;
             member.details = Some(details);

@@ -62,7 +62,8 @@ pub(super) fn queue_key(kind: &[u8], group: &str, Queue { stream, queue }: &Queu
 /// Decodes a row of a committed offset.
 pub(super) fn offset_of<'a>((key, value): (&'a Bytes, &'a Bytes)) -> Option<GroupOffset<'a>> {
     let mut parts = key.strip_prefix(OFFSET)?.splitn(3, |byte| *byte == 0);
-    let (group, stream) = (parts.next()?, parts.next()?);
+    let group = parts.next()?;
+    let stream = parts.next()?;
     let partition = u32::from_be_bytes(parts.next()?.try_into().ok()?);
     Some(GroupOffset {
         kind: KIND,

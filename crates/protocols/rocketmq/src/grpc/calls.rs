@@ -63,7 +63,8 @@ async fn queues(
     resource: Option<Resource>,
     endpoints: Option<Endpoints>,
 ) -> Result<Vec<MessageQueue>> {
-    let (client, name) = (&caller.client, name_of(resource.as_ref()));
+    let client = &caller.client;
+    let name = name_of(resource.as_ref());
     let endpoints = endpoints.filter(|all| {
         !all.addresses.is_empty() && prost::Message::encoded_len(all) <= ENDPOINTS_BYTES_MAX
     });
@@ -148,7 +149,8 @@ pub(super) async fn send_message(
 ) -> Result<SendMessageResponse> {
     check_count(request.messages.len())?;
     // Compressed messages are expanded one at a time, so that a small request cannot use much memory.
-    let (mut sends, mut bytes) = (Vec::new(), 0);
+    let mut sends = Vec::new();
+    let mut bytes = 0;
     let client = &caller.client;
     for sent in request.messages {
         let resource = sent.topic.clone().unwrap_or_default();
@@ -222,9 +224,11 @@ fn wait_ms(caller: &Caller, polling: Option<Duration>) -> i64 {
 }
 
 pub(super) async fn receive_message(caller: &Caller, call: &mut Call) -> Result<()> {
-    let (client, request): (_, ReceiveMessageRequest) = (&caller.client, call.request().await?);
+    let client = &caller.client;
+    let request: ReceiveMessageRequest = call.request().await?;
     let queue = request.message_queue.unwrap_or_default();
-    let (group, topic) = (name_of(request.group.as_ref()), name_of(queue.topic.as_ref()));
+    let group = name_of(request.group.as_ref());
+    let topic = name_of(queue.topic.as_ref());
     let filter = filter_of(caller, request.filter_expression.as_ref())?;
     let _charge = client.charge(
         request.filter_expression.map_or(0, |expression| filter::memory(&expression.expression)),
@@ -275,10 +279,12 @@ pub(super) async fn ack_message(
     request: AckMessageRequest,
 ) -> Result<AckMessageResponse> {
     check_count(request.entries.len())?;
-    let (client, group) = (&caller.client, name_of(request.group.as_ref()));
+    let client = &caller.client;
+    let group = name_of(request.group.as_ref());
     topic::check_name(&group, Argument::Group)?;
     let topic = topic::open(client, &name_of(request.topic.as_ref()), None).await?;
-    let (group, topic) = (group.as_str(), &*topic);
+    let group = group.as_str();
+    let topic = &*topic;
     let entries = join_all(request.entries.into_iter().map(|entry| async move {
         let result = match Receipt::parse(&entry.receipt_handle, client.now().unix_ms) {
             Ok(receipt) => pop::acknowledge(client, group, topic, receipt).await,
@@ -296,7 +302,8 @@ pub(super) async fn change_invisible_duration(
     caller: &Caller,
     request: ChangeInvisibleDurationRequest,
 ) -> Result<ChangeInvisibleDurationResponse> {
-    let (client, group) = (&caller.client, name_of(request.group.as_ref()));
+    let client = &caller.client;
+    let group = name_of(request.group.as_ref());
     topic::check_name(&group, Argument::Group)?;
     let receipt = Receipt::parse(&request.receipt_handle, client.now().unix_ms)?;
     let ms = pop::invisible_ms(request.invisible_duration.map_or(0, Duration::ms), 0)?;
@@ -309,7 +316,8 @@ pub(super) async fn forward_to_dead_letter_queue(
     caller: &Caller,
     request: ForwardMessageToDeadLetterQueueRequest,
 ) -> Result<StatusResponse> {
-    let (client, group) = (&caller.client, name_of(request.group.as_ref()));
+    let client = &caller.client;
+    let group = name_of(request.group.as_ref());
     let receipt = Receipt::parse(&request.receipt_handle, client.now().unix_ms)?;
     let topic = topic::open(client, &name_of(request.topic.as_ref()), None).await?;
     pop::dead_letter(client, &group, &topic, receipt).await?;

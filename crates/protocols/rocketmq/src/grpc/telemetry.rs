@@ -57,11 +57,13 @@ impl TelemetryStreams {
 
 /// Makes the caller answer the checks of a topic. Returns the owner of its transactions.
 pub(super) async fn register_producer(caller: &Caller, resource: Resource) -> Result<String> {
-    let (client, name) = (&caller.client, name_of(Some(&resource)));
+    let client = &caller.client;
+    let name = name_of(Some(&resource));
     topic::check_name(&name, Argument::Topic)?;
     let owner = transaction::owner(client, &format!("topic:{name}"));
     if !lock(&caller.streams.producers).contains_key(&name) {
-        let (streams, own) = (caller.streams.clone(), Arc::clone(client));
+        let streams = caller.streams.clone();
+        let own = Arc::clone(client);
         events::start(client, move |callback| streams.send(&own, callback));
         registrations::set_producer(client, &owner, true, None).await?;
     }
@@ -129,7 +131,8 @@ async fn complete(caller: &Caller, mut settings: Settings) -> Result<Settings> {
         let limit = limit.min(client.shared.settings().max_body_bytes);
         publishing.max_body_size = i32::try_from(limit).unwrap_or(i32::MAX);
         publishing.validate_message_type = false;
-        let (initial, max) = (Some(Duration::from_ms(10)), Some(Duration::from_ms(1000)));
+        let initial = Some(Duration::from_ms(10));
+        let max = Some(Duration::from_ms(1000));
         let exponential_backoff = Some(ExponentialBackoff { initial, max, multiplier: 2.0 });
         settings.backoff_policy =
             Some(RetryPolicy { max_attempts: 3, exponential_backoff, customized_backoff: None });

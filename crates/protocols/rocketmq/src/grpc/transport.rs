@@ -80,7 +80,9 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(client: Arc<Client>, body: RecvStream, respond: SendResponse<Bytes>) -> Self {
-        let (input, output, charge) = (BytesMut::new(), BytesMut::new(), client.charge(0));
+        let input = BytesMut::new();
+        let output = BytesMut::new();
+        let charge = client.charge(0);
         Self { client, body, respond, response: None, input, output, charge }
     }
 
@@ -133,7 +135,8 @@ impl Call {
             head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
             self.response = Some(self.respond.send_response(head, false).ok()?);
         }
-        let (response, output) = (self.response.as_mut()?, std::mem::take(&mut self.output));
+        let response = self.response.as_mut()?;
+        let output = std::mem::take(&mut self.output);
         let is_small = output.len() <= SMALL_RESPONSE_BYTES;
         let mut rest = if is_small { output.freeze() } else { self.client.track_output(output) };
         let _charge = self.client.charge(rest.len());

@@ -115,7 +115,8 @@ pub(super) fn cluster(client: &Client) -> Command {
 
 /// Returns the settings of Apache RocketMQ's broker that have a meaning here.
 pub(super) fn broker_config(client: &Client) -> Command {
-    let (node, settings) = (&client.peer.node, client.shared.settings());
+    let node = &client.peer.node;
+    let settings = client.shared.settings();
     let levels = DELAY_LEVELS.map(|seconds| format!("{seconds}s")).join(" ");
     let lines = [
         format!("autoCreateTopicEnable={}", node.auto_create_streams),
@@ -182,12 +183,14 @@ pub(super) async fn topic_config(client: &Client, request: &Command) -> Result<C
 fn config_table(name: &str, entries: &BTreeMap<String, String>) -> Command {
     let entries: Vec<_> =
         entries.iter().map(|(key, config)| format!("{}:{config}", json!(key))).collect();
-    let (version, entries) = (data_version(), entries.join(","));
+    let version = data_version();
+    let entries = entries.join(",");
     text_response(format!(r#"{{"dataVersion":{version},"{name}":{{{entries}}}}}"#))
 }
 
 pub(super) async fn topic_configs(client: &Client) -> Result<Command> {
-    let (all, mut entries) = (topic::settings(client, None).await?, BTreeMap::new());
+    let all = topic::settings(client, None).await?;
+    let mut entries = BTreeMap::new();
     for listed in topic::list(client).await? {
         let settings = all.get(&listed.stream).cloned().unwrap_or_default();
         let config = topic_json(&listed.name, listed.queues, &settings);
@@ -197,8 +200,8 @@ pub(super) async fn topic_configs(client: &Client) -> Result<Command> {
 }
 
 pub(super) async fn put_topic(client: &Client, request: &Command) -> Result<Command> {
-    let (queues, write_queues): (u32, u32) =
-        (request.required("readQueueNums")?, request.required("writeQueueNums")?);
+    let queues: u32 = request.required("readQueueNums")?;
+    let write_queues: u32 = request.required("writeQueueNums")?;
     if !(1..=queues).contains(&write_queues) {
         let message =
             "a topic needs a write queue, and at least as many read queues as write queues";
@@ -314,7 +317,8 @@ pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Comm
         delays.as_mut().map(|all| all.split_off(all.len().saturating_sub(1).min(2)));
     let old = visible(group_state(client, &config.group_name).await)?.flatten();
     let old = old.map(|state| state.settings.stored).unwrap_or_default();
-    let (mut fields, attributes) = (config.others, config.attributes.unwrap_or_default());
+    let mut fields = config.others;
+    let attributes = config.attributes.unwrap_or_default();
     fields.extend(delays.map(|skipped| (SKIPPED_DELAYS.to_owned(), json!(skipped))));
     let changes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();

@@ -54,7 +54,8 @@ pub(super) async fn assign(client: &Client, request: &Command) -> Result<Command
     }
     let Body { topic: name, consumer_group: group, client_id, strategy_name, message_model } =
         request.json()?;
-    let (mut queues, mut is_pop) = (1, false);
+    let mut queues = 1;
+    let mut is_pop = false;
     if let Some(topic) = admin::find_topic(client, &name).await? {
         let command = GroupCommand::IsPop { stream: topic.stream_name() };
         is_pop = commands::for_group(client.broker(), &group, &command).await?;
@@ -71,7 +72,8 @@ pub(super) async fn assign(client: &Client, request: &Command) -> Result<Command
             // Without a list, the client keeps its queues until its heartbeat has arrived.
             return Ok(json_response(&json!({})));
         };
-        let (index, count) = (index as i64, members.len() as i64);
+        let index = index as i64;
+        let count = members.len() as i64;
         let start = |index: i64| index * (queues / count) + index.min(queues % count);
         match strategy_name.as_deref() {
             None | Some("AVG") => ("PULL", (start(index)..start(index + 1)).collect()),
@@ -137,18 +139,21 @@ fn receipt(client: &Client, request: &Command) -> Result<Receipt> {
     topic::check_name(request.text("consumerGroup"), Argument::Group)?;
     let times = request.text("extraInfo").split(' ').skip(1).take(2);
     let expires_ms = times.filter_map(|ms| ms.parse().ok()).fold(0, i64::saturating_add).max(1);
-    let (queue, offset) = (request.required("queueId")?, request.required("offset")?);
+    let queue = request.required("queueId")?;
+    let offset = request.required("offset")?;
     Receipt::check(Some(Receipt { queue, offset, expires_ms }), client.now().unix_ms)
 }
 
 pub(super) async fn acknowledge(client: &Client, request: &Command) -> Result<Command> {
-    let (group, receipt) = (request.text("consumerGroup"), receipt(client, request)?);
+    let group = request.text("consumerGroup");
+    let receipt = receipt(client, request)?;
     let topic = topic::open(client, request.text("topic"), None).await?;
     pop::acknowledge(client, group, &topic, receipt).await.map(|()| success())
 }
 
 pub(super) async fn postpone(client: &Client, request: &Command) -> Result<Command> {
-    let (group, receipt) = (request.text("consumerGroup"), receipt(client, request)?);
+    let group = request.text("consumerGroup");
+    let receipt = receipt(client, request)?;
     let ms = pop::invisible_ms(request.required("invisibleTime")?, 0)?;
     let topic = topic::open(client, request.text("topic"), None).await?;
     let receipt = pop::postpone(client, group, &topic, receipt, ms).await?;

@@ -171,9 +171,10 @@ fn client_id(id: &str) -> Result<String> {
 
 /// Registers the groups of a client. A group that fails does not keep the others from joining.
 pub(super) async fn heartbeat(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
-    let (client, heartbeat): (_, Heartbeat) = (&caller.client, request.json()?);
-    let (id, consumers) =
-        (client_id(&heartbeat.client_id)?, heartbeat.consumer_data_set.unwrap_or_default());
+    let client = &caller.client;
+    let heartbeat: Heartbeat = request.json()?;
+    let id = client_id(&heartbeat.client_id)?;
+    let consumers = heartbeat.consumer_data_set.unwrap_or_default();
     let subscriptions =
         consumers.iter().flat_map(|group| group.subscription_data_set.iter().flatten());
     if subscriptions.map(|one| one.expression().len()).sum::<usize>() > FILTER_BYTES_MAX {
@@ -208,7 +209,8 @@ pub(super) async fn heartbeat(caller: &Arc<Caller>, request: &Command) -> Result
 }
 
 async fn join(caller: &Arc<Caller>, details: &ClientDetails, group: GroupData) -> Result<()> {
-    let (client, id) = (&caller.client, &details.id);
+    let client = &caller.client;
+    let id = &details.id;
     start_callbacks(caller);
     let subscriptions = || group.subscription_data_set.iter().flatten();
     let describe = |one: &SubscriptionData| {
@@ -229,7 +231,8 @@ async fn join(caller: &Arc<Caller>, details: &ClientDetails, group: GroupData) -
             client.warn(format_args!("group {} cannot consume: {error}", group.group_name));
         }
     }
-    let (mut filters, mut charge) = (HashMap::new(), client.charge(0));
+    let mut filters = HashMap::new();
+    let mut charge = client.charge(0);
     for subscription in group.subscription_data_set.into_iter().flatten() {
         charge.add(256 + subscription.topic.len() + filter::memory(subscription.expression()));
         // The client learns of an invalid filter from `check_filter`, and its pulls fail.
@@ -242,7 +245,8 @@ async fn join(caller: &Arc<Caller>, details: &ClientDetails, group: GroupData) -
 }
 
 pub(super) async fn unregister(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
-    let (client, id) = (&caller.client, client_id(request.text("clientID"))?);
+    let client = &caller.client;
+    let id = client_id(request.text("clientID"))?;
     let group = request.text("producerGroup");
     if !group.is_empty() {
         lock(&caller.consumers).producers.remove(group);
@@ -316,12 +320,13 @@ async fn take_reset(caller: &Caller, at: GroupQueue<'_>) -> Result<Option<u64>> 
 }
 
 pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> {
-    let (client, group) = (&caller.client, request.text("consumerGroup"));
+    let client = &caller.client;
+    let group = request.text("consumerGroup");
     pull::authorize(client, group).await?;
     let (topic, queue) = queue_of(client, request).await?;
     topic.check_readable()?;
-    let (flags, is_sql) =
-        (request.required::<u32>("sysFlag")?, request.text("expressionType") == SQL);
+    let flags = request.required::<u32>("sysFlag")?;
+    let is_sql = request.text("expressionType") == SQL;
     let known = lock(&caller.consumers)
         .filters
         .get(group)
@@ -394,8 +399,8 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
 /// Commits the offset that a pull carries, at most every few seconds. The client also commits it at
 /// that interval and when it stops.
 fn commit_occasionally(caller: &Caller, group: &str, topic: Arc<Topic>, queue: u32, offset: u64) {
-    let (client, key) =
-        (caller.client.clone(), (group.to_owned(), Queue::new(&topic.stream, queue)));
+    let client = caller.client.clone();
+    let key = (group.to_owned(), Queue::new(&topic.stream, queue));
     let committed = &mut lock(&caller.consumers).committed;
     if committed.get(client.now(), &key).is_none() {
         committed.insert(&client, key.clone(), (), 0);
@@ -409,7 +414,8 @@ fn commit_occasionally(caller: &Caller, group: &str, topic: Arc<Topic>, queue: u
 }
 
 pub(super) async fn update_offset(caller: &Caller, request: &Command) -> Result<Command> {
-    let (client, group) = (&*caller.client, request.text("consumerGroup"));
+    let client = &*caller.client;
+    let group = request.text("consumerGroup");
     let (topic, queue) = queue_of(client, request).await?;
     let is_member = lock(&caller.consumers).filters.contains_key(group);
     let at = GroupQueue { client, group, topic: &topic, queue };
@@ -456,7 +462,8 @@ pub(super) async fn lock_queues(client: &Client, request: &Command) -> Result<Co
         mq_set: Vec<MessageQueue>,
     }
     let Body { consumer_group: group, client_id: id, mq_set } = request.json()?;
-    let (id, mut named) = (client_id(&id)?, std::collections::BTreeMap::new());
+    let id = client_id(&id)?;
+    let mut named = std::collections::BTreeMap::new();
     for one in mq_set {
         if let Ok(topic) = topic::open(client, &one.topic, None).await
             && let Ok(queue) = topic.queue(one.queue_id)
@@ -494,7 +501,8 @@ pub(super) async fn send_back(client: &Client, request: &Command) -> Result<Comm
     )
     .await?;
     let mut message = pull::get(client, &from, queue, offset).await?.message;
-    let (retries, level) = (message.system.retries, request.required::<i32>("delayLevel")?);
+    let retries = message.system.retries;
+    let level = request.required::<i32>("delayLevel")?;
     message.system.retries = retries.saturating_add(1);
     if level < 0 || retries >= request.optional("maxReconsumeTimes").unwrap_or(producer::RETRIES) {
         return produce::dead_letter(client, group, &from.name, message).await.map(|()| success());

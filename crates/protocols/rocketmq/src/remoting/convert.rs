@@ -107,7 +107,8 @@ pub(super) fn failure(error: Error) -> Command {
 
 /// Returns the local address of a connection. For a VIP port, it has the port that this belongs to.
 pub(super) fn local_address(client: &Client) -> SocketAddr {
-    let (local, vip_ports) = (client.peer.local, &client.shared.settings().vip_ports);
+    let local = client.peer.local;
+    let vip_ports = &client.shared.settings().vip_ports;
     let main = vip_ports.iter().find(|(vip, _)| *vip == local.port());
     SocketAddr::new(local.ip().to_canonical(), main.map_or(local.port(), |(_, port)| *port))
 }
@@ -151,9 +152,12 @@ pub(super) fn from_producer(
     body: Bytes,
 ) -> (Message, Option<i64>) {
     let mut message = Message { body, system, ..Message::default() };
-    let (mut is_transactional, mut producer_group, mut check_after_ms) = (false, "", None);
+    let mut is_transactional = false;
+    let mut producer_group = "";
+    let mut check_after_ms = None;
     for (name, value) in stored::properties(properties) {
-        let (text, system) = (|| Some(value.to_owned()), &mut message.system);
+        let text = || Some(value.to_owned());
+        let system = &mut message.system;
         let number = || value.parse::<i64>().ok().filter(|number| *number > 0);
         let delay = |ms: Option<i64>| ms.map(|ms| unix_ms.saturating_add(ms));
         let seconds = || number().map(|seconds| seconds.saturating_mul(1000));

@@ -54,7 +54,9 @@ fn messages(
         retries: request.optional(field("reconsumeTimes", "j")).unwrap_or_default(),
         ..SystemFields::default()
     };
-    let (mut messages, mut check_after_ms, unix_ms) = (Vec::new(), None, client.now().unix_ms);
+    let mut messages = Vec::new();
+    let mut check_after_ms = None;
+    let unix_ms = client.now().unix_ms;
     for BatchEntry { flag, body, properties } in entries {
         let message;
         (message, check_after_ms) = convert::from_producer(
@@ -110,8 +112,8 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
         let retries_max = request.optional(field("maxReconsumeTimes", "l")).unwrap_or(RETRIES);
         Box::pin(retry(client, group, &topic, message, retries_max)).await?;
     } else if let Some(group) = message.system.producer_group.clone() {
-        let (owner, message_id) =
-            (Box::pin(register(caller, &group, true, None)).await?, message.id.clone());
+        let owner = Box::pin(register(caller, &group, true, None)).await?;
+        let message_id = message.id.clone();
         let id = Box::pin(transaction::begin(
             client,
             &topic,
@@ -175,7 +177,8 @@ pub(super) fn check_request(
     client: &Client,
     HalfMessage { id, topic, stored }: &HalfMessage,
 ) -> Command {
-    let (mut body, server) = (BytesMut::new(), store_host(client));
+    let mut body = BytesMut::new();
+    let server = store_host(client);
     convert::put_message(&mut body, server, topic, stored, *id);
     Command { body: body.freeze(), ..Command::default() }
         .with("topic", &topic.name)

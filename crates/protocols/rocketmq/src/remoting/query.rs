@@ -25,8 +25,8 @@ pub(super) async fn by_key(client: &Client, request: &Command) -> Result<Command
         ("T", _) => Criterion::Tag,
         _ => Criterion::Key,
     };
-    let (begin_ms, end_ms): (i64, i64) =
-        (request.required("beginTimestamp")?, request.required("endTimestamp")?);
+    let begin_ms: i64 = request.required("beginTimestamp")?;
+    let end_ms: i64 = request.required("endTimestamp")?;
     let search = Search {
         topic: &topic,
         criterion,
@@ -53,7 +53,8 @@ pub(super) async fn by_key(client: &Client, request: &Command) -> Result<Command
 
 /// Returns the message with the physical offset that is part of the id that the server has chosen.
 pub(super) async fn by_offset(client: &Client, request: &Command) -> Result<Command> {
-    let (name, physical): (_, u64) = (request.text("topic"), request.required("offset")?);
+    let name = request.text("topic");
+    let physical: u64 = request.required("offset")?;
     if name.is_empty() {
         let message =
             "an id locates a message only within its topic; use a client that sends the topic";

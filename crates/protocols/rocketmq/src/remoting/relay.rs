@@ -118,14 +118,17 @@ pub(super) async fn reply(client: &Client, request: &Command) -> Result<Command>
 
 /// Asks a member of a group, and returns its response.
 pub(super) async fn ask_consumer(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
-    let (client, group) = (&caller.client, request.text("consumerGroup"));
-    let (id, token) = (request.text("clientId"), client.random());
+    let client = &caller.client;
+    let group = request.text("consumerGroup");
+    let id = request.text("clientId");
+    let token = client.random();
     // The other fields include the signature of the caller.
     let question = Command::new(request.code)
         .with("consumerGroup", group)
         .with("clientId", id)
         .with("jstackEnable", request.text("jstackEnable") == "true");
-    let (frame, wait_ms) = (frame_of(question), ANSWER_WAIT_MS);
+    let frame = frame_of(question);
+    let wait_ms = ANSWER_WAIT_MS;
     let ask = GroupCommand::Ask { client: id.to_owned(), token, wait_ms, frame };
     let (sender, answer) = oneshot::channel();
     start_callbacks(caller);
@@ -166,7 +169,8 @@ pub(super) fn on_question(caller: &Caller, token: u128, frame: Frame) {
 /// Passes a response of the peer to the connection that has asked.
 pub(super) fn on_response(caller: &Caller, response: Command) {
     let Some(token) = lock(&caller.questions).received.remove(&response.opaque) else { return };
-    let (client, frame) = (caller.client.clone(), frame_of(response));
+    let client = caller.client.clone();
+    let frame = frame_of(response);
     let charge = client.charge(frame.memory());
     caller.client.spawn(async move {
         let answer = GroupCommand::Answer { token, frame };

@@ -77,7 +77,8 @@ async fn previous_ms(client: &Client, topic: &Topic, queue: u32, offset: u64) ->
 
 /// Returns the number of messages that a topic has stored in the last `window_ms` milliseconds.
 async fn appended(client: &Client, topic: &Topic, window_ms: i64) -> Result<u64> {
-    let (since, mut sum) = (Position::Time(client.now().unix_ms - window_ms), 0);
+    let since = Position::Time(client.now().unix_ms - window_ms);
+    let mut sum = 0;
     for queue in 0..topic.queues {
         let locate = |position| topic::locate(client.broker(), &topic.stream, queue, position);
         let (start, end) = tokio::try_join!(locate(since), locate(Position::Latest))?;
@@ -93,7 +94,8 @@ async fn delivered(client: &Client, group: &str, topic: &Topic) -> Result<[u64; 
 }
 
 pub(super) async fn topic_offsets(client: &Client, request: &Command) -> Result<Command> {
-    let (name, mut table) = (request.text("topic"), QueueTable::default());
+    let name = request.text("topic");
+    let mut table = QueueTable::default();
     let offsets = |first: u64, end: u64, last_ms: i64| {
         json!({
             "minOffset": first,
@@ -197,7 +199,8 @@ async fn topics_of(client: &Client, state: &GroupState) -> Result<Vec<Arc<Topic>
 }
 
 pub(super) async fn group_offsets(client: &Client, request: &Command) -> Result<Command> {
-    let (group, mut progress) = (request.text("consumerGroup"), Progress::default());
+    let group = request.text("consumerGroup");
+    let mut progress = Progress::default();
     if let Some(state) = group_state(client, group).await? {
         let named = match request.text("topicList") {
             "" => request.text("topic"),
@@ -218,16 +221,21 @@ pub(super) async fn group_offsets(client: &Client, request: &Command) -> Result<
 }
 
 pub(super) async fn all_group_offsets(client: &Client, request: &Command) -> Result<Command> {
-    let (mut entries, mut bytes, mut lag, mut in_flight) = (Vec::new(), 0, 0, 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut lag = 0;
+    let mut in_flight = 0;
     let only_ordered = request.text("isOrder") == "true";
     for group in groups::list(client.broker()).await? {
         let Some(state) = visible(group_state(client, &group).await)?.flatten() else { continue };
-        let (mut topics, mut objects) = (topics_of(client, &state).await?, Vec::new());
+        let mut topics = topics_of(client, &state).await?;
+        let mut objects = Vec::new();
         topics.retain(|topic| topic.settings.is_ordered || !only_ordered);
         for topic in topics {
             let mut progress = Progress::default();
             progress.add(client, &group, &state, &topic).await?;
-            (lag, in_flight) = (lag + progress.lag, in_flight + progress.in_flight);
+            lag += progress.lag;
+            in_flight += progress.in_flight;
             bytes += progress.table.0.len();
             check_size(bytes)?;
             objects.push(progress.object());
@@ -267,7 +275,8 @@ pub(super) async fn counts(client: &Client, request: &Command) -> Result<Command
     let key = request.text("statsKey");
     let sums = match (request.text("statsName"), key.split_once('@')) {
         ("TOPIC_PUT_NUMS", None) => {
-            let (topic, mut sums) = (topic::open(client, key, None).await?, [0; 3]);
+            let topic = topic::open(client, key, None).await?;
+            let mut sums = [0; 3];
             for (sum, window_ms) in sums.iter_mut().zip(WINDOWS_MS) {
                 *sum = appended(client, &topic, window_ms).await?;
             }
@@ -282,7 +291,8 @@ pub(super) async fn counts(client: &Client, request: &Command) -> Result<Command
         }
     };
     let item = |index: usize| {
-        let (sum, window_ms) = (sums[index], WINDOWS_MS[index]);
+        let sum = sums[index];
+        let window_ms = WINDOWS_MS[index];
         json!({ "sum": sum, "tps": per_second(sum, window_ms) })
     };
     Ok(json_response(&json!({ "statsMinute": item(0), "statsHour": item(1), "statsDay": item(2) })))
@@ -297,7 +307,8 @@ pub(super) async fn broker_status(client: &Client) -> Result<Command> {
     ]);
     let topics = topic::list(client).await?;
     if topics.iter().map(|listed| u64::from(listed.queues)).sum::<u64>() <= STATUS_QUEUES_MAX {
-        let (mut recent, mut earliest_ms) = (0, None::<i64>);
+        let mut recent = 0;
+        let mut earliest_ms = None::<i64>;
         for listed in topics {
             let Some(topic) = visible(topic::open(client, &listed.name, None).await)? else {
                 continue;
@@ -325,7 +336,8 @@ pub(super) async fn broker_status(client: &Client) -> Result<Command> {
 
 /// Moves a group to a time, to the end for a negative time, or in one queue to an offset.
 pub(super) async fn reset_offsets(client: &Client, request: &Command) -> Result<Command> {
-    let (group, mut offsets) = (request.text("group"), Vec::new());
+    let group = request.text("group");
+    let mut offsets = Vec::new();
     let topic = topic::open(client, request.text("topic"), None).await?;
     if group_state(client, group).await?.is_none() {
         return Ok(refusal(GROUP_NOT_FOUND, format!("group {group} not found")));

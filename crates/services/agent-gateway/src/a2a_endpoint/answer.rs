@@ -103,10 +103,13 @@ impl EventStream {
         let mut task = handle.details();
         // A client can stop at a first event that is final, and would miss the results.
         if task.state.is_finished() || (task.state.is_settled() && !is_subscription) {
-            (task.state, task.output, task.error) = (TaskState::Working, None, None);
+            task.state = TaskState::Working;
+            task.output = None;
+            task.error = None;
         }
         let first = View { version, task: &task }.task_event(history_length);
-        let (states, shown) = (handle.clone(), (task.state, task.turn));
+        let states = handle.clone();
+        let shown = (task.state, task.turn);
         let state = Self { version, events: handle, states, shown, has_partial: false };
         let later = stream::unfold(Some(state), |state| async move {
             let mut state = state?;
@@ -130,8 +133,10 @@ impl EventStream {
             },
             true = self.states.changed() => None,
         };
-        let (version, task) = (self.version, self.events.snapshot());
-        let (view, mut events) = (View { version, task: &task }, Vec::new());
+        let version = self.version;
+        let task = self.events.snapshot();
+        let view = View { version, task: &task };
+        let mut events = Vec::new();
         if !task.state.is_settled() && self.shown != (task.state, task.turn) {
             self.shown = (task.state, task.turn);
             events.push(Ok(view.status_event()));

@@ -78,7 +78,10 @@ impl Part {
     /// Converts a part to version 1.0. Returns `None` unless it has exactly one content.
     fn normalized(mut self) -> Option<Self> {
         if let Some(File { bytes, uri, name, mime_type }) = self.file.take() {
-            (self.raw, self.url, self.filename, self.media_type) = (bytes, uri, name, mime_type);
+            self.raw = bytes;
+            self.url = uri;
+            self.filename = name;
+            self.media_type = mime_type;
         }
         let others = [&self.text, &self.raw, &self.url].into_iter().flatten().count();
         // A null is data only in a part without other content.

@@ -149,8 +149,8 @@ impl PushSender {
         // The receiver gets a large output with `GetTask`.
         let output = task.output.clone().filter(|output| !has_references(output));
         let task = &AgentTask { output, ..task.clone() };
-        let (mut request, body) =
-            (self.agent.post(config.url), View { version, task }.task_event(0));
+        let mut request = self.agent.post(config.url);
+        let body = View { version, task }.task_event(0);
         for (name, value) in &headers {
             request = request.header(name, value);
         }

@@ -171,7 +171,8 @@ impl Request {
 
     /// Returns the method and its version. Many clients omit the header, so the name decides.
     pub(super) fn method(&self, headers: &HeaderMap) -> Result<(Method, Version)> {
-        let (requested, name) = (Version::requested(headers)?, self.method.as_str());
+        let requested = Version::requested(headers)?;
+        let name = self.method.as_str();
         let found = METHODS.iter().find(|(_, current, legacy)| [*current, *legacy].contains(&name));
         let Some((method, current, _)) = found else {
             return Err(Code::MethodNotFound.error(format!("the method {name} does not exist")));

@@ -138,7 +138,8 @@ impl View<'_> {
     }
 
     fn update(&self, kind: &'static str) -> Update<'_> {
-        let (task_id, context_id) = (self.task.task_id.as_str(), context_id(self.task));
+        let task_id = self.task.task_id.as_str();
+        let context_id = context_id(self.task);
         Update { kind: self.version.kind(kind), task_id, context_id, ..Update::default() }
     }
 

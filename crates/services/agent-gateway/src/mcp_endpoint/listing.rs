@@ -44,7 +44,8 @@ fn registered<'a>(
     Handler { session, .. }: &'a Handler,
     is_wanted: &'a dyn Fn(&str) -> bool,
 ) -> Result<impl Iterator<Item = (Position, RawJson)> + 'a, ErrorData> {
-    let (agents, caller) = (&session.tenant.agents, &session.caller);
+    let agents = &session.tenant.agents;
+    let caller = &session.caller;
     let is_free = |name: &str| builtin::find(name).is_none() && !name.starts_with(AGENT_PREFIX);
     let tools = agents.tools(caller, "", move |name| is_free(name) && is_wanted(name));
     let tools = tools.map_err(|error| ErrorData::internal_error(error.message, None))?;

@@ -25,7 +25,8 @@ pub(super) async fn call(
     handler @ Handler { session, memory, call, .. }: &Handler,
     context: &RequestContext<RoleServer>,
 ) -> Result<ToolResult, ErrorData> {
-    let (agents, caller) = (&session.tenant.agents, &session.caller);
+    let agents = &session.tenant.agents;
+    let caller = &session.caller;
     let name = &call.name;
     let Some(target) = selection::target(handler, name) else {
         let hint = "check its registration, your grants, and the endpoint's selection of tools";

@@ -39,7 +39,8 @@ pub(super) fn tool_name(agent: &str) -> String {
 
 /// Returns the agent or the registered tool with this name, if it is in the caller's list.
 pub(super) fn target(handler: &Handler, name: &str) -> Option<Target> {
-    let (agents, caller) = (&handler.session.tenant.agents, &handler.session.caller);
+    let agents = &handler.session.tenant.agents;
+    let caller = &handler.session.caller;
     let is_named = |agent: &str| tool_name(agent) == name;
     let target = match name.strip_prefix(AGENT_PREFIX) {
         _ if name.len() > NAME_LENGTH_MAX || !handler.offers(name) => return None,

@@ -90,7 +90,8 @@ impl Client {
         if tune.frame_max != 0 {
             client.frame_max = tune.frame_max.clamp(send::FRAME_MIN, FRAME_MAX);
         }
-        let (frame_max, heartbeat) = (client.frame_max, HEARTBEAT_SECONDS);
+        let frame_max = client.frame_max;
+        let heartbeat = HEARTBEAT_SECONDS;
         client.send(0, connection::TuneOk { channel_max: 1, frame_max, heartbeat });
         client
             .call(0, connection::Open { virtual_host: short(&remote.path)?, ..Default::default() })

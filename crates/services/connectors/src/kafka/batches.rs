@@ -140,7 +140,8 @@ impl Cursor {
             aborted,
             budget,
             |batch, RecordView { offset, timestamp_ms, .. }, tail| {
-                let (bytes, record) = (tail.len(), (offset, timestamp_ms, tail));
+                let bytes = tail.len();
+                let record = (offset, timestamp_ms, tail);
                 match runs.last_mut().filter(|run| run.can_take(batch, offset, bytes)) {
                     Some(run) => {
                         run.bytes += bytes;

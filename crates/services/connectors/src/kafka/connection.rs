@@ -75,7 +75,8 @@ impl<'a> Connection<'a> {
         version: i16,
     ) -> Result<R::Response, TaskError> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        let (correlation_id, client_id) = (self.correlation_id, Some(self.client_id.clone()));
+        let correlation_id = self.correlation_id;
+        let client_id = Some(self.client_id.clone());
         let mut writer = Writer::new(version, false);
         RequestHeader { key: R::KEY.number(), version, correlation_id, client_id }
             .write(R::KEY, &mut writer);

@@ -69,7 +69,8 @@ impl<'a> KafkaSink<'a> {
     /// connections, so that none is used after the broker has closed it as idle.
     async fn refresh(&mut self) -> Result<(), TaskError> {
         self.connections.clear();
-        let (mut connection, mut attempts) = (bootstrap(self.remote, &self.client_id).await?, 1);
+        let mut connection = bootstrap(self.remote, &self.client_id).await?;
+        let mut attempts = 1;
         self.leaders = loop {
             let began = Instant::now();
             match read_metadata(&mut connection, self.topic, true).await {

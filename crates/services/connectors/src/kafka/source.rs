@@ -187,7 +187,8 @@ impl Leader<'_> {
             partition_max_bytes: request.max_bytes,
             ..Default::default()
         });
-        let (topic, topic_id) = (self.topic.into(), self.topic_id);
+        let topic = self.topic.into();
+        let topic_id = self.topic_id;
         let topics = vec![FetchTopic { topic, topic_id, partitions: partitions.collect() }];
         let request = FetchRequest { topics, min_bytes: 1, ..request };
         let response = self.connection.call(&request, self.fetch_version).await?;
@@ -350,7 +351,8 @@ impl<'a> KafkaSource<'a> {
         topic_id: Option<Uuid>,
         stored: &[Option<Cursor>],
     ) -> Result<(), TaskError> {
-        (self.topic_id, self.keeps_offsets) = (topic_id, true);
+        self.topic_id = topic_id;
+        self.keeps_offsets = true;
         self.cursors = stored.iter().map(|cursor| cursor.unwrap_or_default()).collect();
         self.connect_leaders().await?;
         for leader in &mut self.leaders {
@@ -426,7 +428,8 @@ impl<'a> KafkaSource<'a> {
     async fn check_history(&mut self) -> Result<(), TaskError> {
         for at in 0..self.leaders.len() {
             for index in self.leaders[at].partitions.clone() {
-                let (leader, cursor) = (&mut self.leaders[at], &mut self.cursors[index]);
+                let leader = &mut self.leaders[at];
+                let cursor = &mut self.cursors[index];
                 if leader.has_diverged(index, cursor).await? {
                     let first = leader.offset(index, EARLIEST).await?;
                     self.restart(index, first)?;
@@ -457,7 +460,8 @@ impl<'a> KafkaSource<'a> {
             let metadata = read_metadata(&mut self.leaders[0].connection, self.name, false).await?;
             self.refresh_at = Instant::now() + REFRESH_INTERVAL;
             if metadata != self.metadata {
-                (self.metadata, is_doubtful) = (metadata, true);
+                self.metadata = metadata;
+                is_doubtful = true;
                 self.connect_leaders().await?;
             }
         }
@@ -474,7 +478,8 @@ impl<'a> KafkaSource<'a> {
         budget: usize,
     ) -> Result<Vec<(usize, T)>, TaskError> {
         Box::pin(self.refresh()).await?;
-        let (began, count) = (Instant::now(), self.leaders.len());
+        let began = Instant::now();
+        let count = self.leaders.len();
         // A leader without records must not delay the others.
         let wait =
             if self.idle_fetches >= count { FETCH_WAIT / count as u32 } else { Duration::ZERO };
@@ -505,7 +510,8 @@ impl<'a> KafkaSource<'a> {
         let cursors = leader.partitions.iter().map(|index| (*index, self.cursors[*index]));
         let cursors = cursors.collect();
         let results = leader.fetch(request, cursors).await?;
-        let (mut batch, mut advanced) = (Vec::new(), None);
+        let mut batch = Vec::new();
+        let mut advanced = None;
         for result in results {
             let index = usize::try_from(result.partition_index).unwrap_or(usize::MAX);
             let leader = &mut self.leaders[0];
@@ -611,7 +617,10 @@ impl Source for KafkaSource<'_> {
 /// The backlog of a source is known only while it is connected.
 impl Drop for KafkaSource<'_> {
     fn drop(&mut self) {
-        self.monitor.update(|status| (status.backlog, status.oldest_age_ms) = (None, None));
+        self.monitor.update(|status| {
+            status.backlog = None;
+            status.oldest_age_ms = None;
+        });
     }
 }
 

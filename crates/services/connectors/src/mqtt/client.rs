@@ -100,7 +100,8 @@ impl<'a> Client<'a> {
         let mut connect = Box::new(Connect::new(version, text(client_id)?, KEEP_ALIVE_SECONDS));
         if let Some(login) = &remote.login {
             let password = Binary::new(login.password.clone()).map_err(|error| failed(&error))?;
-            (connect.user_name, connect.password) = (Some(text(&login.user)?), Some(password));
+            connect.user_name = Some(text(&login.user)?);
+            connect.password = Some(password);
         }
         connect.clean_start = session == Session::Clean;
         connect.properties = Some(Box::new(Properties {
@@ -234,7 +235,8 @@ impl<'a> Client<'a> {
             self.input.advance(2 + usize::from(length));
             return Ok(Some(Packet::PubAck(Ack::new(id, ReasonCode::PacketTooLarge))));
         }
-        let (packet_bytes_max, user_properties_max) = (PACKET_BYTES_MAX, u16::MAX);
+        let packet_bytes_max = PACKET_BYTES_MAX;
+        let user_properties_max = u16::MAX;
         let limits = Limits { packet_bytes_max, user_properties_max, ..Limits::default() };
         let packet = decode(&mut self.input, self.version, &limits);
         let packet = packet.map_err(|error| self.lost(error))?;

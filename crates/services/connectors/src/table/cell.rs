@@ -207,7 +207,8 @@ mod tests {
 
     #[test]
     fn time_is_read_from_a_number_or_from_rfc3339() {
-        let (expected, seconds) = (Cell::Timestamp(1_500_000), ColumnType::NAMES[7].1);
+        let expected = Cell::Timestamp(1_500_000);
+        let seconds = ColumnType::NAMES[7].1;
         assert_eq!(convert("1500", ColumnType::TIMESTAMP), Err(NO_UNIT));
         assert_eq!(convert("1500", ColumnType::TIMESTAMP_MS).unwrap(), expected);
         assert_eq!(convert("1.5", seconds).unwrap(), expected);

@@ -75,7 +75,8 @@ impl<'a> ClickHouseSink<'a> {
         table: &'a str,
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
-        let (endpoint, operation) = (Endpoint::new(remote), format!("open table {table}"));
+        let endpoint = Endpoint::new(remote);
+        let operation = format!("open table {table}");
         let described = describe(&endpoint, table).await?;
         let fillable = mapper.has_wildcard().then(|| fillable_columns(&described));
         mapper = mapper.expand(fillable.as_deref().unwrap_or_default())?;

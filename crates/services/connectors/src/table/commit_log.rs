@@ -82,7 +82,9 @@ impl CommitLog {
             let last = self.store.head(&self.commit_path(self.commits)).await;
             last.map_err(|error| self.failed("find the last commit", &error))?;
         }
-        let (id, number, time) = (&self.id, self.commits + 1, now_ms());
+        let id = &self.id;
+        let number = self.commits + 1;
+        let time = now_ms();
         let mut commit = Commit { position: position.clone(), files: Vec::new() };
         for (index, File { directory, content }) in files.into_iter().enumerate() {
             let staged = format!("_robustmq/{id}/{number:020}-{}-{index}.staged", self.writer);
@@ -91,7 +93,8 @@ impl CommitLog {
             // The time keeps the names unique if the commits were deleted.
             commit.files.push((staged, format!("{directory}/{id}-{time}-{number}.parquet")));
         }
-        let (path, content) = (self.commit_path(number), serde_json::json!(commit).to_string());
+        let path = self.commit_path(number);
+        let content = serde_json::json!(commit).to_string();
         let created = self.store.put_opts(&path, content.into(), PutMode::Create.into()).await;
         let fenced = || TaskError::failed(format!("store the position in {}", self.url), FENCED);
         match created {
@@ -120,7 +123,8 @@ impl CommitLog {
     /// Renames the files of a commit, unless that has been done.
     async fn publish(&self, commit: &Commit) -> Result<(), TaskError> {
         for (staged, name) in &commit.files {
-            let (from, to) = (Path::from(staged.as_str()), Path::from(name.as_str()));
+            let from = Path::from(staged.as_str());
+            let to = Path::from(name.as_str());
             // Some S3 servers, such as SeaweedFS, answer the copy of a missing object with status 400.
             let rename = self.store.head(&from).and_then(|_| self.store.rename(&from, &to));
             let renamed = ignore_missing(rename.await);

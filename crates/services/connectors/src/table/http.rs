@@ -54,7 +54,8 @@ impl<'a> Endpoint<'a> {
     }
 
     async fn send(&self, path: &str, body: Option<Bytes>) -> Result<Response, TaskError> {
-        let (remote, agent) = (self.remote, self.agent.clone());
+        let remote = self.remote;
+        let agent = self.agent.clone();
         let scheme = if remote.tls.is_some() { "https" } else { "http" };
         let mut request = Request::get(format!("{scheme}://{}{path}", remote.addresses.join(",")));
         if let Some(authorization) = remote.authorization_header() {

@@ -104,7 +104,8 @@ impl Insert for Writer<'_> {
 
 impl Sink for InfluxDbSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let (measurement, tags) = (self.measurement, self.tags);
+        let measurement = self.measurement;
+        let tags = self.tags;
         let format = |line: &mut String, row: Row<'_>, _: &Outgoing| {
             format_point(line, measurement, tags, row)
         };
@@ -196,7 +197,8 @@ fn flatten<'a>(
     let object: BTreeMap<String, &'a RawValue> =
         serde_json::from_str(json).map_err(|_| "expected an object")?;
     for (name, value) in object {
-        let (name, value) = (format!("{prefix}{name}"), value.get());
+        let name = format!("{prefix}{name}");
+        let value = value.get();
         if name.len() > FIELD_NAME_BYTES_MAX
             || name.contains(|letter: char| letter.is_control() || letter == '\\')
         {

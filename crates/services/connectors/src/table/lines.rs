@@ -32,7 +32,9 @@ pub(super) async fn deliver(
     batch: &[Outgoing],
     format: impl Fn(&mut String, Row<'_>, &Outgoing) -> Result<(), String> + Send + Sync,
 ) -> Result<Rejections, TaskError> {
-    let (mut text, mut indexes, mut bounds) = (String::new(), Vec::new(), vec![0]);
+    let mut text = String::new();
+    let mut indexes = Vec::new();
+    let mut bounds = vec![0];
     let mapped = mapper.map(batch, |index, row| {
         format(&mut text, row, &batch[index])
             .inspect_err(|_| text.truncate(bounds[indexes.len()]))?;
@@ -56,11 +58,16 @@ async fn insert_all(
     bounds: &[usize],
 ) -> Result<Rejections, TaskError> {
     let lines = bounds.len() - 1;
-    let (mut first, mut count, mut refused) = (0, lines, Vec::new());
+    let mut first = 0;
+    let mut count = lines;
+    let mut refused = Vec::new();
     while first < lines {
         count = count.min(lines - first);
         match target.insert(text.slice(bounds[first]..bounds[first + count])).await? {
-            Answer::Accepted => (first, count) = (first + count, 2 * count),
+            Answer::Accepted => {
+                first += count;
+                count = 2 * count;
+            }
             Answer::Refused(_) | Answer::TooMany(_) if count > 1 => count /= 2,
             Answer::Refused(reason) => {
                 refused.push((first, reason));
@@ -115,7 +122,8 @@ mod tests {
 
     /// Inserts each byte as a line.
     fn insert(text: String) -> (Target, Vec<usize>) {
-        let (mut target, bounds) = (Target::default(), Vec::from_iter(0..=text.len()));
+        let mut target = Target::default();
+        let bounds = Vec::from_iter(0..=text.len());
         let refused = insert_all(&mut target, text.into(), &bounds).now_or_never().unwrap();
         (target, refused.unwrap().into_iter().map(|(line, _)| line).collect())
     }

@@ -60,7 +60,8 @@ impl Mapper {
             let field = fields.iter().find(|(name, _)| steps[..] == *std::slice::from_ref(name));
             field.map(|(_, kind)| column_type(*kind))
         };
-        let (paths, own_types) = (PathTree::new(&columns), columns.iter().map(own_type).collect());
+        let paths = PathTree::new(&columns);
+        let own_types = columns.iter().map(own_type).collect();
         Ok(Self { columns, paths, origin: None, schema, own_types })
     }
 

@@ -74,7 +74,8 @@ impl<'a> ParquetSink<'a> {
         let schema = file_schema(&mapper.columns);
         let schema = schema.map_err(|reason| TaskError::failed("define the files", reason))?;
         let (log, stored) = open_log(remote, id, settings).await?;
-        let (schema, days) = (Arc::new(schema), BTreeMap::new());
+        let schema = Arc::new(schema);
+        let days = BTreeMap::new();
         Ok((Self { settings, log, mapper, schema, days, bytes: 0, due_at: None, memory }, stored))
     }
 }
@@ -113,7 +114,8 @@ impl Sink for ParquetSink<'_> {
 
 impl ExactlyOnce for ParquetSink<'_> {
     async fn store(&mut self, position: &ReadPosition) -> Result<(), TaskError> {
-        let (schema, days) = (self.schema.clone(), std::mem::take(&mut self.days));
+        let schema = self.schema.clone();
+        let days = std::mem::take(&mut self.days);
         let encoded = spawn_blocking(move || {
             let files = days.into_iter().map(|(day, columns)| {
                 let directory = format!("{PARTITION_KEY}={}", date(day * DAY_US));
@@ -124,7 +126,8 @@ impl ExactlyOnce for ParquetSink<'_> {
         let files = encoded.await.map_err(|error| TaskError::failed("encode a file", error))?;
         let files = files.map_err(|error| TaskError::failed("encode a file", error))?;
         self.log.append(position, files).await?;
-        (self.bytes, self.due_at) = (0, None);
+        self.bytes = 0;
+        self.due_at = None;
         self.memory.iter_mut().for_each(|memory| memory.set(0));
         Ok(())
     }

@@ -301,8 +301,8 @@ impl ExactlyOnce for PostgresSink<'_> {
                  WHERE connector = $1 AND commits = $2 RETURNING 1"
             ),
         };
-        let (commits, position) =
-            (self.commits.cast_signed(), serde_json::json!(position).to_string());
+        let commits = self.commits.cast_signed();
+        let position = serde_json::json!(position).to_string();
         let requests = async {
             let client = &database.client;
             let values: [(&(dyn ToSql + Sync), Type); 3] =
@@ -315,7 +315,8 @@ impl ExactlyOnce for PostgresSink<'_> {
         if !database.run(&operation, requests).await? {
             return Err(database_error(database.remote, &operation, FENCED));
         }
-        (self.commits, self.database.is_in_transaction) = (self.commits + 1, false);
+        self.commits += 1;
+        self.database.is_in_transaction = false;
         Ok(())
     }
 }

@@ -36,8 +36,10 @@ pub(super) fn statement(
     fillable: Option<&Fillable>,
 ) -> Option<String> {
     let mut has_defaults = false;
-    let (mut names, mut values, mut updates, mut distinct) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut values = Vec::new();
+    let mut updates = Vec::new();
+    let mut distinct = Vec::new();
     for (index, (column, kind)) in columns.iter().zip(types).enumerate() {
         let name = quote(&column.name);
         let kind = format!("{}.{}", quote(kind.schema()), quote(kind.name()));

@@ -178,7 +178,10 @@ impl<'a, R: Reader> Consumer<'a, R> {
                 return Err(CopyError::Interrupted);
             }
             Output::Heartbeat(_, receipt) => batch.receipts.extend(receipt),
-            Output::Expired => (self.credit, batch.has_expired) = (0, true),
+            Output::Expired => {
+                self.credit = 0;
+                batch.has_expired = true;
+            }
             Output::Failed(error) => return Err(error),
             Output::Ignored => {}
         }

@@ -136,7 +136,8 @@ impl Copier {
     }
 
     async fn attempt(&self, retries: &mut Backoff) -> Result<Infallible, CopyError> {
-        let (context, plan) = (&self.context, &self.plan);
+        let context = &self.context;
+        let plan = &self.plan;
         let client = context.connect_privileged(&plan.tenant, SOURCES_SERVICE);
         let client = client.ok_or(CopyError::TargetDeleted)?;
         let mut memory = context.memory(&plan.tenant).ok_or(CopyError::TargetDeleted)?;
@@ -175,8 +176,8 @@ impl Copier {
         let Plan { tenant, source, target, .. } = &self.plan;
         let client = self.context.connect_privileged(tenant, SOURCES_SERVICE);
         let client = client.ok_or(CopyError::TargetDeleted)?;
-        let (id, partition) =
-            (stream_id(&client, &source.stream).await?, self.plan.origin().partition);
+        let id = stream_id(&client, &source.stream).await?;
+        let partition = self.plan.origin().partition;
         let details = find_partition(&client, StreamRef::Id(id), partition).await?;
         let details = details.ok_or(CopyError::OriginNotFound)?;
         if selects_all(&source.filters, &details.declaration) {
@@ -299,7 +300,8 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
     /// Waits for the next delivery, and decides whether the offsets that it skips count as losses.
     async fn receive(&mut self) -> Result<(), CopyError> {
-        let (plan, was_behind) = (self.writer.plan, self.consumer.state.backlog > 0);
+        let plan = self.writer.plan;
+        let was_behind = self.consumer.state.backlog > 0;
         let is_filtered =
             !self.origin.is_selected_whole && self.writer.can_count_gaps(&self.origin);
         let pause = self.origin.watch_pause.filter(|_| is_filtered && plan.source.is_local());
@@ -361,7 +363,8 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
     /// Completes a delivery whose records are all stored.
     async fn finish_delivery(&mut self) -> Result<(), CopyError> {
-        let (plan, lag) = (self.writer.plan, self.consumer.state.backlog);
+        let plan = self.writer.plan;
+        let lag = self.consumer.state.backlog;
         if self.delivery.is_idle {
             // The expired request has passed all records from before it. If the position stayed
             // behind them, their later removal would look like a loss.
@@ -413,11 +416,13 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
     }
 
     async fn write(&mut self, chunk: &mut Chunk) -> Result<Option<Commit<'_>>, CopyError> {
-        let (plan, origin) = (self.writer.plan, &self.origin);
+        let plan = self.writer.plan;
+        let origin = &self.origin;
         let originals = &self.delivery.records[..chunk.records];
         let Some(last) = originals.last().map(|last| last.offset) else { return Ok(None) };
         chunk.position = self.writer.stored.value.clone();
-        let (position, next) = (&mut chunk.position, last.saturating_add(1));
+        let position = &mut chunk.position;
+        let next = last.saturating_add(1);
         chunk.missed =
             self.writer.pass(position, origin, next, originals, self.delivery.counts_gaps).await?;
         let mut records = self.writer.copies_of(originals, origin, position);
@@ -445,7 +450,8 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         chunk: &mut Chunk,
         error: RequestError,
     ) -> Result<(), CopyError> {
-        let (first, shift) = (self.delivery.records[0].offset, &mut self.writer.stored.value.shift);
+        let first = self.delivery.records[0].offset;
+        let shift = &mut self.writer.stored.value.shift;
         let is_unstorable = matches!(error, RequestError::TooLarge(_)) || error == TOO_MANY_HEADERS;
         if let RequestError::Stream(StreamViolation::WrongEnd(end)) = error
             && end > first.saturating_add(*shift)
@@ -465,7 +471,8 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
     }
 
     async fn acknowledge(&mut self, chunk: Chunk) -> Result<(), CopyError> {
-        let (plan, counters) = (self.writer.plan, &self.writer.state.counters);
+        let plan = self.writer.plan;
+        let counters = &self.writer.state.counters;
         if let Some(error) = &chunk.rejection {
             counters.skipped.fetch_add(1, Ordering::Relaxed);
             let sequence = chunk.position.copied.next;

@@ -79,7 +79,8 @@ impl Reader for LocalReader<'_> {
             ));
         }
         let id = u128::from_be_bytes(stream_id(client, &source.stream).await?);
-        let (options, records) = (&details.declaration.options, details.contents.records);
+        let options = &details.declaration.options;
+        let records = details.contents.records;
         let history = History::from(details.contents);
         let has_subject_limit = details.declaration.retention.max_per_subject.is_some();
         Ok(Origin {

@@ -147,7 +147,8 @@ impl Plan {
                 && let Some(epoch) = origin.epoch_of(offset)
                 && let Some(filter) = self.source.filters.iter().find(|own| own.matches(&subject))
             {
-                let (key, end) = (self.filter_key(filter), offset.saturating_add(1));
+                let key = self.filter_key(filter);
+                let end = offset.saturating_add(1);
                 let start = position.record_ends.insert(key, end).unwrap_or(offset).min(offset);
                 text += &OriginRange(key ^ epoch, start..end).to_suffix();
             }
@@ -272,7 +273,8 @@ impl Position {
             // After a restart, the subject of a counted record is no longer known.
             for records in [&mut missed.dropped, &mut missed.uncertain] {
                 let known = counted.records.min(*records);
-                (*records, counted.records) = (*records - known, counted.records - known);
+                *records -= known;
+                counted.records -= known;
             }
         }
         self.counted_ahead.retain(|counted| counted.end > span.offsets.end);

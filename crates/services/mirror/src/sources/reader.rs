@@ -52,7 +52,8 @@ impl Connection<'_> {
 
     /// Subscribes to a subject.
     pub(super) async fn subscribe(&self, number: u32, to: &Subject) -> Result<(), CopyError> {
-        let (exchange, filter) = (self.exchange_of(to), Filter::literal(to));
+        let exchange = self.exchange_of(to);
+        let filter = Filter::literal(to);
         crate::requests::subscribe(&self.client, number, exchange, filter).await
     }
 }

@@ -143,7 +143,8 @@ fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
     // The names can contain an at sign, but they end before the seventh dot.
     let names_end = reply.strip_prefix("$JS.ACK.").and(reply.match_indices('.').nth(6))?.0;
     let at = names_end + reply[names_end..].find('@')?;
-    let (ack, subject) = (&reply[..at], &reply[at + 1..]);
+    let ack = &reply[..at];
+    let subject = &reply[at + 1..];
     let tokens: Vec<&str> = ack.split('.').collect();
     let numbers = tokens.get(if tokens.len() == 9 { 5..9 } else { 7..11 })?;
     let numbers: Vec<u64> = numbers.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
@@ -151,7 +152,8 @@ fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
     let mut record = record.clone();
     record.timestamp_ms = i64::try_from(nanos / 1_000_000).ok()?;
     let properties = record.properties_mut();
-    (properties.reply_to, properties.forwarded) = (None, None);
+    properties.reply_to = None;
+    properties.forwarded = None;
     let subject = render::nats::parse(subject.as_bytes()).ok()?;
     Some(Output::Record(
         OriginRecord { offset: offset(stream_sequence)?, subject, record },

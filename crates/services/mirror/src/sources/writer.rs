@@ -120,7 +120,9 @@ impl<'a> Writer<'a> {
             let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
-        let (gaps, former, former_consumers) = (Gaps::default(), Vec::new(), Vec::new());
+        let gaps = Gaps::default();
+        let former = Vec::new();
+        let former_consumers = Vec::new();
         let writer =
             Self { plan, state, client, stored, gaps, former, former_gaps: None, former_consumers };
         writer.report_position(0);
@@ -142,7 +144,8 @@ impl<'a> Writer<'a> {
     /// Runs [`Gaps::watch`] on a local origin, if there is a pause for it.
     pub(super) async fn watch(&mut self, pause: Option<Duration>) -> Result<(), CopyError> {
         let Some(pause) = pause else { return Ok(()) };
-        let (plan, from) = (self.plan, self.stored.value.copied.next);
+        let plan = self.plan;
+        let from = self.stored.value.copied.next;
         let watch = self.gaps.watch(&self.client, plan.origin(), &plan.source.filters, from, pause);
         watch.await.map_err(CopyError::of(READ))
     }
@@ -159,7 +162,8 @@ impl<'a> Writer<'a> {
 
     /// Counts the records that were deleted with the origin before the buffer of a site copied them.
     async fn drop_backlog(&mut self) -> Result<(), CopyError> {
-        let (plan, progress) = (self.plan, &self.state.progress);
+        let plan = self.plan;
+        let progress = &self.state.progress;
         if plan.is_upload() {
             let (mut position, lag) = (self.stored.value.clone(), lock(progress).lag);
             position.count_drops(plan, None, lag);
@@ -233,7 +237,8 @@ impl<'a> Writer<'a> {
         origin: &Origin,
         can_be_lost: bool,
     ) -> Result<(), CopyError> {
-        let (plan, history) = (self.plan, &origin.history);
+        let plan = self.plan;
+        let history = &origin.history;
         let mut former_drops = DropCounts::default();
         let mut wanted_from = self.read_predecessors(origin, &mut former_drops).await?;
         let is_known = self.stored.value.origin == origin.identity;
@@ -252,8 +257,10 @@ impl<'a> Writer<'a> {
                 tracing::warn!("{plan} starts again, because its origin was replaced");
                 position.is_replacement = true;
             }
-            (position.copied, position.initial_end) = (CopyPosition::default(), None);
-            (position.initial_holes, position.origin_end) = (None, None);
+            position.copied = CopyPosition::default();
+            position.initial_end = None;
+            position.initial_holes = None;
+            position.origin_end = None;
             position.counted_ahead.clear();
             lock(&self.state.excluded).clear();
         }
@@ -301,14 +308,18 @@ impl<'a> Writer<'a> {
     /// Counts the records that a local origin has removed after the position. A full buffer does not reach
     /// their offsets until the site is online, and the origin can be deleted before that.
     pub(super) async fn count_ahead(&mut self, origin: &Origin) -> Result<(), CopyError> {
-        let (mut position, history, mut missed) = (self.stored.value.clone(), &origin.history, 0);
+        let mut position = self.stored.value.clone();
+        let history = &origin.history;
+        let mut missed = 0;
         position.origin_end = origin.is_in_memory.then_some(history.end);
-        let (ahead, examined) = (position.copied.next..history.end, (history.first, origin.holes));
+        let ahead = position.copied.next..history.end;
+        let examined = (history.first, origin.holes);
         if origin.holes > 0 && *lock(&self.state.examined) != examined {
             self.note_excluded(ahead.clone()).await?;
             let mut unpassed = position.clone();
             for span in history.spans(ahead).collect::<Vec<_>>() {
-                let (offsets, counts_gaps) = (span.offsets.clone(), self.can_count_gaps(origin));
+                let offsets = span.offsets.clone();
+                let counts_gaps = self.can_count_gaps(origin);
                 let removed = self.count_removals(&mut unpassed, origin, offsets, &[], counts_gaps);
                 missed += position.count_ahead(self.plan, &span, removed.await?.dropped);
             }
@@ -368,8 +379,10 @@ impl<'a> Writer<'a> {
     /// Counts the removed records at the end of a local origin, unless there are records to copy. No
     /// delivery would reveal them.
     pub(super) async fn count_last_removals(&mut self, origin: &Origin) -> Result<(), CopyError> {
-        let (mut position, at) = (self.stored.value.clone(), self.plan.origin());
-        let (next, end) = (position.copied.next, origin.history.end);
+        let mut position = self.stored.value.clone();
+        let at = self.plan.origin();
+        let next = position.copied.next;
+        let end = origin.history.end;
         if next >= end {
             return Ok(());
         }
@@ -412,12 +425,16 @@ impl<'a> Writer<'a> {
         records: &[OriginRecord],
         counts_gaps: bool,
     ) -> Result<u64, CopyError> {
-        let (plan, history, before) = (self.plan, &origin.history, position.dropped);
+        let plan = self.plan;
+        let history = &origin.history;
+        let before = position.dropped;
         let received: Vec<u64> = records.iter().map(|record| record.offset).collect();
         let start = if position.has_started(&plan.source) { position.copied.next } else { next };
         let spans: Vec<Span> = history.spans(start..next).collect();
         for span in spans {
-            let (epoch, offsets, mut dropped) = (span.epoch, span.offsets.clone(), 0);
+            let epoch = span.epoch;
+            let offsets = span.offsets.clone();
+            let mut dropped = 0;
             if plan.counts_removals() {
                 let missed =
                     self.count_removals(position, origin, offsets, &received, counts_gaps).await?;
@@ -476,7 +493,8 @@ impl<'a> Writer<'a> {
 
     /// Reports the stored position, which has passed `missed` removed records.
     pub(super) fn report_position(&self, missed: u64) {
-        let (plan, position) = (self.plan, &self.stored.value);
+        let plan = self.plan;
+        let position = &self.stored.value;
         let SourceState { dropped, gaps, counters, seen, excluded, .. } = self.state;
         seen.forget_below(position.copied.next);
         lock(excluded).retain(|range| range.end > position.copied.next);

@@ -153,7 +153,9 @@ impl CopyTask for DownloadTask<'_> {
     type Error = CopyError;
 
     async fn read(&mut self) -> Result<DownloadBatch, CopyError> {
-        let (uplink, filter, from) = (self.uplink, self.filter, self.stored.value.position.clone());
+        let uplink = self.uplink;
+        let filter = self.filter;
+        let from = self.stored.value.position.clone();
         let is_new = from.stream.is_empty();
         let request = Download {
             filter: filter.to_bytes().to_vec(),
@@ -221,7 +223,8 @@ impl CopyTask for DownloadTask<'_> {
         if batch.checkpoint == self.stored.value {
             return Ok(None);
         }
-        let (client, slot) = (&self.uplink.client, &mut self.stored.slot);
+        let client = &self.uplink.client;
+        let slot = &mut self.stored.slot;
         if batch.limits == RecordLimits::NONE {
             set_retained(client, &batch.entries).await?;
         }
@@ -258,7 +261,10 @@ async fn find_former(
     partition: &PartitionRef,
     filter: &Filter,
 ) -> Result<(Vec<FormerFilter>, u64), CopyError> {
-    let (client, mut found, mut total, mut gaps) = (&uplink.client, Vec::new(), 0, Vec::new());
+    let client = &uplink.client;
+    let mut found = Vec::new();
+    let mut total = 0;
+    let mut gaps = Vec::new();
     let former = former_filters(client, partition, std::slice::from_ref(filter)).await?.concat();
     for other in former.iter().rev().take(FORMER_MAX) {
         let stored = DownloadCheckpoint::read(client, partition, other).await?.value;

@@ -127,7 +127,8 @@ impl Feed {
         let is_new = position.offsets.is_empty();
         if is_new {
             position.initial_ends = vec![0; self.partitions as usize];
-            (position.offsets, copied) = (first, BTreeMap::new());
+            position.offsets = first;
+            copied = BTreeMap::new();
         }
         for (partition, next) in &mut position.offsets {
             let history = self.history(*partition).await?;
@@ -246,7 +247,8 @@ impl Feed {
         mut next_offsets: Vec<PartitionOffset>,
     ) -> Result<TailBatch, CopyError> {
         for PartitionOffset { partition, offset } in &mut next_offsets {
-            let (stream, end) = (StreamRef::Id(self.id), self.history(*partition).await?.end);
+            let stream = StreamRef::Id(self.id);
+            let end = self.history(*partition).await?.end;
             let found = calls::has_record(&self.lookup, stream, *partition, &self.filter, *offset);
             if end > *offset && !found.await.map_err(CopyError::of(READ))? {
                 *offset = end;
@@ -256,7 +258,8 @@ impl Feed {
     }
 
     async fn tail(&self, from: StartPosition) -> Result<TailBatch, CopyError> {
-        let (stream, filter) = (StreamRef::Id(self.id), self.filter.clone());
+        let stream = StreamRef::Id(self.id);
+        let filter = self.filter.clone();
         let tail = Tail { number: 0, stream, filter, known_partitions: from.partitions(), from };
         self.client.send(Call::tail(tail)).await.map_err(CopyError::of(READ))
     }
@@ -278,16 +281,22 @@ fn fitting_records<'a>(
     offsets: &mut [(u32, u64)],
     room: usize,
 ) -> (Vec<(&'a Subject, &'a Record)>, u64) {
-    let (mut records, mut skipped, mut bytes, mut headers) = (Vec::new(), 0, 0, 0);
-    let (mut is_full, mut receipts) = (false, 0);
+    let mut records = Vec::new();
+    let mut skipped = 0;
+    let mut bytes = 0;
+    let mut headers = 0;
+    let mut is_full = false;
+    let mut receipts = 0;
     for (at, message) in &batch.messages {
         let (Some(subject), record) = (message.subject(), &message.record) else { continue };
-        let (size, count) = (frame::size_bound(subject, record), record.headers.len());
+        let size = frame::size_bound(subject, record);
+        let count = record.headers.len();
         if !is_full && (size > room || count > frame::HEADERS_MAX) {
             skipped += 1;
             continue;
         }
-        (bytes, headers) = (bytes + size, headers + count);
+        bytes += size;
+        headers += count;
         receipts += usize::from(frame::receipt_id(record).is_some());
         is_full |= receipts > frame::RECEIPTS_MAX || bytes > room || headers > frame::HEADERS_MAX;
         if !is_full {

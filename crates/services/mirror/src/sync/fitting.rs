@@ -76,9 +76,11 @@ pub(super) async fn publish_fitting<T: Serialize>(
     set_retained(client, entries).await?;
     let mut limits = RecordLimits::NONE;
     loop {
-        let (records, skipped) = (limits.records(entries), limits.left_out(entries));
+        let records = limits.records(entries);
+        let skipped = limits.left_out(entries);
         let value = position(skipped);
-        let (slot, position) = (&mut stored.slot, encode_position(&value)?);
+        let slot = &mut stored.slot;
+        let position = encode_position(&value)?;
         let commit = Commit { client, slot, origin: None, records, position };
         let Err(error) = commit.execute().await else {
             stored.value = value;

@@ -359,7 +359,8 @@ pub(super) fn encode<'a>(
 ) -> Bytes {
     let mut out = vec![VERSION];
     put_bytes(&mut out, &serde_json::to_vec(head).unwrap_or_default());
-    let (plain, mut previous_ms) = (Properties::default(), 0_i64);
+    let plain = Properties::default();
+    let mut previous_ms = 0_i64;
     for (subject, record) in records {
         let properties = record.properties.as_deref().unwrap_or(&plain);
         let guarantee = match record.guarantee {
@@ -431,7 +432,8 @@ pub(super) struct Records(Bytes);
 impl Records {
     /// Decodes the records. Their fields share the memory of the frame.
     pub(super) fn decode(mut self) -> Result<Vec<Entry>, Malformed> {
-        let (mut entries, mut headers_left) = (Vec::<Entry>::new(), HEADERS_MAX);
+        let mut entries = Vec::<Entry>::new();
+        let mut headers_left = HEADERS_MAX;
         while !self.0.is_empty() {
             if entries.len() == RECORDS_MAX {
                 return Err(Malformed);
@@ -451,7 +453,8 @@ impl Records {
         };
         let subject = Subject::from_canonical(self.bytes()?).map_err(|_| Malformed)?;
         let timestamp_ms = previous_ms.wrapping_add(self.number()?.cast_signed());
-        let (key, value) = (self.optional()?, self.optional()?);
+        let key = self.optional()?;
+        let value = self.optional()?;
         let mut properties = Properties {
             content_type: self.optional()?,
             correlation: self.optional()?,
@@ -535,8 +538,9 @@ mod tests {
             ..Record::default()
         };
         let properties = full.properties_mut();
-        (properties.expires_at_ms, properties.priority, properties.text) =
-            (Some(-1), Some(9), true);
+        properties.expires_at_ms = Some(-1);
+        properties.priority = Some(9);
+        properties.text = true;
         properties.correlation = Some(Bytes::new());
         let subject = Subject::from_canonical("a/b".into()).unwrap();
         let entries = vec![(subject.clone(), full), (subject, Record::default())];

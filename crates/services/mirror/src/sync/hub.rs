@@ -371,7 +371,8 @@ impl Hub {
 
     /// Executes a request, and returns the frame of its response. An empty one stands for a ping.
     async fn serve(&self, caller: &Caller, call: ServiceCall) -> Result<Bytes, CopyError> {
-        let (request, link) = (call.record.payload(), call.operation);
+        let request = call.record.payload();
+        let link = call.operation;
         if request.is_empty()
             && let Some((directory, site)) = lock(&self.attached).get(&link)
             && let Some(listed) = lock(&directory.sites).get_mut(site)
@@ -410,13 +411,14 @@ impl Hub {
                 return Ok(Bytes::new());
             }
             Operation::Status { installation, report, history, former, new_gaps } => {
-                (priority, reported) = (Priority::of_installation(&installation), report);
+                priority = Priority::of_installation(&installation);
+                reported = report;
                 Box::pin(tenant.status(&site, &installation, report, new_gaps, history, &former))
                     .await
             }
             Operation::Upload(upload) => {
-                (priority, reported) =
-                    (Priority::of_installation(&upload.installation), upload.report);
+                priority = Priority::of_installation(&upload.installation);
+                reported = upload.report;
                 Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
             }
         };
@@ -484,7 +486,9 @@ impl Hub {
             let mut parts = parts::split(&tenant.client, offsets.into_iter().zip(entries)).await?;
             let last = parts.remove(stored.slot.partition()).unwrap_or_default();
             let last: Vec<Entry> = last.into_iter().map(|(_, entry)| entry).collect();
-            let (reader, upload, received) = (&tenant.client, &upload, &received);
+            let reader = &tenant.client;
+            let upload = &upload;
+            let received = &received;
             let writer = PartWriter { reader, publisher: client, site, upload, received };
             for (partition, part) in parts {
                 skipped += writer.write(partition, part).await?;
@@ -523,8 +527,10 @@ impl Hub {
         upload: &Upload,
     ) -> Result<Vec<Option<u64>>, CopyError> {
         let mut sent = upload.lineage.offsets.iter().cloned().flatten();
-        let (mut offsets, now_ms) = (Vec::with_capacity(entries.len()), now_ms());
-        let (count, mut prefixed) = (entries.len(), Vec::with_capacity(entries.len()));
+        let mut offsets = Vec::with_capacity(entries.len());
+        let now_ms = now_ms();
+        let count = entries.len();
+        let mut prefixed = Vec::with_capacity(entries.len());
         for (index, (subject, mut record)) in entries.drain(..).enumerate() {
             let offset = sent.next();
             let name = [PREFIX.as_bytes(), site.as_bytes(), subject.as_bytes()].join(&b'/');
@@ -607,7 +613,8 @@ impl Tenant {
         });
         let received = stored.received(installation);
         let progress = received.progress_in(&history, 0);
-        let (before, live) = (received.progress.position.live, progress.position.live);
+        let before = received.progress.position.live;
+        let live = progress.position.live;
         if live != before && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(
                 "site {site} continues at offset {live} instead of {before}, because it was \
@@ -625,7 +632,8 @@ impl Tenant {
                 && let Some(Received { progress, sourced, .. }) =
                     self.received_as(former, installation, &history).await?
             {
-                let (inherited, ledger) = (Some(progress.position), Some(sourced));
+                let inherited = Some(progress.position);
+                let ledger = Some(sourced);
                 return Ok(Progress { inherited, ledger, ..Progress::default() });
             }
         }
@@ -736,7 +744,8 @@ async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, 
     // The checkpoints stay in the stream of the sites when its filters are narrowed.
     match calls::inspect_partition(client, StreamRef::Name(PREFIX.into()), 0).await {
         Ok(_) => {
-            let (name, id) = (PREFIX.into(), stream_id(client, &PREFIX.into()).await?);
+            let name = PREFIX.into();
+            let id = stream_id(client, &PREFIX.into()).await?;
             Ok(TargetPartition {
                 name,
                 id,

@@ -58,12 +58,14 @@ impl<'a> Location<'a> {
         target: &TargetPartition,
         replacement: impl FnOnce() -> T,
     ) -> Result<Stored<T>, CopyError> {
-        let (client, partition) = (self.client, Some((target.id, target.partition)));
+        let client = self.client;
+        let partition = Some((target.id, target.partition));
         let mut stored = self.read_in(target.reference()).await?;
         if self.entry.value.partition == partition {
             return Ok(stored);
         }
-        let (mut old, mut was_deleted) = (None, self.was_deleted());
+        let mut old = None;
+        let mut was_deleted = self.was_deleted();
         if self.entry.value.partition.is_some() {
             old = self.find::<T>(target).await?;
             was_deleted |= old.is_none();

@@ -47,7 +47,8 @@ pub(super) async fn split(
     client: &LocalClient,
     records: impl Iterator<Item = (Option<u64>, Entry)>,
 ) -> Result<HashMap<PartitionRef, Part>, CopyError> {
-    let (mut targets, mut parts) = (HashMap::new(), HashMap::<_, Part>::new());
+    let mut targets = HashMap::new();
+    let mut parts = HashMap::<_, Part>::new();
     for (offset, (subject, record)) in records {
         if !targets.contains_key(&subject) {
             let target = calls::target_partition(client, subject.clone()).await;
@@ -83,7 +84,8 @@ impl PartWriter<'_> {
         let Upload { installation, lineage, after, .. } = self.upload;
         let mut stored = PartCheckpoint::read(self.reader, partition, self.site).await?;
         let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
-        let (count, is_complete) = (part.len(), self.received.completeness());
+        let count = part.len();
+        let is_complete = self.received.completeness();
         spans.retain(|(id, span)| id != installation || !is_complete(span));
         let own = spans.iter().filter(|(id, _)| id == installation);
         let known: Vec<_> = own.map(|(_, span)| lineage.history.own_part(span)).collect();

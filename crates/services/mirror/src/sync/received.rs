@@ -57,7 +57,8 @@ impl Received {
 
     /// Returns a test for the spans whose records are all received, so that no site sends them again.
     pub(super) fn completeness(&self) -> impl Fn(&Span) -> bool + use<> {
-        let (passed, deferred) = (self.passed.clone(), self.deferred.clone());
+        let passed = self.passed.clone();
+        let deferred = self.deferred.clone();
         move |Span { epoch, offsets }| {
             let end = epoch.map_or(Some(passed.next), |epoch| passed.end_of(epoch));
             let overlaps = |other: &Span| {
@@ -70,7 +71,8 @@ impl Received {
     /// Returns the state after an upload that has stored `records` records.
     pub(super) fn after(&self, upload: &Upload, records: u64) -> Self {
         let Lineage { from, history, drops, origins, .. } = &upload.lineage;
-        let (position, mut passed) = (&upload.position, self.passed.clone());
+        let position = &upload.position;
+        let mut passed = self.passed.clone();
         passed.advance(history, position.live, 1);
         // The upload replaces the backlog of its own history, and leaves that of the clones.
         let mut deferred = Vec::new();

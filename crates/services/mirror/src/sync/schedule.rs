@@ -49,7 +49,8 @@ fn parse_window(text: &str) -> Option<(i64, i64)> {
         Some(("-", zone)) => -parse_time(zone)?,
         _ => return None,
     };
-    let (start, end) = (parse_time(start)?, parse_time(end)?);
+    let start = parse_time(start)?;
+    let end = parse_time(end)?;
     let length = if end > start { end - start } else { end - start + DAY_MS };
     (start != end && length > 0).then_some((start - zone, length))
 }
@@ -57,7 +58,8 @@ fn parse_window(text: &str) -> Option<(i64, i64)> {
 /// Parses `HH:MM`, up to `24:00`.
 fn parse_time(text: &str) -> Option<i64> {
     let (hours, minutes) = text.split_once(':').filter(|_| text.len() == 5)?;
-    let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
+    let hours = hours.parse::<u8>().ok()?;
+    let minutes = minutes.parse::<u8>().ok()?;
     let ms = (i64::from(hours) * 60 + i64::from(minutes)) * MINUTE_MS;
     (minutes < 60 && ms <= DAY_MS).then_some(ms)
 }

@@ -73,7 +73,8 @@ impl Selections {
         if !self.is_changed.swap(false, Ordering::Relaxed) {
             return Duration::ZERO;
         }
-        let (mut all, mut pause) = (Snapshot::new(), Duration::ZERO);
+        let mut all = Snapshot::new();
+        let mut pause = Duration::ZERO;
         for (key, followed) in lock(&self.partitions).iter() {
             for (filter, selection) in &followed.filters {
                 all.push((*key, filter.to_bytes().to_vec(), selection.clone()));

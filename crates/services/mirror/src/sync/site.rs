@@ -211,7 +211,8 @@ impl Site {
     }
 
     fn connect(&self) -> Result<Uplink, CopyError> {
-        let (link, ids) = (self.link.subscribe(), self.ids.clone());
+        let link = self.link.subscribe();
+        let ids = self.ids.clone();
         Uplink::new(&self.context, &self.name, self.process, self.message_bytes, link, ids)
     }
 
@@ -342,13 +343,15 @@ impl SourceWatcher {
             if let Some(text) = error.as_ref().filter(|_| error != status.source_error) {
                 tracing::warn!("records do not reach the sync buffer: {text}");
             }
-            (status.source_lag, status.source_error) = (lag, error);
+            status.source_lag = lag;
+            status.source_error = error;
         }
     }
 
     /// Follows added partitions and replaced streams, and captures the subjects of deleted streams.
     async fn adapt(&mut self) -> Result<(), CopyError> {
-        let (client, filters) = (&self.uplink.client, self.settings.filters(self.priority));
+        let client = &self.uplink.client;
+        let filters = self.settings.filters(self.priority);
         let ends = default_ends(client).await?;
         let (captured, sources) = find_uploads(client, filters, &self.unfinished).await?;
         let buffer = find_partition(client, self.priority.buffer(), 0).await?;
@@ -383,7 +386,9 @@ impl SourceWatcher {
                  in the default stream"
             );
         }
-        (self.ids, self.default_ends, self.was_missing) = (ids, ends, false);
+        self.ids = ids;
+        self.default_ends = ends;
+        self.was_missing = false;
         Ok(())
     }
 
@@ -452,7 +457,8 @@ async fn count_uncaptured(
 
 /// Returns the end of each partition of the default stream.
 async fn default_ends(client: &LocalClient) -> Result<Vec<u64>, CopyError> {
-    let (mut ends, mut partitions) = (Vec::new(), 0..1);
+    let mut ends = Vec::new();
+    let mut partitions = 0..1;
     while let Some(partition) = partitions.next() {
         let found = find_partition(client, default_partition().stream, partition).await?;
         let found = found.ok_or(CopyError::TargetDeleted)?;
@@ -493,7 +499,8 @@ async fn find_uploads(
     filters: &[Filter],
     unfinished: &[StreamSource],
 ) -> Result<(Vec<Filter>, Vec<StreamSource>), CopyError> {
-    let (mut up, mut sources) = (Vec::new(), Vec::new());
+    let mut up = Vec::new();
+    let mut sources = Vec::new();
     for filter in filters {
         let page =
             StreamSelector::Page { overlapping: Some(filter.clone()), skip: 0, limit: 1_024 };

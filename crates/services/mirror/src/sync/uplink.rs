@@ -81,7 +81,8 @@ impl Uplink {
     pub(super) async fn send(&self, frame: Bytes) -> Result<Subject, CopyError> {
         let id = self.ids.fetch_add(1, Ordering::Relaxed).to_string();
         let subject = |kind| Subject::from_tokens([kind, id.as_str()]).map_err(CopyError::other);
-        let (exchange, response) = (Exchange::named(SYNC_EXCHANGE), subject(SYNC_RESPONSE)?);
+        let exchange = Exchange::named(SYNC_EXCHANGE);
+        let response = subject(SYNC_RESPONSE)?;
         subscribe(&self.client, 0, exchange.clone(), Filter::literal(&response)).await?;
         let to = Address::Subject(exchange, subject(SYNC_REQUEST)?);
         let publish = Publish::new(to, Record { value: Some(frame), ..Record::default() });

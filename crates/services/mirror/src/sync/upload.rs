@@ -109,7 +109,8 @@ impl Totals {
             former.insert(0, old);
             former.truncate(FORMER_MAX);
         }
-        let (position, reported) = (self.position.clone(), self.reported.clone());
+        let position = self.position.clone();
+        let reported = self.reported.clone();
         self.baseline = Baseline { site: site.to_owned(), position, reported, former, start };
     }
 
@@ -128,7 +129,8 @@ impl Totals {
     /// Continues with the progress of the hub.
     fn follow(&mut self, progress: &Progress) {
         if progress.uploads > 0 {
-            (self.position, self.uploaded) = (progress.position.clone(), progress.records);
+            self.position = progress.position.clone();
+            self.uploaded = progress.records;
         }
         let Some(ledger) = &progress.ledger else { return };
         let total = self.dropped.records.saturating_add(self.unreported());
@@ -144,7 +146,8 @@ impl Totals {
         self.dropped.records = total.saturating_sub(self.unreported());
         if progress.uploads == 0 {
             // The hub is new or restored, so the upload begins again and finds all drops again.
-            (self.position, self.uploaded) = (self.baseline.position.clone(), 0);
+            self.position = self.baseline.position.clone();
+            self.uploaded = 0;
             self.dropped = Drops::default();
         }
     }
@@ -277,7 +280,8 @@ impl Batch {
     /// of `bytes_max`. Returns the offset at which to continue.
     fn extend(&mut self, found: FoundRecords, range: Range<u64>, bytes_max: usize) -> u64 {
         // The read has skipped every offset up to here that has no record.
-        let (mut next, mut covered) = (range.start, found.end.min(range.end));
+        let mut next = range.start;
+        let mut covered = found.end.min(range.end);
         let has_more = found.remaining > 0;
         let mut records = found.records.into_iter().peekable();
         while let Some(mut found) = records.next_if(|found| found.offset < range.end) {
@@ -309,7 +313,9 @@ impl Batch {
                 return next;
             }
             self.add_dropped(next..found.offset);
-            (next, self.bytes, self.headers) = (found.offset + 1, self.bytes + bytes, headers);
+            next = found.offset + 1;
+            self.bytes += bytes;
+            self.headers = headers;
             self.bound += bound;
             origin.into_iter().for_each(|origin| self.origins.add(origin));
             match self.offsets.last_mut() {
@@ -475,7 +481,8 @@ impl Uploader {
     /// Reads the site's copy of the position, unless it has one for the current buffer. Returns the
     /// id of the buffer.
     async fn load(&mut self) -> Result<[u8; 16], CopyError> {
-        let (client, contents) = (&self.uplink.client, self.buffer().await?.contents);
+        let client = &self.uplink.client;
+        let contents = self.buffer().await?.contents;
         let id = stream_id(client, &self.settings.priority.stream().into()).await?;
         let partition = PartitionRef { stream: StreamRef::Id(id), partition: 0 };
         if self.saved.as_ref().is_none_or(|(stored, _)| *stored.slot.partition() != partition) {
@@ -578,7 +585,8 @@ impl Uploader {
         report: Report,
     ) -> Result<(Progress, usize), CopyError> {
         let history = self.buffer().await?.contents.into();
-        let (installation, former) = (installation.to_owned(), self.totals.baseline.former.clone());
+        let installation = installation.to_owned();
+        let former = self.totals.baseline.former.clone();
         let new_gaps = report.gaps.saturating_sub(self.totals.reported_gaps);
         let status = Operation::Status { installation, report, history, former, new_gaps };
         let response = self.exchange(self.uplink.encode(status, [])).await?;
@@ -658,9 +666,11 @@ impl Uploader {
     /// Fills a batch with live records, and then with the backlog.
     async fn next_batch(&self, session: &mut Session) -> Result<Batch, CopyError> {
         session.sizer.set_bandwidth(lock(&self.status).bandwidth);
-        let (before, bytes_max) = (&self.totals.position, session.sizer.bytes);
-        let (room, sourced, skipped) =
-            (session.room, session.sourced.clone(), session.skipped.clone());
+        let before = &self.totals.position;
+        let bytes_max = session.sizer.bytes;
+        let room = session.room;
+        let sourced = session.sourced.clone();
+        let skipped = session.skipped.clone();
         let empty = || Batch {
             position: before.clone(),
             room,
@@ -757,7 +767,8 @@ impl Uploader {
         self.collect_drops(&buffer).await?;
         let mut report = self.report(&self.totals.position).await?;
         let unreported = self.totals.unreported();
-        let (retention, lowest) = (buffer.declaration.retention, self.totals.position.lowest());
+        let retention = buffer.declaration.retention;
+        let lowest = self.totals.position.lowest();
         let is_half_full = retention.max_bytes.is_some_and(|max| buffer.contents.bytes > max / 2);
         let history = History::from(buffer.contents);
         // A buffer that rejects new records when it is full must not be full of uploaded ones.
@@ -768,7 +779,8 @@ impl Uploader {
             if report.is_paused || status.error.is_some() {
                 report.unreported = status.unreported;
             }
-            (status.report, status.totals) = (report, self.totals.clone());
+            status.report = report;
+            status.totals = self.totals.clone();
         }
         if let Some((stored, at)) = &self.saved
             && stored.value != self.totals
@@ -845,7 +857,8 @@ impl CopyTask for UploadTask<'_> {
 
     /// The hub commits the position together with the records.
     async fn write(&mut self, batch: &mut PendingUpload) -> Result<Option<Commit<'_>>, CopyError> {
-        let (session, started) = (&mut self.session, Instant::now());
+        let session = &mut self.session;
+        let started = Instant::now();
         let (progress, _) = self.uploader.exchange(batch.frame.clone()).await?;
         if progress.position != batch.position {
             // An upload of an earlier link or of a clone has arrived in the meantime.
@@ -873,7 +886,8 @@ impl CopyTask for UploadTask<'_> {
             tracing::warn!("the site lost {records} unsent records, at buffer offsets {ranges:?}");
             lock(status).dropped_at = Some(Instant::now());
         }
-        (totals.position, totals.uploaded) = (batch.position, batch.uploaded);
+        totals.position = batch.position;
+        totals.uploaded = batch.uploaded;
         totals.reported.merge(&batch.drops);
         totals.dropped.merge(&batch.dropped);
         lock(status).error = None;

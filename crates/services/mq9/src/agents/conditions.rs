@@ -60,7 +60,9 @@ impl<'de> Visitor<'de> for Member<'_> {
     where
         A: SeqAccess<'de>,
     {
-        let (wanted, mut position, mut found) = (self.0.parse::<usize>().ok(), 0, None);
+        let wanted = self.0.parse::<usize>().ok();
+        let mut position = 0;
+        let mut found = None;
         while let Some(item) = items.next_element::<&RawValue>()? {
             if wanted == Some(position) {
                 found = Some(item);

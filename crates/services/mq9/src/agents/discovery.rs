@@ -58,7 +58,8 @@ impl Discovery {
         caller: &Caller,
         query: AgentQuery,
     ) -> Result<AgentMatches> {
-        let (limit, page) = (query.limit.unwrap_or(PAGE_DEFAULT), query.page.unwrap_or(1));
+        let limit = query.limit.unwrap_or(PAGE_DEFAULT);
+        let page = query.page.unwrap_or(1);
         if !(1..=PAGE_MAX).contains(&limit) || page == 0 {
             return Err(invalid(format!("limit must be 1 to {PAGE_MAX}, and page starts at 1")));
         }
@@ -73,13 +74,15 @@ impl Discovery {
         // A caller who can see no agent causes no search.
         let is_worthwhile =
             mode != SearchMode::List && !self.registry.visible_agents(caller, &query).is_empty();
-        let (mut ranked, mut fallback) = (Vec::new(), None);
+        let mut ranked = Vec::new();
+        let mut fallback = None;
         if mode == SearchMode::Semantic && (is_worthwhile || self.env.options.embedder.is_none()) {
             match self.by_meaning(text.clone()).await {
                 Ok(matches) => ranked = matches,
                 Err(EmbedError(reason)) => {
                     self.env.options.metrics.search_fallbacks.add(1);
-                    (mode, fallback) = (SearchMode::Text, Some(reason));
+                    mode = SearchMode::Text;
+                    fallback = Some(reason);
                 }
             }
         }
@@ -116,7 +119,8 @@ impl Discovery {
         };
         let search = async {
             while !self.index_batch(embedder).await? {}
-            let (permit, embedder) = (self.queries.clone().acquire_owned().await, embedder.clone());
+            let permit = self.queries.clone().acquire_owned().await;
+            let embedder = embedder.clone();
             let mut vectors = blocking(move || {
                 let _permit = permit;
                 embedder.embed(&[query.as_str()])
@@ -136,7 +140,8 @@ impl Discovery {
     /// Embeds some of the agents that have changed. Returns `true` if none is left.
     async fn index_batch(&self, embedder: &Arc<dyn Embedder>) -> Embedded<bool> {
         let mut vectors = self.vectors.clone().lock_owned().await;
-        let (documents, embedder) = (self.registry.documents(), embedder.clone());
+        let documents = self.registry.documents();
+        let embedder = embedder.clone();
         blocking(move || {
             let (index, charge) = &mut *vectors;
             let result = index.update(&documents, &*embedder);

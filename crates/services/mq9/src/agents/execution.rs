@@ -175,7 +175,9 @@ impl Execution {
 
     /// Frees the agent's capacity and the conversation.
     fn dequeue(&mut self) {
-        (self.ticket, self.place, self.is_pending) = (None, None, false);
+        self.ticket = None;
+        self.place = None;
+        self.is_pending = false;
     }
 
     /// Returns the agent that has the task now.
@@ -293,7 +295,8 @@ impl Execution {
     /// Stores a change, and then shows it to the observers. After an error, nothing has changed.
     async fn commit(&mut self, change: impl FnOnce(&mut StoredTask)) -> Result<()> {
         let progress = self.active.progress.borrow().clone();
-        let (env, deadline_ms) = (&self.table.env, self.active.deadline_ms());
+        let env = &self.table.env;
+        let deadline_ms = self.active.deadline_ms();
         let mut next = StoredTask { progress, deadline_ms, ..self.stored.clone() };
         next.progress.task.updated_ms = now_ms().unsigned_abs();
         change(&mut next);
@@ -320,7 +323,9 @@ impl Execution {
         }
         self.commit(change).await?;
         self.table.remove_suspect(self.stored.id());
-        (self.standby, self.is_unverified, self.check_ms) = (None, false, NEVER);
+        self.standby = None;
+        self.is_unverified = false;
+        self.check_ms = NEVER;
         Ok(())
     }
 
@@ -335,7 +340,8 @@ impl Execution {
     /// Puts the task into the agent's mailbox.
     async fn deliver(&mut self, assignee: Option<Assignee>) -> Result<()> {
         let gone = || Error::new(ErrorKind::NotFound, "it was deregistered or is not permitted");
-        let (env, assignee) = (self.table.env.clone(), assignee.ok_or_else(gone)?);
+        let env = self.table.env.clone();
+        let assignee = assignee.ok_or_else(gone)?;
         // The permissions can have changed while the task was queued.
         if !env.context.refresh(&self.caller).is_some_and(|caller| assignee.accepts(&caller)) {
             return Err(env.deny(&self.caller, format!("publish agent {}", assignee.resource)));
@@ -368,7 +374,8 @@ impl Execution {
             };
             env.mailboxes.send(env.mailboxes.system(), &assignee.mailbox, message).await?;
         }
-        (self.is_pending, self.is_unverified) = (false, false);
+        self.is_pending = false;
+        self.is_unverified = false;
         self.schedule_check();
         Ok(())
     }
@@ -380,7 +387,8 @@ impl Execution {
         let limit = self.table.registry.max_deliveries(agent).max(delivery);
         let is_suspect = is_delivered_alone(delivery, limit);
         if is_suspect {
-            let (task, mailbox) = (self.active.clone(), agent.mailbox.clone());
+            let task = self.active.clone();
+            let mailbox = agent.mailbox.clone();
             let was_retried = self.stored.earlier_deliveries >= delivery;
             let suspect =
                 Suspect { task, mailbox, is_last_delivery: delivery == limit, was_retried };
@@ -437,7 +445,8 @@ impl Execution {
                 stored.earlier_deliveries += u32::from(reason != Release::Returned);
                 stored.not_before_ms = now_ms().saturating_add(delay_ms);
                 let task = &mut stored.progress.task;
-                (task.state, task.lost_deliveries) = (TaskState::Queued, lost);
+                task.state = TaskState::Queued;
+                task.lost_deliveries = lost;
             };
             self.withdraw(requeue).await?;
             self.is_pending = true;
@@ -461,8 +470,10 @@ impl Execution {
             self.stored.target
         );
         tracing::warn!(task = self.stored.id(), "{reason}");
-        let record =
-            |task: &mut AgentTask| (task.error, task.lost_deliveries) = (Some(reason), lost);
+        let record = |task: &mut AgentTask| {
+            task.error = Some(reason);
+            task.lost_deliveries = lost;
+        };
         self.finish(TaskState::Failed, record).await
     }
 
@@ -509,7 +520,8 @@ impl Execution {
         if !self.can_move() || !self.is_stranded() {
             self.standby = None;
         } else if self.standby.is_none() {
-            let (target, silence_ms) = (&self.stored.target, self.silence_ms());
+            let target = &self.stored.target;
+            let silence_ms = self.silence_ms();
             let stand_by = |ticket: &Ticket| ticket.stand_by(&self.caller, target, silence_ms);
             self.standby = self.ticket.as_ref().map(stand_by);
         }
@@ -525,7 +537,8 @@ impl Execution {
             task.progress.assign(assignee);
         };
         self.withdraw(reassign).await?;
-        (self.ticket, self.is_pending) = (standby, true);
+        self.ticket = standby;
+        self.is_pending = true;
         self.table.env.options.metrics.tasks_moved.add(1);
         Ok(())
     }
@@ -555,7 +568,8 @@ impl Execution {
         turn: TaskTurn,
         change: impl FnOnce(&mut StoredTask),
     ) -> Result<()> {
-        let (history, bytes) = (&self.stored.progress.task.history, turn_bytes(&turn));
+        let history = &self.stored.progress.task.history;
+        let bytes = turn_bytes(&turn);
         if history.len() >= TURNS_MAX
             || history.iter().map(turn_bytes).sum::<usize>() + bytes > HISTORY_BYTES_MAX
         {
@@ -587,12 +601,14 @@ impl Execution {
         let pause = |stored: &mut StoredTask| {
             stored.supersede_message();
             stored.progress.is_assigned = false;
-            (stored.earlier_deliveries, stored.not_before_ms) = (0, 0);
+            stored.earlier_deliveries = 0;
+            stored.not_before_ms = 0;
             stored.deadline_ms = now_ms() + stored.timeouts.input_ms;
             let task = &mut stored.progress.task;
             add_usage(task, &reply);
             task.lost_deliveries = 0;
-            (task.state, task.question) = (TaskState::InputRequired, reply.question);
+            task.state = TaskState::InputRequired;
+            task.question = reply.question;
         };
         self.add_turn(turn, pause).await?;
         self.dequeue();
@@ -612,7 +628,8 @@ impl Execution {
         self.enter_conversation();
         let assignee = self.enqueue();
         let TaskAnswer { text, input: content, message_id, metadata, .. } = answer;
-        let (role, created_ms) = (TurnRole::Caller, now_ms().unsigned_abs());
+        let role = TurnRole::Caller;
+        let created_ms = now_ms().unsigned_abs();
         let proceed = |stored: &mut StoredTask| {
             stored.deadline_ms = now_ms() + stored.timeouts.turn_ms;
             let task = &mut stored.progress.task;
@@ -627,7 +644,8 @@ impl Execution {
         let state = if reply.error.is_some() { TaskState::Failed } else { TaskState::Completed };
         let record = |task: &mut AgentTask| {
             add_usage(task, &reply);
-            (task.output, task.error) = (reply.output, reply.error);
+            task.output = reply.output;
+            task.error = reply.error;
             task.result_metadata = reply.metadata;
         };
         self.finish(state, record).await?;
@@ -650,12 +668,14 @@ impl Execution {
         let end = |stored: &mut StoredTask| {
             stored.progress.is_assigned = false;
             let task = &mut stored.progress.task;
-            (task.state, task.question) = (state, None);
+            task.state = state;
+            task.question = None;
             task.latency_ms = Some(task.updated_ms.saturating_sub(task.created_ms));
             record(task);
         };
         self.withdraw(end).await?;
-        let (env, id) = (&self.table.env, self.stored.id());
+        let env = &self.table.env;
+        let id = self.stored.id();
         if self.stored.run.is_none() {
             env.retain_result(&key(id), &self.stored.progress.invoker, now_ms());
         }

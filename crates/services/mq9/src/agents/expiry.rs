@@ -70,7 +70,8 @@ impl ExpiryQueue {
             if !self.is_full(memory_max) {
                 return None;
             }
-            let (by_size, by_memory) = (self.bytes > RESULT_BYTES_MAX, self.memory > memory_max);
+            let by_size = self.bytes > RESULT_BYTES_MAX;
+            let by_memory = self.memory > memory_max;
             let weight = |own: &&UserResults| match (by_size, by_memory) {
                 (true, _) => own.bytes,
                 (false, true) => own.memory,
@@ -79,7 +80,8 @@ impl ExpiryQueue {
             next = self.users.values().max_by_key(weight)?.results.first()?;
         }
         let result = next.clone();
-        let (bytes, own) = (self.sizes.remove(&result)?, self.users.get_mut(&result.user)?);
+        let bytes = self.sizes.remove(&result)?;
+        let own = self.users.get_mut(&result.user)?;
         self.bytes -= bytes;
         self.memory -= result.memory.0;
         own.bytes -= bytes;

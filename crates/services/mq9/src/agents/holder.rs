@@ -86,7 +86,8 @@ impl Holder {
         if self.is_claimed || worker.caller.is_connected() == Some(false) {
             worker.caller = caller.clone();
         }
-        (self.seen_ms, self.release) = (now, None);
+        self.seen_ms = now;
+        self.release = None;
     }
 
     /// Records the acknowledgement of a leased message.
@@ -98,7 +99,10 @@ impl Holder {
             Outcome::Retry(_) if self.is_claimed => {}
             Outcome::Retry(_) => *self = Self::default(),
             // The worker has taken the responsibility, and can answer from any connection.
-            Outcome::Processed | Outcome::Reject => (worker.lease, self.release) = (None, None),
+            Outcome::Processed | Outcome::Reject => {
+                worker.lease = None;
+                self.release = None;
+            }
         }
     }
 

@@ -134,7 +134,8 @@ impl Progress {
     }
 
     pub(super) fn assign(&mut self, assignee: Assignee) {
-        (self.task.state, self.is_assigned) = (TaskState::Queued, true);
+        self.task.state = TaskState::Queued;
+        self.is_assigned = true;
         self.task.agent = Some(assignee.name.clone());
         self.assignee = Some(assignee);
     }
@@ -209,7 +210,8 @@ impl TaskHandle {
         if self.has_ended {
             return None;
         }
-        let (next, asked) = (self.next, self.asked);
+        let next = self.next;
+        let asked = self.asked;
         let is_new_question = |now: &Progress| {
             now.task.state == TaskState::InputRequired && asked != Some(now.task.turn)
         };

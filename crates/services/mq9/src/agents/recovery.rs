@@ -69,7 +69,8 @@ impl Recovered {
             self.task_index.insert(&task.progress);
             if let Some(finished_ms) = task.finished_ms() {
                 self.unfinished_tasks.remove(&key);
-                let (run, invoker) = (task.run, task.progress.invoker);
+                let run = task.run;
+                let invoker = task.progress.invoker;
                 self.finished_tasks.insert(key, FinishedTask { finished_ms, run, invoker });
             } else {
                 self.finished_tasks.remove(&key);

@@ -275,7 +275,8 @@ fn strings(list: &Value) -> impl Iterator<Item = &str> {
 fn schema_of(parameters: &RawJson) -> Result<RawJson> {
     let malformed = || invalid("parameters must map each name to an object with a type");
     let parameters: Option<RawObject> = parameters.parse().ok_or_else(malformed)?;
-    let (mut properties, mut required) = (RawObject::new(), Vec::new());
+    let mut properties = RawObject::new();
+    let mut required = Vec::new();
     for (name, parameter) in parameters.into_iter().flatten() {
         let mut property = parameter.fields().ok_or_else(malformed)?;
         if let Some(is_required) = property.get("required").and_then(RawJson::parse::<bool>) {

@@ -318,7 +318,8 @@ impl State {
         liveness: Liveness,
     ) -> oneshot::Receiver<Assignee> {
         let (assigned, receiver) = oneshot::channel();
-        let (target, caller) = (target.clone(), caller.clone());
+        let target = target.clone();
+        let caller = caller.clone();
         if let Some(resource) = target.resource() {
             self.queued.add(&resource, 1);
         }
@@ -341,7 +342,8 @@ impl State {
 
     /// Gives the oldest suitable waiting tasks to an agent, as far as it has capacity.
     fn dispatch(&mut self, resource: &str) {
-        let (now, mut from) = (now_ms(), 0);
+        let now = now_ms();
+        let mut from = 0;
         while let Some(entry) = self.entries.get(resource).filter(|e| self.has_capacity(e)) {
             let suits = |waiter: &Waiter| {
                 entry.serves(&waiter.target)
@@ -363,7 +365,9 @@ impl State {
     }
 
     fn view(&self, entry: &Entry) -> Agent {
-        let (own, activity, now) = (&*entry.registration, &entry.activity, now_ms());
+        let own = &*entry.registration;
+        let activity = &entry.activity;
+        let now = now_ms();
         let status = match (entry.is_online(now), self.has_capacity(entry)) {
             (false, _) => AgentStatus::Offline,
             (true, false) => AgentStatus::Busy,
@@ -479,7 +483,8 @@ impl Registry {
 
     /// Adds a stored registration. The agent is offline until it is heard from.
     pub(super) fn restore(&self, registration: Registration) {
-        let (owner, kind) = (&registration.owner, kind_of(&registration));
+        let owner = &registration.owner;
+        let kind = kind_of(&registration);
         let charge = self.env.usage.charge(owner, kind, registration.memory());
         self.insert(registration, charge);
     }
@@ -719,7 +724,8 @@ impl Registry {
 
     /// Returns the sorted names of the agents that the caller can see and that pass a query's filters.
     pub(super) fn visible_agents(&self, caller: &Caller, query: &AgentQuery) -> Vec<String> {
-        let (capability, now) = (query.capability.clone().map(Target::Capability), now_ms());
+        let capability = query.capability.clone().map(Target::Capability);
+        let now = now_ms();
         let passes = |entry: &&Entry| {
             !entry.registration.is_tool
                 && capability.as_ref().is_none_or(|capability| entry.serves(capability))

@@ -136,7 +136,8 @@ impl Execution {
     }
 
     fn values(&self) -> Values<'_> {
-        let (data, run) = (&*self.control.data, &self.stored.view);
+        let data = &*self.control.data;
+        let run = &self.stored.view;
         Values { env: &self.env, tasks: &self.tasks, data, run }
     }
 
@@ -146,7 +147,8 @@ impl Execution {
 
     /// Advances each step that is open and whose predecessors have passed.
     async fn advance(&mut self, cancels_tasks: bool) -> Wake {
-        let (data, mut earliest) = (self.control.data.clone(), None::<i64>);
+        let data = self.control.data.clone();
+        let mut earliest = None::<i64>;
         self.is_at_limit = false;
         for (index, planned) in data.plan.steps.iter().enumerate() {
             let steps = &self.stored.view.steps;
@@ -175,7 +177,8 @@ impl Execution {
 
     async fn advance_task(&mut self, index: usize, target: &Target, cancels: bool) -> Result<Wake> {
         let retries = self.stored.retries[index];
-        let (attempt, deadline_ms) = (retries.failures + 1, self.stored.deadline_ms);
+        let attempt = retries.failures + 1;
+        let deadline_ms = self.stored.deadline_ms;
         let id = self.task_id(index, attempt);
         let found = match self.current[index].take() {
             Some(task) => Some(task),
@@ -209,7 +212,9 @@ impl Execution {
 
         let now = task.snapshot();
         let step = self.begin(index, attempt, now.created_ms.cast_signed());
-        (step.state, step.task_id, step.agent) = (now.state.into(), Some(id), now.agent);
+        step.state = now.state.into();
+        step.task_id = Some(id);
+        step.agent = now.agent;
         Ok(match now.state {
             TaskState::Queued | TaskState::Working | TaskState::InputRequired => {
                 self.current[index] = Some(task);
@@ -293,7 +298,8 @@ impl Execution {
 
     fn begin(&mut self, index: usize, attempt: u32, started_ms: i64) -> &mut RunStep {
         let step = self.step(index);
-        (step.state, step.attempts) = (StepState::Queued, attempt);
+        step.state = StepState::Queued;
+        step.attempts = attempt;
         step.started_ms.get_or_insert(started_ms);
         step
     }
@@ -319,7 +325,8 @@ impl Execution {
         let reason = format!("step {}: {error}", self.step(index).name);
         self.step(index).last_error = Some(error);
         let is_over = state == TaskState::Canceled || self.is_ending() || self.is_late();
-        let (step, retries) = (&self.stored.definition.steps[index], self.stored.retries[index]);
+        let step = &self.stored.definition.steps[index];
+        let retries = self.stored.retries[index];
         if is_over || retries.failures >= step.retries {
             self.end(state, reason);
             return self.close(index, state.into());
@@ -337,7 +344,8 @@ impl Execution {
 
     /// Invokes a step with the current permissions of the user who started the run.
     async fn submit(&self, index: usize, target: Target, id: String) -> Result<TaskHandle> {
-        let (step, run) = (&self.stored.definition.steps[index], &self.stored.view);
+        let step = &self.stored.definition.steps[index];
+        let run = &self.stored.view;
         let input = self.values().build(&self.control.data.plan.steps[index].input).await?;
         let rest = until(self.stored.deadline_ms).max(Duration::from_millis(1));
         let invocation = Invocation {
@@ -357,7 +365,8 @@ impl Execution {
         let answer = tokio::select! {
             biased;
             () = self.control.cancel.notified() => {
-                let (state, reason) = (TaskState::Canceled, "the run was canceled".to_owned());
+                let state = TaskState::Canceled;
+                let reason = "the run was canceled".to_owned();
                 self.stored.ending.get_or_insert(Ending { state, reason });
                 None
             }
@@ -369,7 +378,8 @@ impl Execution {
         match self.accept(step, input, turn, &user).await {
             Ok(()) => {
                 self.step(step).answered_by = Some(user);
-                (self.unconfirmed, self.has_unsaved_changes) = (Some(done), true);
+                self.unconfirmed = Some(done);
+                self.has_unsaved_changes = true;
             }
             // The requester can have stopped waiting.
             Err(error) => drop(done.send(Err(error))),
@@ -407,12 +417,15 @@ impl Execution {
             None => Some(invalid("the stored workflow is invalid".to_owned())),
             ending => ending,
         };
-        let (view, now) = (&mut self.stored.view, now_ms());
+        let view = &mut self.stored.view;
+        let now = now_ms();
         view.state = ending.as_ref().map_or(TaskState::Completed, |ending| ending.state);
-        (view.error, view.finished_ms) = (ending.map(|ending| ending.reason), Some(now));
+        view.error = ending.map(|ending| ending.reason);
+        view.finished_ms = Some(now);
         self.save().await;
 
-        let (env, view) = (&self.env, &self.stored.view);
+        let env = &self.env;
+        let view = &self.stored.view;
         env.options.metrics.runs.count(view.state);
         retain_run(env, view, now);
         for (index, step) in view.steps.iter().enumerate() {

@@ -94,7 +94,8 @@ impl StoredRun {
     /// Drops the parts of a finished run that are read from the store when they are needed.
     pub(super) fn shrink(mut self) -> Self {
         if self.finished_ms().is_some() {
-            (self.input, self.definition.steps) = (String::new(), Vec::new());
+            self.input = String::new();
+            self.definition.steps = Vec::new();
         }
         self
     }
@@ -173,7 +174,8 @@ impl Values<'_> {
             Selection::One(source) => return self.read(source).await,
             Selection::Fields(sources) => sources,
         };
-        let (mut fields, mut charge) = (RawObject::new(), self.env.charge(0));
+        let mut fields = RawObject::new();
+        let mut charge = self.env.charge(0);
         for (name, source) in sources {
             let value = self.read(source).await?;
             charge.try_add(value.get().len())?;

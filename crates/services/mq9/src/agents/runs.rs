@@ -149,7 +149,9 @@ impl Runs {
         original: Option<Original>,
     ) -> Result<WorkflowRun> {
         let max = self.env.options.max_tasks;
-        let (env, tasks, bytes) = (self.env.clone(), self.tasks.clone(), stored.memory());
+        let env = self.env.clone();
+        let tasks = self.tasks.clone();
+        let bytes = stored.memory();
         let mut execution = Execution::new(env, tasks, stored, Ok(caller.clone()));
         let view = execution.stored.view.clone();
         for (planned, step) in execution.control.data.plan.steps.iter().zip(&view.steps) {
@@ -339,7 +341,8 @@ impl Runs {
             let Some(id) = step.task_id.as_deref().filter(|_| asks) else { continue };
             match self.tasks.find(id).await?.map(|task| task.snapshot()) {
                 Some(task) if task.state == TaskState::InputRequired => {
-                    (step.question, step.turn) = (task.question, Some(task.turn));
+                    step.question = task.question;
+                    step.turn = Some(task.turn);
                 }
                 // The task has continued, and the execution of the run has not seen that yet.
                 Some(_) | None => step.state = StepState::Queued,
@@ -355,8 +358,10 @@ impl Runs {
     /// Returns the input and the output of a step.
     pub(super) async fn step(&self, caller: &Caller, id: &str, name: &str) -> Result<RunStepData> {
         let run = self.open(caller, Action::Consume, id)?.borrow().clone();
-        let (index, data) = (position(&run, name)?, self.data(id).await?);
-        let (step, values) = (&run.steps[index], self.values(&data, &run));
+        let index = position(&run, name)?;
+        let data = self.data(id).await?;
+        let step = &run.steps[index];
+        let values = self.values(&data, &run);
         let mut found = RunStepData { input: None, output: None };
         if let Some(planned) = data.plan.steps.get(index).filter(|_| step.attempts > 0) {
             found.input = match values.build(&planned.input).await {
@@ -382,7 +387,8 @@ impl Runs {
         let step = position(&view.borrow(), &step)?;
         check_input(&input)?;
         let control = self.control(id).ok_or_else(|| has_ended(id))?;
-        let (user, (done, confirmed)) = (caller.user().as_ref().to_owned(), oneshot::channel());
+        let user = caller.user().as_ref().to_owned();
+        let (done, confirmed) = oneshot::channel();
         let lost = || if self.env.mailboxes.is_closed() { closed() } else { has_ended(id) };
         control.answers.send(Answer { step, input, turn, user, done }).await.map_err(|_| lost())?;
         confirmed.await.map_err(|_| lost())??;
@@ -467,7 +473,8 @@ fn check_input(input: &RawJson) -> Result<()> {
 
 /// Combines a run's idempotency key with its scope: the user, the workflow and the retried run.
 fn key_id(run: &WorkflowRun) -> Option<String> {
-    let (key, retry_of) = (run.idempotency_key.as_deref()?, run.retry_of.as_deref());
+    let key = run.idempotency_key.as_deref()?;
+    let retry_of = run.retry_of.as_deref();
     let scope = format!("workflow {} {}", run.workflow, retry_of.unwrap_or_default());
     Some(derive_id(&[run.owner.as_str(), scope.as_str(), key]))
 }

@@ -156,7 +156,8 @@ impl Store {
     pub(super) async fn put(&self, key: &str, value: &(impl Serialize + Sync)) -> Result<()> {
         self.created.get_or_try_init(|| self.stream.create(&self.client)).await?;
         let value = Bytes::from(serde_json::to_vec(value).map_err(|error| corrupt(key, &error))?);
-        let (bytes, name) = (value.len(), Bytes::copy_from_slice(key.as_bytes()));
+        let bytes = value.len();
+        let name = Bytes::copy_from_slice(key.as_bytes());
         let record = Record { key: Some(name), value: Some(value.clone()), ..Record::default() };
         let offset = self.checked(self.stream.append(&self.client, &["state"], record).await)?;
         self.index().insert(key, Location { offset, bytes });

@@ -316,7 +316,8 @@ impl StoredTask {
         let timeout = new.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let input_timeout = new.input_timeout.unwrap_or(INPUT_TIMEOUT_DEFAULT);
         deadline(input_timeout).map_err(|error| invalid(format!("input_{error}")))?;
-        let (invoker, now) = (caller.user().as_ref().to_owned(), now_ms().unsigned_abs());
+        let invoker = caller.user().as_ref().to_owned();
+        let now = now_ms().unsigned_abs();
         let task = AgentTask {
             task_id: id,
             target: new.target.to_string(),
@@ -335,7 +336,8 @@ impl StoredTask {
             metadata: new.metadata,
             ..AgentTask::default()
         };
-        let (resource, partials) = (new.target.resource().unwrap_or_default(), Partials::default());
+        let resource = new.target.resource().unwrap_or_default();
+        let partials = Partials::default();
         Ok(Self {
             progress: Progress {
                 task,
@@ -428,7 +430,8 @@ impl StoredTask {
 
     /// Returns the invocation that has started the task.
     pub(super) fn into_invocation(self) -> Invocation {
-        let (task, timeouts) = (self.progress.task, self.timeouts);
+        let task = self.progress.task;
+        let timeouts = self.timeouts;
         let duration = |ms: i64| Some(Duration::from_millis(ms.unsigned_abs()));
         Invocation {
             task: task.task.unwrap_or_default(),

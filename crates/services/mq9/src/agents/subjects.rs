@@ -296,8 +296,9 @@ impl Call<'_> {
         }
         let wait = wait_of(wait_ms)?;
         lock(&self.charge).try_add(task_ids.len() * WAITED_TASK_BYTES)?;
-        let (mut waiting, mut missing, mut ready) =
-            (Vec::new(), Vec::new(), SettledTasks::default());
+        let mut waiting = Vec::new();
+        let mut missing = Vec::new();
+        let mut ready = SettledTasks::default();
         for id in task_ids {
             match self.agents.watch(self.caller, &id).await {
                 Ok(handle) if !is_settled(&handle) => waiting.push(handle),
@@ -364,7 +365,8 @@ impl Call<'_> {
             ("WAIT", true) => self.wait_for_any(self.body()?).await,
             ("STATUS", false) => {
                 let Status { wait_ms, partials_from, details } = self.body()?;
-                let (wait, mut handle) = (wait_of(wait_ms)?, agents.watch(caller, id).await?);
+                let wait = wait_of(wait_ms)?;
+                let mut handle = agents.watch(caller, id).await?;
                 let ready = handle.wait_for_partial(partials_from.unwrap_or(u64::MAX));
                 tokio::select! {
                     _ = tokio::time::timeout(wait, ready) => {}

@@ -66,7 +66,8 @@ impl TaskIndex {
 
     /// Adds or updates a task.
     pub(super) fn insert(&mut self, progress: &Progress) {
-        let (task, parties) = (&progress.task, progress.parties());
+        let task = &progress.task;
+        let parties = progress.parties();
         self.remove(&task.task_id);
         let parties = self.parties.get(&parties).cloned().unwrap_or_else(|| Arc::new(parties));
         self.parties.insert(parties.clone());
@@ -100,7 +101,8 @@ impl TaskIndex {
         let after = query.after.as_deref().filter(|after| !after.is_empty());
         let after = after.map(parse_cursor).transpose()?;
         let hash_of = |id: &Option<String>| id.is_some().then(|| self.seed.hash_one(id));
-        let (context, run) = (hash_of(&query.context_id), hash_of(&query.run_id));
+        let context = hash_of(&query.context_id);
+        let run = hash_of(&query.run_id);
         let matches = |task: &Summary| {
             query
                 .state
@@ -111,7 +113,8 @@ impl TaskIndex {
                 && query.agent.as_ref().is_none_or(|agent| *agent == task.parties.resource)
                 && task.parties.permit(caller, Action::Consume)
         };
-        let (mut newest, mut total) = (BinaryHeap::new(), 0);
+        let mut newest = BinaryHeap::new();
+        let mut total = 0;
         for (id, task) in self.tasks.iter().filter(|(_, task)| matches(task)) {
             total += 1;
             let time =

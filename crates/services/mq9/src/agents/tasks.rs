@@ -99,7 +99,8 @@ impl Tasks {
         run: Option<String>,
     ) -> Result<TaskHandle> {
         let mut stored = self.describe(caller, id, invocation)?;
-        (stored.progress.task.run_id, stored.run) = (run.clone(), run);
+        stored.progress.task.run_id = run.clone();
+        stored.run = run;
         self.start(caller, stored).await
     }
 
@@ -224,7 +225,8 @@ impl Tasks {
         let limit = query.limit.unwrap_or(PAGE_DEFAULT).clamp(1, PAGE_MAX) as usize;
         let (found, total) =
             self.table.with_index(|index| index.search(caller, &query, limit + 1))?;
-        let (mut page, mut bytes) = (TaskPage { total, ..TaskPage::default() }, 0);
+        let mut page = TaskPage { total, ..TaskPage::default() };
+        let mut bytes = 0;
         for (number, position) in found.iter().enumerate() {
             let handle = self.find(&position.id).await?;
             // The task can have expired or moved since the search.
@@ -346,7 +348,8 @@ impl Observer for Tasks {
 
     fn on_abandoned(&self, address: &str, message: &Message) {
         let Some(id) = self.id_of(message) else { return };
-        let (table, id) = (self.table.clone(), id.to_owned());
+        let table = self.table.clone();
+        let id = id.to_owned();
         let command = Command::Abandon(address.to_owned());
         // If the failure cannot be stored, the task ends at its timeout.
         self.env.spawn(async move { execute(&table, &id, command).await });

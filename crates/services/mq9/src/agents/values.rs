@@ -177,7 +177,8 @@ impl Values {
         }
         self.added.notify_one();
 
-        let (record, size) = (Record { value: Some(data), ..Record::default() }, bytes.to_string());
+        let record = Record { value: Some(data), ..Record::default() };
+        let size = bytes.to_string();
         let mut tokens = vec![name.as_str(), owner.as_str(), size.as_str()];
         tokens.extend(task);
         let mut appended = self.stream.append(&store.client, &tokens, record.clone()).await;
@@ -271,7 +272,8 @@ impl Values {
     /// Fails with the same error if the chunk does not exist and if the caller cannot read it,
     /// because an id can be computed from guessed content.
     pub async fn get(&self, caller: &Caller, id: ChunkId) -> Result<Bytes> {
-        let (store, name) = (&self.env.store, id.to_string());
+        let store = &self.env.store;
+        let name = id.to_string();
         if !self.can_read(caller, id) {
             return Err(self.env.deny(caller, format!("read chunk {id}, or it has expired")));
         }
@@ -355,7 +357,8 @@ impl Values {
     }
 
     async fn remove(&self, id: ChunkId, before_ms: i64) -> Result<()> {
-        let (store, name) = (&self.env.store, id.to_string());
+        let store = &self.env.store;
+        let name = id.to_string();
         let _guard = self.env.key_locks.lock(&name).await;
         match store.chunks().chunks.get_mut(&id) {
             Some(chunk) if is_unused(chunk, before_ms) => chunk.is_stored = false,

@@ -219,9 +219,11 @@ impl Webhooks {
     pub async fn put(self: &Arc<Self>, caller: &Caller, id: &str, webhook: Webhook) -> Result<()> {
         self.check(&webhook)?;
         self.tasks.open(caller, Action::Consume, id).await?;
-        let (user, caller) = (caller.user().as_ref().to_owned(), encode_caller(caller));
+        let user = caller.user().as_ref().to_owned();
+        let caller = encode_caller(caller);
         let entry = Entry { webhook, user, caller, occasion: None, attempts_left: 0 };
-        let (this, id) = (self.clone(), id.to_owned());
+        let this = self.clone();
+        let id = id.to_owned();
         self.env.complete(async move { this.add(id, entry).await }).await
     }
 
@@ -242,7 +244,8 @@ impl Webhooks {
         if watcher.is_none() {
             charge =
                 Some(self.env.usage.reserve(&new.user, ObjectKind::Webhooks, WATCHER_BYTES)?);
-            (stored.user, stored.finished_ms) = (new.user.clone(), None);
+            stored.user = new.user.clone();
+            stored.finished_ms = None;
         }
         stored.entries.push(new);
         self.save(&key, &mut stored).await?;
@@ -269,8 +272,10 @@ impl Webhooks {
     /// Fails if the task does not exist or the caller cannot read it.
     pub async fn delete(self: &Arc<Self>, caller: &Caller, id: &str, webhook: &str) -> Result<()> {
         self.tasks.open(caller, Action::Consume, id).await?;
-        let (this, key, user, webhook) =
-            (self.clone(), key(id), caller.user().clone(), webhook.to_owned());
+        let this = self.clone();
+        let key = key(id);
+        let user = caller.user().clone();
+        let webhook = webhook.to_owned();
         let change = async move {
             let _guard = this.env.key_locks.lock(&key).await;
             let mut stored = this.load(&key).await?;
@@ -415,7 +420,8 @@ impl Webhooks {
 
         // The webhooks can have changed during the attempts.
         let _guard = self.env.key_locks.lock(&key).await;
-        let (mut stored, has_attempted) = (self.load(&key).await?, !attempted.is_empty());
+        let mut stored = self.load(&key).await?;
+        let has_attempted = !attempted.is_empty();
         for new in attempted {
             let is_same = |old: &&mut Entry| old.user == new.user && old.webhook == new.webhook;
             if let Some(old) = stored.entries.iter_mut().find(is_same) {
@@ -456,7 +462,8 @@ impl Webhooks {
             Err(NotifyError::Failed(_)) if attempts > 1 => return attempts - 1,
             Err(error) => {
                 metrics.notifications_failed.add(1);
-                let (task, user) = (id, &entry.user);
+                let task = id;
+                let user = &entry.user;
                 tracing::warn!(task, user, "a push notification was not delivered: {error}");
             }
         }

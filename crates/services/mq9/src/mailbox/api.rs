@@ -298,7 +298,8 @@ impl Mailboxes {
         // An expired mailbox can still have the address.
         let expired = index.remove(&target.address);
         count_expired_mailbox(&self.store.metrics, expired, &target.address);
-        let (owner, limits) = (caller.user().as_ref().to_owned(), &self.store.limits);
+        let owner = caller.user().as_ref().to_owned();
+        let limits = &self.store.limits;
         if index.usage_of(&owner).mailboxes >= limits.mailboxes_per_user {
             let message =
                 "the user has too many mailboxes; delete some, or raise mq9.max_mailboxes_per_user";
@@ -308,7 +309,8 @@ impl Mailboxes {
         let NewMailbox { ttl, description, public, max_deliveries, dead_letter, .. } = new;
         let author = dead_letter.as_ref().map(|_| caller.encode().into());
         let options = Options { description, max_deliveries, dead_letter, author };
-        let (ttl, created_ms) = (ttl.unwrap_or(limits.default_ttl), now_ms());
+        let ttl = ttl.unwrap_or(limits.default_ttl);
+        let created_ms = now_ms();
         Ok(Definition {
             id: target.id,
             slot: index.allocate_slot(),
@@ -344,13 +346,15 @@ impl Mailboxes {
         matches: impl Fn(&str) -> bool + Send + Sync,
         mut is_spent: impl FnMut(usize) -> bool + Send,
     ) -> MailboxPage {
-        let (limit, mut mailboxes) = (limit_of(query.limit), Vec::new());
+        let limit = limit_of(query.limit);
+        let mut mailboxes = Vec::new();
         let mut from = match query.after.clone().filter(|after| *after >= query.prefix) {
             Some(after) => Bound::Excluded(after),
             None => Bound::Included(query.prefix.clone()),
         };
         let view = |mailbox: &Mailbox| {
-            let (action, address) = (Action::Describe, &*mailbox.address);
+            let action = Action::Describe;
+            let address = &*mailbox.address;
             if mailbox.is_expired(now_ms()) || !matches(address) {
                 return None;
             }
@@ -546,7 +550,8 @@ impl Mailboxes {
         }
         if reset {
             self.store.update_group(target, name, |group| {
-                (group.state.cursors, group.state.gaps) = (start, None);
+                group.state.cursors = start;
+                group.state.gaps = None;
                 group.holds = Holds::default();
             })?;
         }
@@ -657,7 +662,9 @@ impl Mailboxes {
         if query.tags.len() > FIELDS_MAX {
             return Err(Error::invalid(format!("a query can have at most {FIELDS_MAX} tags")));
         }
-        let (limit, mut found, mut bytes) = (limit_of(query.limit), Vec::new(), 0);
+        let limit = limit_of(query.limit);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         loop {
             let entries = self.store.update(&target, |mailbox, _| {
                 mailbox.search(&query, limit.max(QUERY_STEP), now_ms())

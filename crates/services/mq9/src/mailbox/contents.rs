@@ -500,7 +500,8 @@ impl Mailbox {
         group: &'a GroupState,
     ) -> impl Iterator<Item = &'a Entry> {
         Priority::ALL.into_iter().flat_map(move |priority| {
-            let (lane, gaps) = (priority as usize, group.gaps.as_deref());
+            let lane = priority as usize;
+            let gaps = group.gaps.as_deref();
             let cursor = group.cursors[lane];
             let ids =
                 gaps.into_iter().flat_map(move |gaps| gaps.unacknowledged[lane].range(cursor..));
@@ -520,7 +521,8 @@ impl Mailbox {
 
     /// Returns the oldest messages that can match a query. They must still be compared with it.
     pub(super) fn search(&self, query: &Query, limit: usize, now_ms: i64) -> Vec<Entry> {
-        let (key, tags) = (query.key.as_deref().map(hash), tag_bits(&query.tags));
+        let key = query.key.as_deref().map(hash);
+        let tags = tag_bits(&query.tags);
         let matches = |entry: &&Entry| {
             key.is_none_or(|key| entry.key & KEY_BITS == key & KEY_BITS)
                 && entry.tags & tags == tags
@@ -663,7 +665,8 @@ mod tests {
 
     #[test]
     fn counter_is_stored_only_when_the_highest_id_is_deleted() {
-        let (mut mailbox, mut garbage) = (mailbox(&[Priority::Low; 2]), Garbage::default());
+        let mut mailbox = mailbox(&[Priority::Low; 2]);
+        let mut garbage = Garbage::default();
         (0..2).for_each(|id| mailbox.commit(id, id, &mut garbage));
         assert!(mailbox.remove(0, &mut garbage) && garbage.counters.is_empty());
         assert!(mailbox.remove(1, &mut garbage) && !garbage.counters.is_empty());

@@ -78,7 +78,8 @@ impl Holds {
             Some(id) => (id, None),
             None => {
                 self.last_member += 1;
-                let (id, (watched, removed)) = (MemberId(self.last_member), oneshot::channel());
+                let id = MemberId(self.last_member);
+                let (watched, removed) = oneshot::channel();
                 self.members.push(Member { id, caller: caller.clone(), until, _watched: watched });
                 (id, Some(NewMember { id, removed }))
             }
@@ -102,7 +103,8 @@ impl Holds {
         own_only: bool,
         until: Instant,
     ) -> Vec<u64> {
-        let (own, (priority, id)) = (self.renew(caller, until), message);
+        let own = self.renew(caller, until);
+        let (priority, id) = message;
         let earlier = self.messages.range((priority, 0)..message);
         let earlier = earlier.filter(|(_, holder)| !own_only || Some(**holder) == own);
         let covered: Vec<u64> = earlier.map(|((_, id), _)| *id).chain([id]).collect();

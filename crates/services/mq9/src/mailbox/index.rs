@@ -226,10 +226,12 @@ impl Index {
         let mailbox = self.get(&target.address).ok_or_else(|| not_found(&target.address))?;
         let replaced = mailbox.replaced_by(&entry);
         let bytes = u64::from(entry.bytes.saturating_sub(replaced.map_or(0, |old| old.bytes)));
-        let (usage, owner) = (mailbox.usage(), mailbox.definition.owner.clone());
+        let usage = mailbox.usage();
+        let owner = mailbox.definition.owner.clone();
         // Strangers must not take the room that the owner's other mailboxes need.
         let share = |limit: u64| if mailbox.is_open() { limit - limit / 4 } else { limit };
-        let (owner_bytes, owner_max) = (share(limits.bytes_per_user), share(owner_max));
+        let owner_bytes = share(limits.bytes_per_user);
+        let owner_max = share(owner_max);
         let limit = if usage.messages + u64::from(replaced.is_none()) > limits.messages_per_mailbox
         {
             "messages per mailbox"

@@ -154,11 +154,14 @@ impl Leases {
         limit: usize,
         allowance: Allowance,
     ) -> Result<Option<Vec<Message>>> {
-        let (started_ms, store) = (now_ms(), &self.store);
+        let started_ms = now_ms();
+        let store = &self.store;
         store.update_group(group.target, group.name, |group| {
             group.wakeups.retain(|ms| *ms > started_ms)
         })?;
-        let (mut messages, mut bytes, mut has_pulled) = (Vec::new(), 0, false);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        let mut has_pulled = false;
         let delivery_limit = store.update(group.target, |mailbox, _| {
             mailbox.definition.options.as_ref().and_then(|options| options.max_deliveries)
         })?;
@@ -204,7 +207,8 @@ impl Leases {
         priority: Priority,
         time: Duration,
     ) -> Result<bool> {
-        let (store, lane) = (&self.store, priority as usize);
+        let store = &self.store;
+        let lane = priority as usize;
         let (from_id, known) = store.update_group(group.target, group.name, |group| {
             (group.state.cursors[lane], group.lease_times[lane])
         })?;
@@ -348,7 +352,8 @@ impl Leases {
                 index.live(&address, now_ms()).filter(|mailbox| mailbox.definition.owner == owner);
             found.as_deref().map(MailboxRef::of)
         });
-        (message.key, message.expires_ms) = (None, None);
+        message.key = None;
+        message.expires_ms = None;
         message.headers.retain(|(name, _)| name != SOURCE_HEADER);
         message.headers.push((SOURCE_HEADER.to_owned(), format!("{} {id}", source.address)));
         let check =
@@ -458,7 +463,9 @@ impl Leases {
     /// Copies the broker's acknowledgement floor to the group's cursor once the mailbox is half full,
     /// so that the acknowledged messages can make room for new ones.
     async fn advance_cursor(&self, group: LeaseGroup<'_>, priority: Priority) -> Result<()> {
-        let (store, limits, lane) = (&self.store, &self.store.limits, priority as usize);
+        let store = &self.store;
+        let limits = &self.store.limits;
+        let lane = priority as usize;
         let usage = store.update(group.target, |mailbox, _| mailbox.usage())?;
         if usage.messages < limits.messages_per_mailbox / 2
             && usage.bytes < limits.bytes_per_mailbox / 2

@@ -62,7 +62,8 @@ fn target_of(record: &Record, id: u64) -> MailboxRef {
 
 impl Loader<'_> {
     fn on_state(&mut self, found: &FoundRecord) {
-        let (offset, record) = (found.offset, &found.record);
+        let offset = found.offset;
+        let record = &found.record;
         let is_delayed = found.subject.as_bytes().ends_with(DELAYED.as_bytes());
         let is_used = match is_delayed {
             true => self.on_delayed(offset, record),

@@ -73,7 +73,9 @@ struct DueMessage {
 /// Removes what has expired, and returns the delayed messages that are due. They are rescheduled, in
 /// case that their delivery fails.
 fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
-    let (now_ms, mut due, mut bytes) = (now_ms(), Vec::new(), 0);
+    let now_ms = now_ms();
+    let mut due = Vec::new();
+    let mut bytes = 0;
     for _ in 0..STEP {
         let Some(mailbox) = index.first_due(now_ms).filter(|_| bytes < STEP_BYTES) else { break };
         let target = MailboxRef::of(&mailbox);
@@ -86,7 +88,8 @@ fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
             let expired = mailbox.remove_expired(now_ms, garbage);
             count_drops(&metrics.expired, expired, &target.address, "it has expired");
             let key = mailbox.due_delayed(now_ms)?;
-            let (size, retry) = (mailbox.remove_delayed(key)?, (now_ms + RETRY_MS, key.1));
+            let size = mailbox.remove_delayed(key)?;
+            let retry = (now_ms + RETRY_MS, key.1);
             mailbox.add_delayed(retry, size);
             bytes += u64::from(size);
             Some(retry)

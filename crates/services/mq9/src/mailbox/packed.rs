@@ -53,29 +53,39 @@ pub(super) fn pack(mailbox: &Mailbox) -> Option<Vec<u8>> {
 /// Decodes what [`pack`] has returned.
 pub(super) fn unpack(address: Arc<str>, packed: &[u8]) -> Mailbox {
     let (id, rest) = packed.split_first_chunk().expect("a packed mailbox has an id");
-    let (bits, mut rest) = (rest[0], &rest[1..]);
+    let bits = rest[0];
+    let mut rest = &rest[1..];
     let [public, has_expiry, has_counter, has_sweep] = [0, 1, 2, 3].map(|at| bits >> at & 1 == 1);
     let mut take = || take_varint(&mut rest);
     let short = |number: u64| u32::try_from(number).expect("the number was packed from a u32");
-    let (slot, created_ms) = (short(take()), take().cast_signed());
+    let slot = short(take());
+    let created_ms = take().cast_signed();
     let time = |since: u64| created_ms.wrapping_add(since.cast_signed());
-    let (offset, next_id, largest) = (take(), take(), short(take()));
+    let offset = take();
+    let next_id = take();
+    let largest = short(take());
     let expires_ms = has_expiry.then(&mut take).map(time);
     let counter = has_counter.then(&mut take);
     let sweep_ms = has_sweep.then(&mut take).map_or(NEVER, time);
     let entries = (0..take()).map(|_| {
-        let (id, offset, created_ms) = (take(), take(), time(take()));
-        let (expires_ms, key, bytes) = (take().cast_signed() ^ NEVER, take(), short(take()));
+        let id = take();
+        let offset = take();
+        let created_ms = time(take());
+        let expires_ms = take().cast_signed() ^ NEVER;
+        let key = take();
+        let bytes = short(take());
         let bits = short(take());
         let tags = u16::try_from(bits >> 2).expect("the tags were packed from a u16");
         let priority = Priority::ALL[bits as usize & 3];
         Entry { id, offset, created_ms, expires_ms, key, bytes, tags, priority }
     });
     let entries = entries.collect();
-    let (id, owner) = (u64::from_le_bytes(*id), String::from_utf8_lossy(rest).into_owned());
+    let id = u64::from_le_bytes(*id);
+    let owner = String::from_utf8_lossy(rest).into_owned();
     let definition = Definition { id, slot, owner, public, created_ms, expires_ms, options: None };
     let mut mailbox = Mailbox::new(address, definition, offset);
-    (mailbox.next_id, mailbox.largest) = (next_id, largest);
+    mailbox.next_id = next_id;
+    mailbox.largest = largest;
     mailbox.set_idle_contents(entries, counter, sweep_ms);
     mailbox
 }
@@ -87,7 +97,8 @@ mod tests {
     use super::*;
 
     fn mailbox() -> Mailbox {
-        let (owner, expires_ms) = ("alice".to_owned(), Some(9_000));
+        let owner = "alice".to_owned();
+        let expires_ms = Some(9_000);
         let definition =
             Definition { id: 7, slot: 300, owner, expires_ms, ..Definition::default() };
         Mailbox::new("inbox".into(), Definition { created_ms: 1_000, ..definition }, 12)
@@ -95,9 +106,11 @@ mod tests {
 
     #[test]
     fn packed_mailbox_round_trips() {
-        let (mut mailbox, garbage) = (mailbox(), &mut Garbage::default());
+        let mut mailbox = mailbox();
+        let garbage = &mut Garbage::default();
         for (id, priority) in [(3, Priority::Low), (4, Priority::Urgent)] {
-            let (key, tags) = (Some(format!("key {id}")), vec!["tag".to_owned()]);
+            let key = Some(format!("key {id}"));
+            let tags = vec!["tag".to_owned()];
             let expires_ms = (id == 4).then_some(5_000);
             let message = Message { id, priority, key, tags, expires_ms, ..Message::default() };
             mailbox.insert(Entry::pending(&message));

@@ -208,9 +208,12 @@ impl MessageRecord {
     }
 
     pub(super) fn decode(record: &Record) -> Option<Self> {
-        let (payload, created_ms) = (record.payload(), record.timestamp_ms);
+        let payload = record.payload();
+        let created_ms = record.timestamp_ms;
         let mut message = Message { payload, created_ms, ..Message::default() };
-        let (mut mailbox, mut delay_offset, mut author) = (None, None, None);
+        let mut mailbox = None;
+        let mut delay_offset = None;
+        let mut author = None;
         for header in &record.headers {
             if header.name == AUTHOR {
                 author.clone_from(&header.value);

@@ -39,7 +39,8 @@ pub(super) async fn hold_next(
     let Selection { entries, new_member, is_unsaved } =
         selected.ok_or_else(|| no_group(target, group))?;
     if let Some(member) = new_member {
-        let (target, group) = (target.clone(), group.to_owned());
+        let target = target.clone();
+        let group = group.to_owned();
         store.context.spawn(watch(store.clone(), caller.clone(), target, group, member));
     }
     // Otherwise, an acknowledgement after a restart would cover the messages of other workers.
@@ -57,7 +58,8 @@ fn select(
     until: Instant,
 ) -> Option<Selection> {
     release_absent(mailbox, name);
-    let (group, now_ms) = (mailbox.group(name)?, now_ms());
+    let group = mailbox.group(name)?;
+    let now_ms = now_ms();
     let own = group.holds.member(caller);
     let unacknowledged = mailbox.unacknowledged(&group.state);
     let available = unacknowledged.filter(|entry| {
@@ -119,10 +121,12 @@ pub(super) fn acknowledge(
     name: &str,
     entry: Entry,
 ) -> Result<()> {
-    let (until, lane) = (Instant::now() + store.limits.hold_timeout, entry.priority as usize);
+    let until = Instant::now() + store.limits.hold_timeout;
+    let lane = entry.priority as usize;
     let acknowledged = store.update(target, |mailbox, _| {
         let group = mailbox.group_mut(name)?;
-        let (key, gaps) = ((entry.priority, entry.id), group.state.gaps.take());
+        let key = (entry.priority, entry.id);
+        let gaps = group.state.gaps.take();
         let covered = group.holds.acknowledge(caller, key, gaps.is_some(), until);
         let Some(mut gaps) = gaps else {
             group.state.cursors[lane] = group.state.cursors[lane].max(entry.id + 1);
@@ -146,7 +150,8 @@ pub(super) fn acknowledge(
 /// Moves each cursor to the first gap, and keeps the gaps unless the group has caught up.
 fn advance(mailbox: &Mailbox, state: &mut GroupState, mut gaps: Box<Gaps>) {
     for lane in 0..Priority::ALL.len() {
-        let (cursor, ids) = (&mut state.cursors[lane], &mut gaps.unacknowledged[lane]);
+        let cursor = &mut state.cursors[lane];
+        let ids = &mut gaps.unacknowledged[lane];
         ids.retain(|id| *id >= *cursor && mailbox.entry(*id).is_some());
         *cursor = ids.first().copied().unwrap_or(gaps.frontiers[lane]).max(*cursor);
     }

@@ -75,7 +75,8 @@ impl Store {
         let client =
             context.connect_privileged(tenant, "mq9").ok_or_else(|| Error::no_tenant(tenant))?;
         let system = Caller::of(&client);
-        let (mail, state) = (InternalStream::new("mail"), InternalStream::new("state"));
+        let mail = InternalStream::new("mail");
+        let state = InternalStream::new("state");
         let mut index = Index::new(MemoryCharge::new(system.memory.clone()), metrics.clone());
         let has_streams = load(&client, &state, &mail, &mut index).await?;
         let is_used = index.scan(std::ops::Bound::Unbounded, false).next().is_some()
@@ -219,14 +220,16 @@ impl Store {
             index.update(target, |mailbox, _| {
                 (message.id, message.created_ms) = (mailbox.next_id, now_ms());
                 mailbox.insert(Entry::pending(&message));
-                let (id, slot) = (message.id, mailbox.definition.slot.to_string());
+                let id = message.id;
+                let slot = mailbox.definition.slot.to_string();
                 let tokens = [slot.as_str(), message.priority.as_str()];
                 let record =
                     MessageRecord { mailbox: target.id, delay_offset, author: None, message };
                 (id, self.mail.append(&self.client, &tokens, record.encode(&target.address)))
             })
         })?;
-        let (target, metrics) = (target.clone(), self.metrics.clone());
+        let target = target.clone();
+        let metrics = self.metrics.clone();
         let apply = move |index: &mut Index, written: Result<u64>| {
             let applied = index.update(&target, |mailbox, garbage| match &written {
                 Ok(offset) => mailbox.commit(id, *offset, garbage),
@@ -288,7 +291,8 @@ impl Store {
     ) -> Result<()> {
         // It needs room of its own, because the message with its key stays until then.
         let keyless = Message { key: None, ..message.clone() };
-        let (due_ms, bytes) = (message.created_ms, message_bytes(&message));
+        let due_ms = message.created_ms;
+        let bytes = message_bytes(&message);
         // The reservation counts against the limits while the write is in flight. It is never due.
         let reservation = (i64::MAX, u64::from_le_bytes(random()?) | RESERVED);
         let write = self.with_index(|index| {
@@ -408,7 +412,8 @@ impl Store {
             Some(self.state.append(&self.client, &[OBJECT], record.encode(&target.address)))
         })?;
         let write = write.ok_or_else(|| no_group(target, name))?;
-        let (target, name) = (target.clone(), name.to_owned());
+        let target = target.clone();
+        let name = name.to_owned();
         let apply = move |index: &mut Index, written: Result<u64>| {
             let offset = written?;
             let applied =

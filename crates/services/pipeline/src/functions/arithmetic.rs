@@ -32,8 +32,9 @@ fn as_double(value: &(dyn Val + '_)) -> Option<f64> {
 }
 
 fn calculate<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
-    let (left, right, operator) =
-        (arguments[0].as_ref(), arguments[1].as_ref(), text(&arguments, 2));
+    let left = arguments[0].as_ref();
+    let right = arguments[1].as_ref();
+    let operator = text(&arguments, 2);
     if (left.get_type() != right.get_type() || left.downcast_ref::<CelDouble>().is_some())
         && let (Some(left), Some(right)) = (as_double(left), as_double(right))
     {

@@ -31,7 +31,8 @@ fn compile(arguments: &[CowVal<'_, '_>]) -> Result<(Regex, usize), ExecutionErro
             format!("invalid regular expression: {reason}"),
         )
     };
-    let (pattern, mut kib) = (text(arguments, 1), 1);
+    let pattern = text(arguments, 1);
+    let mut kib = 1;
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(invalid(format!("it has more than {PATTERN_BYTES_MAX} bytes")));
     }
@@ -63,8 +64,11 @@ fn extract<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
 
 fn replace<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
     let (regex, steps_per_byte) = compile(&arguments)?;
-    let (source, replacement) = (text(&arguments, 0), text(&arguments, 2));
-    let (references, mut result, mut end) = (replacement.matches('$').count(), String::new(), 0);
+    let source = text(&arguments, 0);
+    let replacement = text(&arguments, 2);
+    let references = replacement.matches('$').count();
+    let mut result = String::new();
+    let mut end = 0;
     for groups in regex.captures_iter(source) {
         let Some(found) = groups.get(0) else { break };
         // Each reference can repeat the match, and its parser can read the whole replacement.

@@ -53,7 +53,8 @@ impl Converter {
             self.count(template.metrics.len())?;
             let mut members = Map::new();
             for mut member in template.metrics {
-                let (name, datatype) = (member.name.take().unwrap_or_default(), member.datatype);
+                let name = member.name.take().unwrap_or_default();
+                let datatype = member.datatype;
                 members.insert(name, self.value(member, datatype)?);
             }
             Ok(members.into())

@@ -84,7 +84,8 @@ impl CheckpointSlot {
         client: &LocalClient,
         from: &mut Bytes,
     ) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
-        let (partition, key) = (self.partition.clone(), self.key.clone());
+        let partition = self.partition.clone();
+        let key = self.key.clone();
         let read = ReadCheckpoint { partition, key, entries_from: Some(from.clone()) };
         let reply = client.send(Call::read_checkpoint(read)).await?;
         let page = reply.ok_or(RequestError::UnknownOutcome)?;
@@ -111,7 +112,8 @@ impl CheckpointSlot {
         prefix: &[u8],
         value: Option<Bytes>,
     ) -> Result<usize, RequestError> {
-        let (mut from, mut count) = (Bytes::copy_from_slice(prefix), 0);
+        let mut from = Bytes::copy_from_slice(prefix);
+        let mut count = 0;
         loop {
             let mut page = self.read_entries(client, &mut from).await?;
             page.retain(|(name, _)| name.starts_with(prefix));
@@ -221,7 +223,8 @@ impl CheckpointSlot {
         records: Vec<NewRecord>,
     ) -> Result<(), RequestError> {
         // The broker checks the records before the version, and no checkpoint has this version.
-        let (partition, key) = (self.partition.clone(), self.key.clone());
+        let partition = self.partition.clone();
+        let key = self.key.clone();
         let mut outdated = Self { partition, key, version: u64::MAX, staged: Vec::new() };
         match outdated.write(client, None, records, None).await {
             Err(RequestError::Stream(StreamViolation::WrongCheckpoint)) => Ok(()),

@@ -155,8 +155,8 @@ impl DeadLetters {
             if self.log.admit(now_ms()).is_some() {
                 tracing::warn!(reason, "{} rejected an audit event", self.monitor.label());
             }
-            (value, reason) =
-                (None, "an audit event was rejected; the server's log has the reason");
+            value = None;
+            reason = "an audit event was rejected; the server's log has the reason";
         }
         let reply_to = properties.as_ref().and_then(|properties| properties.reply_to.clone());
         let properties = properties.map(|properties| Box::new(kept_properties(*properties)));
@@ -196,7 +196,8 @@ impl DeadLetters {
         }
         self.monitor.update(|status| status.dead_lettered += letters as u64);
         if self.log.admit(now_ms()).is_some() {
-            let (task, subject) = (self.monitor.label(), &self.subject);
+            let task = self.monitor.label();
+            let subject = &self.subject;
             tracing::warn!("{task} rejected {letters} records; read the reasons on {subject}");
         }
     }

@@ -59,7 +59,8 @@ impl Gaps {
         received: impl IntoIterator<Item = u64>,
     ) -> u64 {
         let expected = self.expected.start.max(history.first)..self.expected.end;
-        let (mut start, mut missed) = (passed.start, 0);
+        let mut start = passed.start;
+        let mut missed = 0;
         let received = received.into_iter().filter(|offset| passed.contains(offset));
         for end in received.chain([passed.end]) {
             if start < end {
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn unread_offsets_count_if_they_are_removed_or_expected() {
-        let (history, mut gaps) = (History { first: 10, ..History::default() }, Gaps::default());
+        let history = History { first: 10, ..History::default() };
+        let mut gaps = Gaps::default();
         assert_eq!(gaps.missed(&history, 2..20, [3, 9, 15]), 6);
         gaps.exclude(4..8);
         assert_eq!(gaps.missed(&history, 2..20, [3, 9, 15]), 2);

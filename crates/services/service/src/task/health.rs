@@ -108,7 +108,8 @@ mod tests {
 
     /// Takes a sample in each of ten minutes, and returns the minutes with an alarm.
     fn raised(alarm: TaskAlarm, change: impl Fn(u64, &mut StreamTaskStatus)) -> Vec<u64> {
-        let (mut health, mut status) = (Health::default(), StreamTaskStatus::default());
+        let mut health = Health::default();
+        let mut status = StreamTaskStatus::default();
         let start = Instant::now();
         let is_raised = |minute: &u64| {
             change(*minute, &mut status);

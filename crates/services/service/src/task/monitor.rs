@@ -198,7 +198,10 @@ impl TaskMonitor {
 
     /// Sets the state and clears the error.
     pub fn set_state(&self, state: StreamTaskState) {
-        self.update(|status| (status.state, status.error) = (state, None));
+        self.update(|status| {
+            status.state = state;
+            status.error = None;
+        });
         self.report_refused(0);
         if state == StreamTaskState::Paused {
             self.report_started();
@@ -312,7 +315,8 @@ impl TaskMonitor {
     pub fn report_failure(&self, error: TaskError, delay: Duration) {
         tracing::warn!("{}: {error}; retrying in {} ms", self.label, delay.as_millis());
         self.update(|status| {
-            (status.state, status.error) = (StreamTaskState::Retrying, Some(error.0));
+            status.state = StreamTaskState::Retrying;
+            status.error = Some(error.0);
             status.failures += 1;
         });
         self.report_started();
@@ -479,7 +483,8 @@ impl TaskMonitor {
         });
         let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
-            let (before, began) = (self.status(), Instant::now());
+            let before = self.status();
+            let began = Instant::now();
             let Err(error) = self.run_attempt(&before.tenant, &attempt).await else { continue };
             if self.context.broker(&before.tenant).is_none() {
                 // The data of a deleted tenant is removed only when it has no client left.
@@ -554,7 +559,8 @@ impl TaskMonitor {
 
 /// Returns the number of unprocessed records and the timestamp of the oldest one.
 async fn count_backlog(cursor: &Cursor) -> Option<(u64, Option<i64>)> {
-    let (mut records, mut oldest_ms) = (0, None);
+    let mut records = 0;
+    let mut oldest_ms = None;
     let mut positions = Vec::new();
     for (stream, offsets) in cursor.find_offsets().await? {
         for (partition, at) in (0..).zip(offsets) {

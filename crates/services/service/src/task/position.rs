@@ -109,7 +109,8 @@ impl History {
     pub fn excerpt(&self, range: Range<u64>) -> Self {
         let below = |offset| self.epochs.iter().take_while(|(_, first)| *first < offset).count();
         let epochs = self.epochs.get(below(range.start).saturating_sub(1)..below(range.end));
-        let (epochs, lost) = (epochs.unwrap_or_default().to_vec(), self.lost.clone());
+        let epochs = epochs.unwrap_or_default().to_vec();
+        let lost = self.lost.clone();
         Self { end: range.end, epochs, lost, skipped: self.skipped.clone(), ..*self }
     }
 
@@ -185,7 +186,8 @@ impl CopyPosition {
     /// Moves to [`Self::common_end`], and returns the result of [`Self::count_gaps`]. `task` names the
     /// copier in the log.
     pub fn rewind(&mut self, history: &History, task: impl Display) -> u64 {
-        let (before, next) = (self.next, self.common_end(history));
+        let before = self.next;
+        let next = self.common_end(history);
         if next != before {
             tracing::warn!(
                 "{task} continues at offset {next} instead of {before}, because its origin was \

@@ -178,7 +178,8 @@ impl StreamReader {
                 self.add(stream, Origin::Unused(&position)).await?;
                 continue;
             }
-            let (task, name) = (cx.monitor.label(), String::from_utf8_lossy(&stream.name));
+            let task = cx.monitor.label();
+            let name = String::from_utf8_lossy(&stream.name);
             tracing::warn!(
                 "{task} has a position in another stream; reading {name} from its start"
             );

@@ -29,14 +29,17 @@ pub async fn recent_messages(
     filter: &Filter,
     limit: usize,
 ) -> Result<Vec<Arc<Message>>, TaskError> {
-    let (id, name) = (StreamRef::Id(stream.id), String::from_utf8_lossy(&stream.name));
+    let id = StreamRef::Id(stream.id);
+    let name = String::from_utf8_lossy(&stream.name);
     let failed = |error: RequestError| TaskError::failed(format!("read stream {name}"), error);
-    let (mut messages, mut partitions) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut partitions = 0;
     for partition in 0..stream.partitions {
         let start = find_start(system, &id, partition, filter, limit as u64).await;
         let Some(offset) = start.map_err(failed)? else { continue };
         let from = StartPosition::Offsets(vec![PartitionOffset { partition, offset }]);
-        let (stream, filter) = (id.clone(), filter.clone());
+        let stream = id.clone();
+        let filter = filter.clone();
         let tail = Tail { number: 0, stream, filter, from, known_partitions: None };
         match client.request(Call::tail(tail)).await {
             Ok(batch) => {
@@ -66,19 +69,24 @@ async fn find_start(
 ) -> Result<Option<u64>, RequestError> {
     let count = |offset: u64| async move {
         let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
-        let (stream, batch) = (stream.clone(), Some(1));
+        let stream = stream.clone();
+        let batch = Some(1);
         let get = GetRecords { stream, partition, selector, batch, max_bytes: 1, direct: false };
         let found = client.send(Call::get_records(get)).await?;
         Ok::<_, RequestError>(found.records.len() as u64 + found.remaining)
     };
     let details = calls::inspect_partition(client, stream.clone(), partition).await?;
     let History { first, end, .. } = details.contents.into();
-    let (mut low, mut high) = (first.max(end.saturating_sub(RECENT_OFFSETS_MAX)), end);
+    let mut low = first.max(end.saturating_sub(RECENT_OFFSETS_MAX));
+    let mut high = end;
     let mut records = if low < high { count(low).await? } else { 0 };
     while records > limit && low + 1 < high {
         let middle = low.midpoint(high);
         match count(middle).await? {
-            enough if enough >= limit => (low, records) = (middle, enough),
+            enough if enough >= limit => {
+                low = middle;
+                records = enough;
+            }
             _ => high = middle,
         }
     }

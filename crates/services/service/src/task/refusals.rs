@@ -209,7 +209,8 @@ impl<T: Deliverable> Refusals<T> {
         let is_due = self.retry_at.is_some_and(|at| at <= Instant::now());
         if !self.held.is_empty() && (is_due || !new.is_empty()) {
             // The oldest record always goes first, so that a repair keeps the order.
-            let (rest, oldest) = (self.held.split_off(1), take(&mut self.held));
+            let rest = self.held.split_off(1);
+            let oldest = take(&mut self.held);
             self.settle(target, oldest, &mut done).await?;
             if is_due || self.held.is_empty() {
                 self.settle(target, rest, &mut done).await?;
@@ -242,7 +243,8 @@ impl<T: Deliverable> Refusals<T> {
         target: &mut impl Target<T>,
         records: Vec<T>,
     ) -> Result<(Answers<T>, bool), TaskError> {
-        let (mut answers, mut confirmed) = (send(target, records).await?, 0);
+        let mut answers = send(target, records).await?;
+        let mut confirmed = 0;
         let is_refused = |(_, answer): &(T, Option<Rejection>)| {
             matches!(answer, Some(Rejection::Refused { .. } | Rejection::Failed(_)))
         };
@@ -271,10 +273,14 @@ impl<T: Deliverable> Refusals<T> {
         let decided = last_accepted.map_or(self.overtaken.min(answers.len()), |last| last + 1);
         self.overtaken = if last_accepted.is_some() { 0 } else { self.overtaken - decided };
         let mut earlier = if decided > 0 { take(&mut self.held) } else { Vec::new() };
-        let (mut accepted, mut rejected) = (None, Vec::new());
+        let mut accepted = None;
+        let mut rejected = Vec::new();
         for (index, (record, answer)) in answers.into_iter().enumerate() {
             match answer {
-                None => (done.sent, accepted) = (done.sent + 1, Some(record)),
+                None => {
+                    done.sent += 1;
+                    accepted = Some(record);
+                }
                 Some(refusal) if index < decided && is_confirmed => {
                     rejected.push((record, refusal.describe()));
                 }
@@ -353,7 +359,8 @@ impl<T: Deliverable> Refusals<T> {
     /// Fails if the task must read the skipped records again.
     pub fn report(&mut self, monitor: &TaskMonitor, sent: usize) -> Result<(), TaskError> {
         if let Some(delay) = self.failed_retry.take() {
-            let (count, reason) = (self.count(), self.cause.reason());
+            let count = self.count();
+            let reason = self.cause.reason();
             let error = format!("the destination refuses every record ({count} so far): {reason}");
             monitor.report_failure(TaskError(error), delay);
             monitor.report_refused(count);

@@ -137,7 +137,8 @@ impl RemovalRules<'_> {
         if let Some(holes) = self.initial_holes.as_mut() {
             for range in &mut removed {
                 let known = range.end.min(self.initial_end).saturating_sub(range.start).min(*holes);
-                (range.start, *holes) = (range.start + known, *holes - known);
+                range.start += known;
+                *holes -= known;
             }
             removed.retain(|range| !range.is_empty());
         }

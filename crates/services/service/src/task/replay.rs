@@ -98,7 +98,8 @@ pub fn start_replay(monitor: &Arc<TaskMonitor>, filter: Filter, streams: Vec<Str
 ///
 /// Returns the broker's error.
 pub async fn forget_replays(monitor: &TaskMonitor) -> Result<(), TaskError> {
-    let (client, key) = (monitor.connect_system()?, monitor.key("replay"));
+    let client = monitor.connect_system()?;
+    let key = monitor.key("replay");
     let removed = CheckpointSlot::remove(&client, &default_partition(), &key).await;
     removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
 }
@@ -168,7 +169,8 @@ async fn read(
     batch: Option<u32>,
 ) -> Result<Vec<FoundRecord>, TaskError> {
     let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
-    let (stream, max_bytes) = (StreamRef::Id(stream), BATCH_BYTES_MAX as u64);
+    let stream = StreamRef::Id(stream);
+    let max_bytes = BATCH_BYTES_MAX as u64;
     let get = GetRecords { stream, partition, selector, batch, max_bytes, direct: false };
     Ok(client.send(Call::get_records(get)).await.map_err(failed)?.records)
 }

@@ -37,7 +37,8 @@ pub async fn set_retained(
         for (subject, record) in chunk.iter().rev() {
             let mut publish = Publish::new(Address::shared(subject.clone()), record.clone());
             publish.record.make_persistent();
-            (publish.ack_level, publish.retain_only) = (AckLevel::Stored, true);
+            publish.ack_level = AckLevel::Stored;
+            publish.retain_only = true;
             replies.push((subject, client.send(Request::Publish(publish))));
         }
         for (subject, reply) in replies {

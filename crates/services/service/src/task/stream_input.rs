@@ -75,7 +75,8 @@ struct Partition {
 
 impl Partition {
     fn new(passed: CopyPosition) -> Self {
-        let (buffer, history) = (VecDeque::new(), History::default());
+        let buffer = VecDeque::new();
+        let history = History::default();
         Self { next: passed.next, buffer, passed, history, mark: 0 }
     }
 
@@ -288,7 +289,8 @@ impl StreamInput {
                 && (has_events || !is_server_event(subject.as_bytes()))
                 && (subject.as_bytes() != AUDIT.as_bytes() || self.name == AUDIT_STREAM)
             {
-                let (subject, record) = (subject.clone(), message.record.clone());
+                let subject = subject.clone();
+                let record = message.record.clone();
                 one.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });
             }
         }
@@ -313,7 +315,8 @@ impl StreamInput {
         let unread = one.next..one.buffer.front().map_or(next, |first| first.offset);
         self.cx.monitor.count_expired(history.missed(unread) + history.lost_in(one.next..next));
         one.passed.advance(&one.history, one.next, count);
-        (one.history, one.next) = (history.excerpt(one.next..next), next);
+        one.history = history.excerpt(one.next..next);
+        one.next = next;
         for input in &mut one.buffer {
             let epoch = history.epochs.iter().rfind(|(_, first)| *first <= input.offset);
             input.epoch = epoch.map_or(0, |(id, _)| *id);

@@ -392,7 +392,8 @@ struct Entry<V> {
 
 impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
     fn new(limit: usize) -> Self {
-        let (map, order) = (HashMap::new(), VecDeque::new());
+        let map = HashMap::new();
+        let order = VecDeque::new();
         Self { limit, weight: 0, map, order, stats: CacheStats::default() }
     }
 

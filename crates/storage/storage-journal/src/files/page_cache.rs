@@ -47,9 +47,11 @@ mod tests {
 
     #[test]
     fn window_holds_a_limited_number_of_small_files() {
-        let (vfs, mut window) = (SimFs::new(1), PageCacheWindow::default());
+        let vfs = SimFs::new(1);
+        let mut window = PageCacheWindow::default();
         for id in (1..=2_000).map(FileId) {
-            let (kind, extents) = (DataFileKind::Pack, Vec::new());
+            let kind = DataFileKind::Pack;
+            let extents = Vec::new();
             window.add(&vfs, &WrittenFile { id, kind, bytes: 100, written_bytes: 100, extents });
         }
         assert_eq!(window.files.len(), 1_024);

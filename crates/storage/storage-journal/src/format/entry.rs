@@ -149,7 +149,8 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
     let subjects = subjects(&mut fields, count)?;
     fields.field = "targets";
     let targets = fields.list(21, |fields| {
-        let (index, queue) = (fields.u32()?, LogId(fields.u64()?));
+        let index = fields.u32()?;
+        let queue = LogId(fields.u64()?);
         Ok(BatchRef { index, queue, queue_offset: fields.u64()?, priority: fields.u8()? })
     })?;
     fields.field = "producer";
@@ -441,7 +442,8 @@ pub(crate) fn cursor(fields: &mut FieldReader) -> Result<CursorState, EntryError
         floor: fields.u64()?,
         acked: ranges(fields)?,
         pending: fields.list(20, |fields| {
-            let (offset, deliveries) = (fields.u64()?, fields.u32()?);
+            let offset = fields.u64()?;
+            let deliveries = fields.u32()?;
             Ok(PendingRecord { offset, deliveries, deadline_ms: fields.i64()? })
         })?,
     })
@@ -530,7 +532,8 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
         tag::RELEASE => Mutation::UpdateRefs {
             queue: LogId(fields.u64()?),
             states: fields.list(20, |fields| {
-                let (queue_offset, deliveries) = (fields.u64()?, fields.u32()?);
+                let queue_offset = fields.u64()?;
+                let deliveries = fields.u32()?;
                 Ok(RefState { queue_offset, deliveries, expires_ms: fields.i64()? })
             })?,
         },
@@ -586,7 +589,8 @@ mod tests {
     }
 
     fn mutation() -> BatchMeta {
-        let (a, b) = (subject("a/b"), subject("c"));
+        let a = subject("a/b");
+        let b = subject("c");
         BatchMeta {
             log: LogId(3),
             base: 10,

@@ -30,7 +30,8 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
     if is_valid(bytes) {
         return Some(bytes.clone());
     }
-    let (seed, mut at) = (frame::seed(uuid), HEADER_BYTES);
+    let seed = frame::seed(uuid);
+    let mut at = HEADER_BYTES;
     while let Ok(frame) = frame::decode(bytes, at, seed) {
         at += frame::padded(frame.length);
     }

@@ -146,7 +146,8 @@ pub(crate) fn push_entry(
 
 /// Decodes the frames of a WAL group that a replica has written.
 pub(crate) fn records(frames: &[Frame]) -> Result<Vec<Record>, EntryError> {
-    let (mut records, mut rest) = (Vec::new(), frames);
+    let mut records = Vec::new();
+    let mut rest = frames;
     while let Some(frame) = rest.split_off_first() {
         let mut fields = FieldReader { rest: frame.body.clone(), field: "Raft record" };
         records.push(match (frame.kind == FrameKind::Raft).then_some(frame.flags) {
@@ -174,7 +175,8 @@ fn entry(mut fields: FieldReader, following: &mut &[Frame]) -> Result<(Entry, bo
         1 => EntryPayload::Membership(Bytes::copy_from_slice(&fields.rest)),
         2 => EntryPayload::Epoch,
         3 => {
-            let (epoch, sequence) = (fields.u64()?, fields.u64()?);
+            let epoch = fields.u64()?;
+            let sequence = fields.u64()?;
             is_effective = fields.u8()? != 0;
             let frames = following.split_off(..fields.u32()? as usize);
             let header = ContentHeader { clock_ms: fields.i64()?, is_control: fields.u8()? != 0 };

@@ -193,7 +193,8 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
         }
         5 => {
             let subject = Subject::from_canonical(rest).map_err(|_| bad)?;
-            let (first, last) = (fields.u64()?, fields.u64()?);
+            let first = fields.u64()?;
+            let last = fields.u64()?;
             let newest = fields.list(8, FieldReader::u64)?;
             (RowKey::Subject(log, subject), RowValue::Subject { first, last, newest })
         }
@@ -280,8 +281,11 @@ fn put_refs(out: &mut Vec<u8>, refs: &[(u64, StoredRef)]) {
 /// Reads one run of [`put_refs`].
 fn run_of_refs(fields: &mut FieldReader) -> Result<Vec<(u64, StoredRef)>, EntryError> {
     let mut place = fields.u64()?;
-    let (log, offset) = (LogId(fields.u64()?), fields.u64()?);
-    let (priority, deliveries, expires_ms) = (fields.u8()?, fields.u32()?, fields.i64()?);
+    let log = LogId(fields.u64()?);
+    let offset = fields.u64()?;
+    let priority = fields.u8()?;
+    let deliveries = fields.u32()?;
+    let expires_ms = fields.i64()?;
     let mut reference = StoredRef { log, offset, priority, deliveries, expires_ms };
     let mut run = vec![(place, reference)];
     let mut gaps = &fields.bytes()?[..];
@@ -366,7 +370,8 @@ mod tests {
     #[test]
     fn waiting_references_take_about_two_bytes_each() {
         let reference = |at: u64| {
-            let (offset, deliveries) = (at % 200 * 3, u32::from(at == 7));
+            let offset = at % 200 * 3;
+            let deliveries = u32::from(at == 7);
             (at, StoredRef { log: LogId(1), offset, priority: 0, deliveries, expires_ms: 0 })
         };
         let key = RowKey::Refs(LogId(2), 0);
@@ -406,7 +411,8 @@ mod tests {
     #[test]
     fn truncated_row_is_rejected_without_panic() {
         for (key, value) in rows() {
-            let (key_bytes, value_bytes) = (put_key(&key), put_value(&value));
+            let key_bytes = put_key(&key);
+            let value_bytes = put_value(&value);
             for cut in 0..key_bytes.len() {
                 let _ = row(&Bytes::copy_from_slice(&key_bytes[..cut]), value_bytes.clone().into());
             }

@@ -122,7 +122,9 @@ impl TierEpoch {
 
     /// Returns the name and the length of an object of any epoch.
     pub fn object(&self, id: u64, length: u64) -> ObjectInfo {
-        let (directory, epoch, number) = (self.directory(), epoch_of(id), id as u32);
+        let directory = self.directory();
+        let epoch = epoch_of(id);
+        let number = id as u32;
         let name = format!("{directory}/{epoch:010}-{number:010}{SMALL_BLOCKS_SUFFIX}");
         ObjectInfo { name, length }
     }
@@ -185,7 +187,9 @@ impl Link {
         if epoch_of(id) > 0 {
             return Ok(None);
         }
-        let (directory, pack, clock_shift_ms) = (fields.u128()?, fields.u64()?, fields.i64()?);
+        let directory = fields.u128()?;
+        let pack = fields.u64()?;
+        let clock_shift_ms = fields.i64()?;
         Ok(Some(Self { directory, pack, clock_shift_ms, is_mixed: fields.u8()? != 0 }))
     }
 
@@ -218,7 +222,8 @@ impl Claim {
         if fields.u128()? != namespace {
             return Ok(none);
         }
-        let (number, token) = (fields.u32()?, fields.u128()?);
+        let number = fields.u32()?;
+        let token = fields.u128()?;
         Ok(Self { namespace, number, token, directory_id: fields.u64()? })
     }
 
@@ -374,7 +379,8 @@ pub(crate) fn extent_key(log: LogId, last: Offset) -> [u8; 16] {
 
 /// Returns the part of an extent that lies in a range, with an estimate of its size.
 pub(crate) fn part_of(extent: &Extent, range: &Range<Offset>) -> Option<Extent> {
-    let (base, last) = (extent.base.max(range.start), extent.last.min(range.end.checked_sub(1)?));
+    let base = extent.base.max(range.start);
+    let last = extent.last.min(range.end.checked_sub(1)?);
     let bytes = u128::from(extent.bytes) * u128::from(last.checked_sub(base)? + 1);
     let bytes = bytes.div_ceil(u128::from(extent.last - extent.base + 1)) as u32;
     Some(Extent { base, last, bytes, ..*extent })
@@ -394,7 +400,9 @@ impl ObjectExtent {
     pub(crate) fn decode((mut key, value): (Bytes, Bytes)) -> Result<Self, TierRowError> {
         let key = key.try_get_u128().map_err(|_| TierRowError)?;
         let mut fields = fields(value)?;
-        let (base, file, object_length) = (fields.u64()?, fields.u64()?, fields.u64()?);
+        let base = fields.u64()?;
+        let file = fields.u64()?;
+        let object_length = fields.u64()?;
         let extent = Extent {
             base,
             last: key as u64,
@@ -404,8 +412,10 @@ impl ObjectExtent {
             max_timestamp_ms: fields.i64()?,
             appended_ms: fields.i64()?,
         };
-        let (oldest_appended_ms, live_records) = (fields.i64()?, fields.u64()?);
-        let (log, link) = (LogId((key >> 64) as u64), Link::decode(file, &mut fields)?);
+        let oldest_appended_ms = fields.i64()?;
+        let live_records = fields.u64()?;
+        let log = LogId((key >> 64) as u64);
+        let link = Link::decode(file, &mut fields)?;
         Ok(Self { log, extent, object_length, link, oldest_appended_ms, live_records })
     }
 

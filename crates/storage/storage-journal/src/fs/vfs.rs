@@ -485,8 +485,10 @@ impl VfsFile for RealFile {
         use std::os::fd::AsRawFd;
         let mut buffer = Vec::<u8>::with_capacity(length);
         let vector = iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: length };
-        let (file, flags) = (c_long::from(self.file.as_raw_fd()), c_long::from(libc::RWF_NOWAIT));
-        let (count, position_high): (c_long, c_long) = (1, 0);
+        let file = c_long::from(self.file.as_raw_fd());
+        let flags = c_long::from(libc::RWF_NOWAIT);
+        let count: c_long = 1;
+        let position_high: c_long = 0;
         // SAFETY: the file is open, and `vector` describes the `length` bytes that `buffer` has
         // allocated. Older C libraries have no wrapper for this system call.
         let read = unsafe {

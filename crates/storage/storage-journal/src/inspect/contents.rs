@@ -127,7 +127,8 @@ pub(super) fn table_corruption(error: &state_table::ReadError) -> Corruption {
             (id, *position, reason.to_string())
         }
         state_table::ReadError::OtherVersion { id, .. } => {
-            let (file, reason) = (state_table::name(*id), error.to_string());
+            let file = state_table::name(*id);
+            let reason = error.to_string();
             return Corruption { file, position: 0, reason, part: FileRole::OtherVersion };
         }
     };
@@ -144,7 +145,9 @@ impl Contents {
     pub fn logs(&self) -> Vec<LogSummary> {
         let state = self.read_state.state();
         let summary = |log: LogId| {
-            let (row, bounds, extents) = (state.row(log)?, state.bounds(log)?, state.extents(log));
+            let row = state.row(log)?;
+            let bounds = state.bounds(log)?;
+            let extents = state.extents(log);
             let evicted = extents.iter().take_while(|extent| extent.is_evicted());
             Some(LogSummary {
                 log,

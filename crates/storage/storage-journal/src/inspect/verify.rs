@@ -47,7 +47,8 @@ impl DataDir {
         let mut known = ManifestBounds::of(&read);
         if matches!(read, Ok(None)) && names.iter().any(|name| maintenance::needs_manifest(name)) {
             known.unreadable = true;
-            let (file, reason) = ("CURRENT".to_owned(), "the manifest is missing".to_owned());
+            let file = "CURRENT".to_owned();
+            let reason = "the manifest is missing".to_owned();
             report.corruptions.push(Corruption {
                 file,
                 position: 0,
@@ -206,7 +207,8 @@ impl DataDir {
             Err(
                 error @ (InspectError::InUse | InspectError::NotADataDir | InspectError::Io { .. }),
             ) => {
-                let (file, reason) = ("the data directory".to_owned(), error.to_string());
+                let file = "the data directory".to_owned();
+                let reason = error.to_string();
                 report.corruptions.push(Corruption {
                     file,
                     position: 0,

@@ -175,7 +175,8 @@ fn find(
 }
 
 fn missing(sequence: u64, reason: &str) -> Corruption {
-    let (file, reason) = (segment::name(sequence), reason.to_owned());
+    let file = segment::name(sequence);
+    let reason = reason.to_owned();
     Corruption { file, position: 0, reason, part: FileRole::Wal }
 }
 
@@ -225,7 +226,9 @@ fn scan_segment(
 ) -> Vec<Gap> {
     let end = next.map_or(u64::MAX, |next| next.previous_end.max(FIRST_GROUP));
     let mut gaps = Vec::new();
-    let (mut position, mut lsn, mut groups) = (FIRST_GROUP, segment.header.first_lsn, 0);
+    let mut position = FIRST_GROUP;
+    let mut lsn = segment.header.first_lsn;
+    let mut groups = 0;
     let mut valid_end = position;
     while position < end {
         match group_at(segment, position, lsn) {

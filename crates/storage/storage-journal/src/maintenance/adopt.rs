@@ -45,7 +45,9 @@ pub(crate) fn is_worthwhile(
 pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, end: u64) -> bool {
     let is_row =
         |it: &Mutation| matches!(it, Mutation::Row { table, .. } if !is_engine_table(table));
-    let (mut position, mut lsn, mut batches) = (FIRST_GROUP, segment.header.first_lsn, 0);
+    let mut position = FIRST_GROUP;
+    let mut lsn = segment.header.first_lsn;
+    let mut batches = 0;
     while position < end {
         let Ok(GroupRead::Group(header, frames, _)) = recovery::read_group(segment, position, lsn)
         else {
@@ -57,7 +59,8 @@ pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, en
             return false;
         }
         batches += frames.iter().filter(|frame| frame.kind == FrameKind::Data).count() as u64;
-        (position, lsn) = (position + header.padded(), lsn + 1);
+        position += header.padded();
+        lsn += 1;
     }
     batches == ranges.iter().map(|range| range.batches).sum::<u64>()
 }

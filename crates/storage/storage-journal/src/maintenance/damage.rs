@@ -113,7 +113,8 @@ impl Maintenance {
     pub(super) fn track_repairs(&mut self) -> bool {
         let read_state = self.read_state.clone();
         let Some(repairs) = read_state.repairs() else { return false };
-        let (mut must_wake, mut targets) = (false, Vec::new());
+        let mut must_wake = false;
+        let mut targets = Vec::new();
         for Damage { file, reason, .. } in repairs.files.entries() {
             let is_in_use = if let Some((id, _)) = data_file::parse_name(&file) {
                 let listed = self.manifest.as_ref().map(|it| &it.content().data_files);

@@ -54,8 +54,9 @@ mod tests {
 
     #[test]
     fn rewrite_waits_only_while_the_file_drains_quickly() {
-        let (mut files, start, second) =
-            (DrainingFiles::default(), Instant::now(), Duration::from_secs(1));
+        let mut files = DrainingFiles::default();
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
         let counts = [(0, 9_000), (1, 8_000), (1, 8_000), (2, 7_999)];
         let waits =
             counts.map(|(at, live)| files.postpones(FileId(1), live, second, start + second * at));

@@ -69,7 +69,8 @@ impl Evictor {
         }
         self.resize_rewritten(read_state);
         // The clock of a follower can differ from that of the shard, which only shifts evictions.
-        let (mut findings, clock_ms) = (Findings::default(), read_state.clocks().engine_ms);
+        let mut findings = Findings::default();
+        let clock_ms = read_state.clocks().engine_ms;
         for log in self.local_logs(read_state, manifest) {
             examine(&read_state.state(), tier, clock_ms, log, &mut findings);
         }

@@ -92,7 +92,9 @@ pub(crate) fn flush_ranges(read_state: &ReadState, segment_id: u32) -> Vec<Flush
                     range.last = batch.last;
                 }
                 None => {
-                    let (log, base, last) = (*log, batch.base, batch.last);
+                    let log = *log;
+                    let base = batch.base;
+                    let last = batch.last;
                     ranges.push(FlushRange { log, base, last, bytes, batches: 1 });
                 }
             }
@@ -179,7 +181,9 @@ pub(crate) fn batches(
     range: &FlushRange,
     segment_id: u32,
 ) -> impl Iterator<Item = FlushCandidate<BatchLocation>> {
-    let (log, mut from, end) = (range.log, range.base, range.last + 1);
+    let log = range.log;
+    let mut from = range.base;
+    let end = range.last + 1;
     let parts = std::iter::from_fn(move || {
         let part = read_state.state().flush_candidates(log, from..end, segment_id, WRITE_BATCHES);
         from = part.last()?.last + 1;

@@ -77,7 +77,8 @@ pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Optio
     files.sort_unstable_by_key(|(log, base, data_file)| (*log, *base, data_file.id));
     let alike = files.windows(TIER).find(|window| {
         let sizes = window.iter().map(|(.., data_file)| data_file.bytes);
-        let (least, most) = (sizes.clone().min(), sizes.max());
+        let least = sizes.clone().min();
+        let most = sizes.max();
         let (Some((first, ..)), Some((last, ..))) = (window.first(), window.last()) else {
             return false;
         };
@@ -102,7 +103,8 @@ pub(crate) fn needed_records(
     data_file: &FileInfo,
 ) -> Result<(u64, u64), FetchError> {
     let directory = directory(read_state, data_file.id)?;
-    let (mut needed, mut all) = (0, 0);
+    let mut needed = 0;
+    let mut all = 0;
     for meta in directory {
         all += meta.records;
         let state = read_state.state();
@@ -166,7 +168,8 @@ impl Damaged {
 
     /// Splits a source, so that no new extent overlaps an evicted one.
     fn split(&self, mut source: MergeSource) -> Vec<MergeSource> {
-        let (log, mut parts) = (source.log, Vec::new());
+        let log = source.log;
+        let mut parts = Vec::new();
         for evicted in source.extents.iter().flat_map(|extent| self.evicted(log, *extent)) {
             let bases = source.bases.start..source.bases.end.min(evicted.base);
             parts.push(MergeSource { extents: source.extents.clone(), bases, ..source });
@@ -204,7 +207,8 @@ pub(crate) fn assign_files(
 
 /// Splits a source by offset, unless the parts would have less than `min_bytes`.
 fn split(source: MergeSource, min_bytes: u64) -> Vec<MergeSource> {
-    let (log, bytes) = (source.log, source.bytes / ERASED_PARTS);
+    let log = source.log;
+    let bytes = source.bytes / ERASED_PARTS;
     match source.extents[..] {
         [extent] if bytes >= min_bytes => {
             let start =

@@ -70,7 +70,8 @@ impl Default for Scanner {
 impl Maintenance {
     /// Continues the scan as far as its rate allows.
     pub(super) fn scan_if_due(&mut self, sync: SyncBarrier<'_>) {
-        let (rate, now) = (self.options.scan_bytes_per_second, Instant::now());
+        let rate = self.options.scan_bytes_per_second;
+        let now = Instant::now();
         let is_paused = self.scanner.parts.is_empty() && now < self.scanner.next_pass;
         if rate == 0 || self.options.test_clock.is_some() || is_paused {
             return;
@@ -155,7 +156,8 @@ impl Maintenance {
             ScanPart::DataFile(id) => self.scan_data_file(id, None),
             ScanPart::Blocks(id, verifier) => self.scan_data_file(id, Some(verifier)),
         };
-        let (counters, bytes) = (&self.read_state.counters, bytes.unwrap_or(0));
+        let counters = &self.read_state.counters;
+        let bytes = bytes.unwrap_or(0);
         Counters::add(&counters.scanned_bytes, bytes);
         Counters::add(&counters.scans, self.scanner.parts.is_empty().into());
         let rate = self.options.scan_bytes_per_second.max(1);
@@ -214,7 +216,8 @@ impl Maintenance {
         match find().and_then(|_| find()) {
             Some(problem) => self.report_segment(sequence, &problem, sync),
             None => {
-                let (position, lsn) = (FIRST_GROUP, segment.header.first_lsn);
+                let position = FIRST_GROUP;
+                let lsn = segment.header.first_lsn;
                 self.scanner.parts.push(ScanPart::Group { sequence, position, lsn });
             }
         }
@@ -232,7 +235,8 @@ impl Maintenance {
         let read = || group_bytes(&segment, position, lsn);
         match read().or_else(|_| read()) {
             Ok(bytes) => {
-                let (position, lsn) = (position + bytes?, lsn + 1);
+                let position = position + bytes?;
+                let lsn = lsn + 1;
                 self.scanner.parts.push(ScanPart::Group { sequence, position, lsn });
                 bytes
             }

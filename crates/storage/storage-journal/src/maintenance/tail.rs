@@ -81,8 +81,9 @@ fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
 pub(crate) fn select(read_state: &ReadState) -> Selection {
     let measure = |log| {
         let state = read_state.state();
-        let (need, end, extents) =
-            (need_of(&state, log)?, state.row(log)?.next, state.extents(log));
+        let need = need_of(&state, log)?;
+        let end = state.row(log)?.next;
+        let extents = state.extents(log);
         let evicted = extents.iter().rfind(|extent| extent.is_evicted());
         let from = uploaded_end(&state, log, evicted.map_or(0, |extent| extent.last + 1));
         let uploaded = extents.iter().map(|extent| {
@@ -99,7 +100,8 @@ pub(crate) fn select(read_state: &ReadState) -> Selection {
     let logs = read_state.state().logs();
     let mut measured: Vec<_> = logs.into_iter().filter_map(measure).collect();
     measured.sort_unstable();
-    let (mut selection, mut left) = (Selection::default(), TOTAL_BYTES_MAX);
+    let mut selection = Selection::default();
+    let mut left = TOTAL_BYTES_MAX;
     for (_, bytes, log, from, is_awaited) in measured {
         if bytes <= left {
             left -= bytes;
@@ -155,7 +157,8 @@ pub(crate) fn pack(read_state: &ReadState, tails: &[Tail]) -> io::Result<Bytes> 
 
 impl Tail {
     fn read(&self, read_state: &ReadState) -> Result<Vec<FlushedBatch>, FetchError> {
-        let (reader, mut all) = (read_state.strict_reader(), Vec::new());
+        let reader = read_state.strict_reader();
+        let mut all = Vec::new();
         for extent in &self.extents {
             let mut from = self.from.max(extent.base);
             while from <= extent.last {

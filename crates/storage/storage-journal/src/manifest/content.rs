@@ -253,7 +253,8 @@ fn list(out: &mut Vec<u8>, tag: u8, count: usize) {
 /// Reads the entry of a data file from the start of `body`.
 fn read_data_file(body: &mut &[u8]) -> Option<(FileId, DataFileMeta)> {
     let id = FileId(body.try_get_u64_le().ok()?);
-    let (kind, base) = (body.try_get_u8().ok()?, body.try_get_u64_le().ok()?);
+    let kind = body.try_get_u8().ok()?;
+    let base = body.try_get_u64_le().ok()?;
     let kind = match (kind, base) {
         (PACK, 0) => DataFileKind::Pack,
         (ADOPTED, 0) => DataFileKind::Adopted,

@@ -253,7 +253,8 @@ pub(super) fn read_record(file: &[u8], at: usize, seed: u32) -> Option<Record> {
     let crc = crc32c::crc32c_append(crc, file.get(body.clone())?);
     let (mark, padding) = file.get(body.end..end)?.split_last()?;
     let valid = u32_at(header, 24)? == crc && *mark == END_BYTE && is_zero(padding);
-    let (number, previous) = (u64_at(header, 8)?, u32_at(header, 16)?);
+    let number = u64_at(header, 8)?;
+    let previous = u32_at(header, 16)?;
     valid.then_some(Record { number, previous, kind, crc, body, end })
 }
 

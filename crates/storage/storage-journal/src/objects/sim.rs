@@ -28,7 +28,8 @@ impl SimStore {
     /// writes take effect.
     pub fn fail_after(&self, requests: u64, loses_replies: bool) {
         let mut bucket = self.bucket();
-        (bucket.until_outage, bucket.loses_replies) = (Some(requests), loses_replies);
+        bucket.until_outage = Some(requests);
+        bucket.loses_replies = loses_replies;
     }
 
     /// Ends the outage.

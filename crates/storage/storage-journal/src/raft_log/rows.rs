@@ -36,7 +36,8 @@ pub(crate) fn is_local(table: &str) -> bool {
 }
 
 fn set(state: &mut State<BatchLocation>, key: impl Into<Bytes>, value: Option<Vec<u8>>) {
-    let (key, value) = (key.into(), value.map(Bytes::from));
+    let key = key.into();
+    let value = value.map(Bytes::from);
     state.apply(&Mutation::Row { table: TABLE.into(), key, value });
 }
 

@@ -39,7 +39,8 @@ impl Span {
     /// Reads and verifies the entries.
     pub(crate) fn read(&self, segment: &Segment) -> Result<Vec<Entry>, SpanError> {
         let damaged = |reason: &dyn std::fmt::Display| {
-            let (first, last) = (self.indexes.start, self.indexes.end - 1);
+            let first = self.indexes.start;
+            let last = self.indexes.end - 1;
             SpanError::Damaged(format!("failed to read the entries {first} to {last}: {reason}"))
         };
         let length = usize::try_from(self.bytes.end - self.bytes.start).unwrap_or_default();
@@ -47,7 +48,8 @@ impl Span {
             vfs::read_bytes(segment.file(), self.bytes.start, length).map_err(|error| {
                 if vfs::is_damage(&error) { damaged(&error) } else { SpanError::Io(error) }
             })?;
-        let (uuid, mut entries) = (&segment.header.uuid, Vec::<Entry>::new());
+        let uuid = &segment.header.uuid;
+        let mut entries = Vec::<Entry>::new();
         while !rest.is_empty() {
             let header = GroupHeader::decode(&rest, uuid);
             let header = header.ok_or_else(|| damaged(&"no valid group header"))?;
@@ -83,7 +85,8 @@ impl SpanIndex {
             && (last.segment, last.indexes.end) == (*segment, index)
             && (group.end == last.bytes.end || group.end - last.bytes.start <= SPAN_BYTES)
         {
-            (last.indexes.end, last.bytes.end) = (index + 1, group.end);
+            last.indexes.end = index + 1;
+            last.bytes.end = group.end;
             return;
         }
         let indexes = index..index + 1;

@@ -50,7 +50,8 @@ pub(super) fn split_uploaded(
     log: LogId,
     Range { mut start, end }: Range<Offset>,
 ) -> [Vec<Range<Offset>>; 2] {
-    let (mut uploaded, mut others) = (Vec::new(), Vec::new());
+    let mut uploaded = Vec::new();
+    let mut others = Vec::new();
     let all = object_extents(state, log, start).flatten().map(|found| found.offsets());
     for held in all.take_while(|held| held.start < end) {
         others.extend((start < held.start).then_some(start..held.start));
@@ -186,7 +187,8 @@ impl<'a> EvictedQueries<'a> {
         max_bytes: usize,
         purpose: Prefetch,
     ) -> Option<(usize, Offset)> {
-        let (file, end) = (self.file(found).ok()?, found.extent.last + 1);
+        let file = self.file(found).ok()?;
+        let end = found.extent.last + 1;
         let Some(ranges) = self.ranges(found, from, max_bytes) else {
             let bytes = max_bytes.min(found.extent.bytes as usize);
             return file.prefetch_index(&found.extent, purpose).then_some((bytes, end));
@@ -207,7 +209,8 @@ impl<'a> EvictedQueries<'a> {
             let found = self.next_evicted(from);
             let started = found.and_then(|found| self.prefetch_extent(&found, from, rest, purpose));
             let Some((bytes, next)) = started else { break };
-            (total, from) = (total + bytes, next);
+            total += bytes;
+            from = next;
         }
         total
     }
@@ -268,7 +271,8 @@ impl<'a> EvictedQueries<'a> {
         let found = found.map_err(invalid_row)?.filter(|found| found.extent.base < range.end);
         let gap = range.start..found.map_or(range.end, |found| found.extent.base);
         if state.visible_in(self.log, gap.clone()) > 0 {
-            let (first, last) = (gap.start, gap.end - 1);
+            let first = gap.start;
+            let last = gap.end - 1;
             return Err(read_failure(|| format!("no object holds offsets {first} to {last}")));
         }
         Ok(found)
@@ -282,7 +286,8 @@ impl<'a> EvictedQueries<'a> {
         from: Offset,
         mut visit: impl FnMut(&ObjectExtent, Range<Offset>) -> Result<Option<T>, FetchError>,
     ) -> Result<Option<T>, FetchError> {
-        let (mut from, end) = (from.max(extent.base), extent.last + 1);
+        let mut from = from.max(extent.base);
+        let end = extent.last + 1;
         while from < end
             && let Some(found) = self.first_in(from..end)?
         {
@@ -361,7 +366,8 @@ impl<'a> EvictedQueries<'a> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<Vec<Offset>, FetchError> {
-        let (mut all, mut visited) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut visited = 0;
         self.find_map(extent, search.range.start.max(hidden.first), |found, part| {
             let range = part.start..part.end.min(search.range.end);
             if range.is_empty() || all.len() >= search.limit {
@@ -384,7 +390,8 @@ impl<'a> EvictedQueries<'a> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<u64, FetchError> {
-        let (mut count, mut visited) = (0, 0);
+        let mut count = 0;
+        let mut visited = 0;
         self.find_map(extent, search.range.start.max(hidden.first), |found, part| {
             let search = Search { range: part.start..part.end.min(search.range.end), ..*search };
             if search.range.is_empty() {

@@ -186,7 +186,8 @@ impl<'a> LogReader<'a> {
         following: &[LocatedBatch<BatchLocation>],
     ) -> Option<Bytes> {
         let BatchLocation::Disk { segment, position: start, length } = *first else { return None };
-        let (mut span, mut used) = (length, length);
+        let mut span = length;
+        let mut used = length;
         for next in following {
             let BatchLocation::Disk { segment: next_segment, position, length } = next.location
             else {
@@ -196,7 +197,8 @@ impl<'a> LogReader<'a> {
             if next_segment != segment || end > SPAN_BYTES_MAX || end > 2 * (used + length) {
                 break;
             }
-            (span, used) = (end, used + length);
+            span = end;
+            used += length;
         }
         if span <= length || self.has_span_failed.replace(true) {
             return None;

@@ -31,7 +31,9 @@ pub(super) struct TailCache {
 
 impl TailCache {
     pub(super) fn new(limit: usize) -> Self {
-        let (batches, order, stats) = (HashMap::new(), VecDeque::new(), CacheStats::default());
+        let batches = HashMap::new();
+        let order = VecDeque::new();
+        let stats = CacheStats::default();
         Self { limit, bytes: 0, batches, order, unread_bytes: [0; UNREAD_COUNTERS], stats }
     }
 

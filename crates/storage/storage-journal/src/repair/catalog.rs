@@ -36,7 +36,8 @@ pub(super) fn write_tails(
     if pieces.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let (pack, kind) = (pieces.concat(), DataFileKind::Pack);
+    let pack = pieces.concat();
+    let kind = DataFileKind::Pack;
     let file = vfs.create(&data_file::data_name(tail::FILE, kind))?;
     vfs::write_all(&*file, &pack, 0)?;
     file.fdatasync()?;
@@ -53,12 +54,13 @@ pub(super) fn load(
     tails: &BTreeMap<LogId, Extent>,
     findings: &mut Findings,
 ) -> Result<State<BatchLocation>, RepairError> {
-    let (mut state, mut logs) = (State::new(), Vec::new());
+    let mut state = State::new();
+    let mut logs = Vec::new();
     for rest in parts.into_iter().filter(|part| !part.starts_with(TAIL_PREFIX)) {
         let mut fields = FieldReader { rest, field: "catalog" };
         while !fields.rest.is_empty() {
-            let (key, value) =
-                (fields.bytes().map_err(other_version)?, fields.bytes().map_err(other_version)?);
+            let key = fields.bytes().map_err(other_version)?;
+            let value = fields.bytes().map_err(other_version)?;
             match rows::row(&key, value).map_err(other_version)? {
                 // A lost message must not count as a duplicate when it is published again.
                 (RowKey::DedupId(log, _), RowValue::DedupId(offset, _))
@@ -93,7 +95,8 @@ fn keep_uploaded(
     let uploaded = object_extents(state, log, 0).map(|found| found.map(|found| found.extent));
     let uploaded = uploaded.collect::<Result<Vec<_>, _>>().map_err(other_version)?;
     let end = uploaded.last().map_or(0, |extent| extent.last + 1);
-    let (unflushed, mut local) = (state.unflushed_offsets(log), state.extents(log));
+    let unflushed = state.unflushed_offsets(log);
+    let mut local = state.extents(log);
     local.retain(|extent| !extent.is_evicted());
     let in_files = local.iter().find(|extent| extent.last >= end).map(|extent| extent.base);
     // A queue can pin records below the start of the log.

@@ -52,8 +52,8 @@ pub(super) fn load(
         } else if let Some(error) = state_table::copy_damage(vfs.as_ref(), file.id) {
             findings.note(&state_table::copy_name(file.id), error.to_string());
         }
-        let (name, salvaged) =
-            (state_table::name(file.id), state_table::salvage(vfs.as_ref(), file.id)?);
+        let name = state_table::name(file.id);
+        let salvaged = state_table::salvage(vfs.as_ref(), file.id)?;
         entries.extend(salvaged.entries);
         if !salvaged.is_complete {
             findings.note(&name, ROWS_LOST);
@@ -186,7 +186,8 @@ fn restore_subjects(data_files: &DataFileCache, rows: &mut Rows) {
             let known = RowValue::Subject { first: extent.base, last: newest, newest: Vec::new() };
             let row = rows.entry(RowKey::Subject(log, subject)).or_insert(known);
             if let RowValue::Subject { first, last, .. } = row {
-                (*first, *last) = (extent.base.min(*first), newest.max(*last));
+                *first = extent.base.min(*first);
+                *last = newest.max(*last);
             }
         }
     }

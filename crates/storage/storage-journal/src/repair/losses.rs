@@ -85,10 +85,12 @@ impl Losses {
             if let Some(loss) = self.losses.get(log.losses) {
                 findings.lose(&loss.file, batch.log, log.end..batch.base, true);
             }
-            (log.end, log.losses) = (log.end.max(batch.last + 1), losses);
+            log.end = log.end.max(batch.last + 1);
+            log.losses = losses;
             for target in &batch.targets {
                 let queue = self.logs.entry(target.queue).or_insert(new(0));
-                (queue.end, queue.losses) = (queue.end.max(target.queue_offset + 1), losses);
+                queue.end = queue.end.max(target.queue_offset + 1);
+                queue.losses = losses;
             }
         }
     }

@@ -70,7 +70,8 @@ pub(super) fn replay(
         replay.losses.add(table, LOST_CHECKPOINT_BYTES);
     }
     let mut durable_lsn = layout.content.lsn.max(durable_mark::lsn(&layout.names));
-    let (segments, mut expected) = (Segments::default(), chain.oldest);
+    let segments = Segments::default();
+    let mut expected = chain.oldest;
     for (index, segment) in chain.segments.iter().enumerate() {
         let header = segment.header;
         if header.sequence > expected && header.first_lsn > replay.lsn + 1 {
@@ -303,7 +304,9 @@ fn salvage_frames(
     seed: u32,
 ) -> Result<(Vec<Frame>, bool), RepairError> {
     let end = header.map_or(bytes.len(), |header| header.length);
-    let (mut frames, mut at, mut is_complete) = (Vec::new(), group::HEADER_BYTES, true);
+    let mut frames = Vec::new();
+    let mut at = group::HEADER_BYTES;
+    let mut is_complete = true;
     while let Some(length) = u32_at(bytes, at).map(|length| length as usize)
         && (frame::HEADER_BYTES..=frame::FRAME_BYTES_MAX).contains(&length)
         && at < end
@@ -339,7 +342,8 @@ fn with_damaged_records(bytes: &Bytes, range: Range<usize>, seed: u32) -> Option
     frame::seal(&mut copy, 0, seed)?;
     let frame = frame::decode(&copy.into(), 0, seed).ok()?;
     (frame.kind == FrameKind::Data).then_some(())?;
-    let (meta, payload) = (entry::batch(&frame, 0).ok()?, entry::payload(&frame).ok()?);
+    let meta = entry::batch(&frame, 0).ok()?;
+    let payload = entry::payload(&frame).ok()?;
     let header = BatchHeader::decode(&payload).ok()?;
     let is_same_batch =
         header.base == meta.base && u64::from(header.last_delta) == meta.last - meta.base;

@@ -17,7 +17,8 @@ pub(super) fn digest(read_state: &ReadState) -> Result<(Option<u64>, u64), Strin
         position.map(|position| position.applied.map(|applied| applied.index))
     };
     loop {
-        let (index, mut hasher) = (applied()?, DefaultHasher::new());
+        let index = applied()?;
+        let mut hasher = DefaultHasher::new();
         let hashed = hash_state(read_state, &mut hasher);
         if applied()? == index {
             return hashed.map(|()| (index, hasher.finish()));

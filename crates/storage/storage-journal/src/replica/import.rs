@@ -77,7 +77,8 @@ impl Import {
             self.copy = Some(StagedCopy::new(self.vfs.clone(), self.id, header));
             return Ok(());
         };
-        let (name, length) = (fields.bytes()?, fields.u64()?);
+        let name = fields.bytes()?;
+        let length = fields.u64()?;
         let (file, position) = match self.file.take() {
             Some(file) => file,
             None if self.missing_files == 0 => return Err("it has too many chunks".into()),

@@ -112,8 +112,8 @@ impl StagedCopy {
             is_replicated: true,
         };
         let mut group = first_group(&position, metadata, entries).map_err(io::Error::other)?;
-        let (name, group) =
-            (segment::name(header.sequence), group.seal(&uuid, last_lsn + 1, last_lsn, clock_ms));
+        let name = segment::name(header.sequence);
+        let group = group.seal(&uuid, last_lsn + 1, last_lsn, clock_ms);
         let staged = self.staged_name(&name);
         let file = self.vfs.create(&staged);
         let Err(error) = file.and_then(|file| segment::begin(file.as_ref(), &header, group)) else {

@@ -21,17 +21,24 @@ const LOOKUP_BATCHES: usize = 100;
 /// Reads a chunk from the first readable record of a range. It ends before further damage, and
 /// before the records that this replica has not applied.
 pub(super) fn export(parts: &EngineParts, range: &RecordRange) -> Result<Bytes, String> {
-    let (read_state, log) = (&*parts.read_state, range.log);
+    let read_state = &*parts.read_state;
+    let log = range.log;
     let end = range.offsets.end.min(read_state.state().end_of(log));
-    let (mut start, mut next) = (range.offsets.start, range.offsets.start);
-    let (mut batches, mut bytes) = (Vec::new(), 0);
+    let mut start = range.offsets.start;
+    let mut next = range.offsets.start;
+    let mut batches = Vec::new();
+    let mut bytes = 0;
     while next < end && bytes < CHUNK_BYTES {
-        let (known, reader) = (batches.len(), read_state.reader(log));
+        let known = batches.len();
+        let reader = read_state.reader(log);
         match read(read_state, &reader, log, next..end, &mut batches) {
             Ok(read_end) => next = read_end.min(end),
             Err(_) if next > start => break,
             Err(error) => match (reader.into_skipped().map(|(_, it)| it.end).max(), error) {
-                (Some(after), _) if after > next => (start, next) = (after, after),
+                (Some(after), _) if after > next => {
+                    start = after;
+                    next = after;
+                }
                 (_, FetchError::Failed(error)) => return Err(error.to_string()),
                 (_, FetchError::Moved | FetchError::Lost) => {
                     return Err("the records were moved while they were read".to_owned());
@@ -72,7 +79,8 @@ fn read(
     }
     let candidates = state.flush_candidates(log, offsets.clone(), u32::MAX, LOOKUP_BATCHES);
     drop(state);
-    let (mut end, mut size) = (None, 0);
+    let mut end = None;
+    let mut size = 0;
     for batch in candidates {
         let bytes = match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
             Ok(bytes) if size < CHUNK_BYTES => bytes,

@@ -239,7 +239,8 @@ impl Shared {
             if *last >= needed_from && !is_excess && position >= overdue {
                 break;
             }
-            (purgeable, total) = (Some(*last), total - bytes);
+            purgeable = Some(*last);
+            total -= bytes;
         }
         purgeable.filter(|index| front.view.state.purged.is_none_or(|it| it.index < *index))
     }
@@ -264,8 +265,10 @@ impl Shared {
         loop {
             let front = self.lock();
             let Some(span) = front.view.read(&mut read) else { return Ok(read.entries) };
-            let (file, read_state) = (front.segments.get(span.segment), &front.parts.read_state);
-            let (name, read_state) = (segment::name(span.segment), read_state.clone());
+            let file = front.segments.get(span.segment);
+            let read_state = &front.parts.read_state;
+            let name = segment::name(span.segment);
+            let read_state = read_state.clone();
             drop(front);
             let file = file.ok_or_else(|| ReplicaError(format!("{name} has been released")))?;
             match span.read(&file).or_else(|_| span.read(&file)) {

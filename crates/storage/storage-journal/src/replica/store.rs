@@ -115,9 +115,11 @@ impl Store {
             let reason = format!("the group at byte {position} has a flipped bit");
             read_state.report_damage(&segment::name(sequence), &reason, None);
         }
-        let (lsn, pins) = (writer.wal().written_lsn(), maintenance.pins());
+        let lsn = writer.wal().written_lsn();
+        let pins = maintenance.pins();
         pins.replicated_lsn.store(lsn, Ordering::Release);
-        let (status, pool) = (writer.status(), writer.pool());
+        let status = writer.status();
+        let pool = writer.pool();
         let mut store = Self {
             settled_below: read_state.needed_from.load(Ordering::Relaxed),
             parts: EngineParts { read_state, status, pool, readers: Arc::default(), vfs, pins },
@@ -145,7 +147,8 @@ impl Store {
         maintenance.create_reserves();
         let preallocator = SegmentPreallocator::start(self.writer.pool());
         let preallocator = preallocator.map_err(OpenError::Thread)?;
-        let (parts, progress) = (self.parts.clone(), self.progress.clone());
+        let parts = self.parts.clone();
+        let progress = self.progress.clone();
         let maintain = move || {
             let signal = &parts.read_state.maintenance_signal;
             while signal.wait(MAINTENANCE_INTERVAL) {
@@ -191,7 +194,8 @@ impl Store {
 
     /// Syncs the written groups and then calls the callbacks.
     pub(super) fn sync(&mut self, in_background: bool, callbacks: Vec<ReplicaCallback>) {
-        let (progress, lsn) = (self.progress.clone(), self.writer.wal().written_lsn());
+        let progress = self.progress.clone();
+        let lsn = self.writer.wal().written_lsn();
         self.writer.sync_frames(in_background, move |is_synced| {
             progress.set(is_synced.then_some(lsn));
             let result = if is_synced { Ok(()) } else { Err(ReplicaError(SYNC_FAILED.to_owned())) };

@@ -142,7 +142,8 @@ impl LogView {
             Some(id) => self.purge(id),
             None => {
                 self.uncache(0..self.cache.len());
-                (self.state.purged, self.state.last) = (applied, applied);
+                self.state.purged = applied;
+                self.state.last = applied;
             }
         }
         self.committed = index;
@@ -176,7 +177,8 @@ impl LogView {
             }
             read.rest.start = purged.index.saturating_add(1);
         }
-        let (from, cached) = (read.rest.start, self.cache.front().map(|entry| entry.id.index));
+        let from = read.rest.start;
+        let cached = self.cache.front().map(|entry| entry.id.index);
         let end = cached.map_or(read.rest.end, |cached| cached.min(read.rest.end));
         if let Some(span) = self.spans.find(from).filter(|span| span.indexes.start.max(from) < end)
         {

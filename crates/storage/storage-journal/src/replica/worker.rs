@@ -148,7 +148,8 @@ impl Worker {
         let lock = open::lock(vfs.as_ref())?;
         let (store, spans) = Store::open(vfs, &options)?;
         let view = LogView::new(&store.log, spans, store.has_data(), options.tail_cache_bytes);
-        let (parts, segments) = (store.parts.clone(), store.writer.segments());
+        let parts = store.parts.clone();
+        let segments = store.writer.segments();
         let mut worker = Self {
             shared: Arc::new(Shared::new(options, is_inline, view, parts, segments)),
             next_group: store.log.next_group(),
@@ -377,7 +378,8 @@ impl Worker {
         }
         self.group.clear(BUFFER_BYTES);
         self.store.writer.push_commit_index(&mut self.group);
-        let (mut positions, mut is_control) = (Vec::new(), true);
+        let mut positions = Vec::new();
+        let mut is_control = true;
         for next in &self.unwritten {
             let (bytes, frames) = self.group.mark();
             let pushed = raft::push_entry(&mut self.group, &next.entry, next.is_effective);
@@ -397,7 +399,9 @@ impl Worker {
         self.group.clear(BUFFER_BYTES);
         let local_clock_ms = self.store.parts.read_state.clocks().engine_ms;
         for (entry, frames_at) in self.unwritten.drain(..positions.len()).zip(positions) {
-            let (segment, group, lsn) = (placed.segment, placed.position..end, placed.lsn);
+            let segment = placed.segment;
+            let group = placed.position..end;
+            let lsn = placed.lsn;
             let placement = Placement { segment, group, lsn, frames_at, local_clock_ms };
             self.store.log.unapplied.push_back((entry, placement));
         }
@@ -539,7 +543,8 @@ impl Worker {
     fn finish_copy(&mut self, copy: &mut StagedCopy, entries: &[Entry]) -> Result<bool, String> {
         self.shared.resign();
         self.write_and_apply()?;
-        let (uuid, wall_ms) = (self.shared.uuid(), self.store.parts.read_state.clocks().wall_ms);
+        let uuid = self.shared.uuid();
+        let wall_ms = self.store.parts.read_state.clocks().wall_ms;
         let finished =
             copy.finish(uuid, wall_ms, self.store.log.metadata.clone(), entries.to_vec());
         finished.map_err(|error| install_failed(&error))
@@ -595,7 +600,8 @@ impl Worker {
             std::mem::replace(&mut front.parts, self.store.parts.clone()),
             std::mem::replace(&mut front.segments, self.store.writer.segments()),
         );
-        (front.view.spans, front.view.state.has_data) = (spans, has_data);
+        front.view.spans = spans;
+        front.view.state.has_data = has_data;
         front.view.set_applied(&self.store.log, false);
         drop(front);
         drop(replaced);

@@ -261,7 +261,8 @@ impl ChunkCache {
         let block = objects::block_bytes(&object.name);
         let mut position = range.start / block * block;
         let end = range.end.div_ceil(block).saturating_mul(block).min(object.length);
-        let (mut found, mut missing) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut missing = Vec::new();
         let mut chunks = lock(&self.chunks);
         while position < end {
             let chunk = match chunks.get((id, position), self.retry_interval) {

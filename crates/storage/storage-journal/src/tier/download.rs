@@ -111,7 +111,8 @@ impl Queue {
         }
         let mut keys = std::iter::from_fn(|| self.order.pop_front());
         let (object, first) = keys.find_map(|key| self.waiting.remove(&key))?;
-        let (mut range, mut chunks) = (first.range.clone(), vec![first.clone()]);
+        let mut range = first.range.clone();
+        let mut chunks = vec![first.clone()];
         while range.end - range.start < REQUEST_BYTES_MAX
             && let Some((_, next)) = self.waiting.remove(&(first.id, range.end))
         {

@@ -114,7 +114,9 @@ impl ObjectStore for FallbackStore {
     }
 
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
-        let (store, copy, wanted) = (self.clone(), object.clone(), range.clone());
+        let store = self.clone();
+        let copy = object.clone();
+        let wanted = range.clone();
         let fall_back = move |result: Result<Bytes, ObjectError>| match result {
             Err(ObjectError::NotFound(_)) => store.get_original(copy, wanted, done),
             result => done(result),

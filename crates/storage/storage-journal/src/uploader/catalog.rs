@@ -177,7 +177,8 @@ impl CatalogUploads {
             if let Some(damage) = self.store.find_damage() {
                 let fault = format!("the catalog is damaged and is uploaded again: {damage}");
                 tracing::warn!("{fault}");
-                (self.fault, self.is_urgent) = (Some(fault), true);
+                self.fault = Some(fault);
+                self.is_urgent = true;
             }
             self.verified_at = Instant::now();
         }
@@ -189,7 +190,9 @@ impl CatalogUploads {
             if self.fault.is_none() {
                 tracing::warn!("{fault}; a recovery from the store would lack the latest changes");
             }
-            (self.fault, self.request, self.is_urgent) = (Some(fault), None, true);
+            self.fault = Some(fault);
+            self.request = None;
+            self.is_urgent = true;
             self.not_before = Instant::now() + RETRY_INTERVAL;
         }
     }
@@ -218,7 +221,8 @@ impl CatalogUploads {
         if let Some(tier) = read_state.tier().filter(|_| is_incomplete)
             && began - *self.waiting_since.get_or_insert(began) < self.interval / WAITS_PER_INTERVAL
         {
-            (self.request, self.is_urgent) = (None, true);
+            self.request = None;
+            self.is_urgent = true;
             self.not_before = began + tier.options.retry_interval;
             return Ok(());
         }
@@ -232,7 +236,9 @@ impl CatalogUploads {
         });
         self.current_interval = self.interval.min(limit);
         self.released = std::mem::take(&mut request.released);
-        (self.uploaded, self.request, self.fault) = (Some(number), None, None);
+        self.uploaded = Some(number);
+        self.request = None;
+        self.fault = None;
         self.waiting_since = None;
         self.not_before = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(self.interval);
         Ok(())

@@ -65,7 +65,8 @@ impl GarbageScan {
             return Ok(Vec::new());
         }
         self.last_page_ms = Some(now_ms);
-        let (mut verdicts, mut extents) = (Vec::new(), 0);
+        let mut verdicts = Vec::new();
+        let mut extents = 0;
         for _ in 0..PAGE_OBJECTS {
             let Some(row) = ObjectRow::page(engine, self.from, 1)?.pop() else {
                 self.from = 0;
@@ -100,13 +101,16 @@ impl GarbageScan {
         } else if row.link.is_some() && row.extents.is_empty() {
             return Ok((stale_ms >= UNUSED_LINK_MS).then_some(Verdict::Release));
         }
-        let (mut live_extents, mut bytes, mut live_bytes) = (Vec::new(), 0, 0);
+        let mut live_extents = Vec::new();
+        let mut bytes = 0;
+        let mut live_bytes = 0;
         let current = row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))?;
         // Nothing tracks the deletion of records that a merge has moved, so they count as deleted.
         let has_moved_extents = current.len() < row.extents.len();
         for found in current {
             let live = read_state.state().live_in(found.log, found.extent.base, found.extent.last);
-            let (size, held) = (u128::from(found.extent.bytes), found.live_records.max(1));
+            let size = u128::from(found.extent.bytes);
+            let held = found.live_records.max(1);
             bytes += size;
             live_bytes += size * u128::from(live.min(held)) / u128::from(held);
             live_extents.extend((live > 0).then_some(found));

@@ -88,11 +88,14 @@ impl MergeScan {
         can_join: impl Fn(&ObjectExtent, &ObjectExtent) -> bool,
     ) -> Result<Vec<ObjectExtent>, TierRowError> {
         let is_large = |found: &ObjectExtent| size(found) >= object_bytes / 4;
-        let (mut selected, mut selected_bytes) = (Vec::<ObjectExtent>::new(), 0);
+        let mut selected = Vec::<ObjectExtent>::new();
+        let mut selected_bytes = 0;
         let mut rows = rows.enumerate().peekable();
         while let Some((examined, first)) = rows.next() {
             let first = first?;
-            let (mut run, mut bytes, mut last) = (vec![first], size(&first), first);
+            let mut run = vec![first];
+            let mut bytes = size(&first);
+            let mut last = first;
             let mut is_closed = is_large(&first);
             while !is_closed
                 && let Some(&(_, Ok(next))) = rows.peek()
@@ -102,7 +105,8 @@ impl MergeScan {
                 if !is_closed {
                     rows.next();
                     run.push(next);
-                    (bytes, last) = (bytes + size(&next), next);
+                    bytes = bytes + size(&next);
+                    last = next;
                     is_closed = bytes >= object_bytes / 2 || run.len() == RUN_EXTENTS_MAX;
                 }
             }
@@ -139,7 +143,9 @@ fn size(found: &ObjectExtent) -> u64 {
 /// Returns the longest end of a log that is worth a merge. It is smaller than `max_bytes`, so that
 /// it can be merged again.
 fn due_tail(run: &[ObjectExtent], max_bytes: u64) -> &[ObjectExtent] {
-    let (mut start, mut bytes, mut largest) = (run.len(), 0, 0);
+    let mut start = run.len();
+    let mut bytes = 0;
+    let mut largest = 0;
     for (at, found) in run.iter().enumerate().rev() {
         (bytes, largest) = (bytes + size(found), size(found).max(largest));
         if run.len() - at >= TAIL_EXTENTS_MIN && (largest * GROWTH_MIN..max_bytes).contains(&bytes)
@@ -175,7 +181,9 @@ mod tests {
     fn partition_of_100_mb_has_at_most_30_extents_and_is_copied_at_most_four_times() {
         let mut random = Random::new(1);
         for upload_bytes in [13_000, 27_000, 300_000, 3_000_000] {
-            let (mut rows, mut stored, mut copied) = (Vec::new(), 0, 0);
+            let mut rows = Vec::new();
+            let mut stored = 0;
+            let mut copied = 0;
             while stored < 100_000_000 {
                 let bytes = upload_bytes / 2 + random.below(upload_bytes);
                 rows.push(extent(stored, bytes));

@@ -62,7 +62,8 @@ pub(super) fn failed(error: FetchError) -> io::Error {
 
 impl ObjectBuilder {
     pub(super) fn new(read_state: Arc<ReadState>, id: u64) -> Self {
-        let (id, file) = (FileId(id), Arc::<MemoryFile>::default());
+        let id = FileId(id);
+        let file = Arc::<MemoryFile>::default();
         let writer = DataFileWriter::on_files(id, DataFileKind::Pack, file.clone(), None);
         Self { read_state, id, file, writer, copied: HashMap::new() }
     }
@@ -163,8 +164,8 @@ impl ObjectBuilder {
 
     /// Reads the next batches of an object's extent from the disk, if it has an intact copy.
     fn read_local(&self, found: &ObjectExtent, from: Offset) -> Option<Vec<FlushedBatch>> {
-        let (extent, reader) =
-            (self.local_extent(found.log, from)?, self.read_state.strict_reader());
+        let extent = self.local_extent(found.log, from)?;
+        let reader = self.read_state.strict_reader();
         let max_bytes = READ_BYTES.min(found.extent.bytes as usize);
         let mut batches = reader.extents().read_batches(&extent, from, max_bytes).ok()?;
         batches.retain(|batch| batch.last <= found.extent.last);

@@ -73,7 +73,8 @@ fn purge_objects(
             continue;
         }
         let state = read_state.state();
-        let (first, last) = (found.extent.base, found.extent.last);
+        let first = found.extent.base;
+        let last = found.extent.last;
         let records = state.live_in(log, first, last);
         let mut ops = state.give_up_ops(log, Vec::from_iter(Some(first..last + 1)));
         ops.push(found.remove());

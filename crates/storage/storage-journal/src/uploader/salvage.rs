@@ -91,7 +91,8 @@ pub(super) struct Salvaged {
 
 impl DamagedObject {
     pub(super) fn new(tier: &ObjectTier, epoch: TierEpoch, row: &ObjectRow) -> Arc<Self> {
-        let (store, object) = (tier.store.clone(), row.object(epoch));
+        let store = tier.store.clone();
+        let object = row.object(epoch);
         Arc::new(Self { store, object, is_missing: AtomicBool::new(false) })
     }
 
@@ -102,10 +103,14 @@ impl DamagedObject {
         read_state: &ReadState,
         found: &ObjectExtent,
     ) -> io::Result<Option<Salvaged>> {
-        let (log, Range { start, end }) = (found.log, found.offsets());
+        let log = found.log;
+        let Range { start, end } = found.offsets();
         let is_live = |from, end| read_state.state().live_in(log, from, end - 1) > 0;
-        let (on_disk, in_object) = (Unreadable::default(), Unreadable::default());
-        let (mut batches, mut from, mut moves) = (BTreeMap::new(), start, 0);
+        let on_disk = Unreadable::default();
+        let in_object = Unreadable::default();
+        let mut batches = BTreeMap::new();
+        let mut from = start;
+        let mut moves = 0;
         let files = read_state.data_files.queries(Some(&on_disk));
         while from < end && is_live(from, end) {
             let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(None) };
@@ -124,14 +129,16 @@ impl DamagedObject {
             from = extent.last + 1;
         }
         if on_disk.overlaps(&(start..end)) {
-            let (name, file) = (self.object.name.clone(), self.clone());
+            let name = self.object.name.clone();
+            let file = self.clone();
             let object = read_state.data_files.object_queries(found, name, file, Some(&in_object));
             read(&object, &found.extent, start..end, &mut batches).map_err(failed)?;
         }
         let is_lost = |gap: &Range<Offset>| {
             on_disk.overlaps(gap) && in_object.overlaps(gap) && is_live(gap.start, gap.end)
         };
-        let (mut salvaged, mut from) = (Salvaged::default(), start);
+        let mut salvaged = Salvaged::default();
+        let mut from = start;
         for batch in batches.into_values().filter(|batch| is_live(batch.base, batch.last + 1)) {
             let lost = Some(from..batch.base).filter(is_lost);
             from = batch.last + 1;

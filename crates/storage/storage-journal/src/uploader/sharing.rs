@@ -106,7 +106,8 @@ pub(crate) fn export(
     let tier = read_state.tier().filter(|_| request.shares_objects && has_all_objects);
     let Some((tier, epoch)) = tier.zip(TierEpoch::of(engine)?) else { return Ok(None) };
     let state = read_state.state();
-    let (index, hidden) = (state.extents(log), state.hidden_offsets(log));
+    let index = state.extents(log);
+    let hidden = state.hidden_offsets(log);
     let Range { start, end } = request.offsets;
     let flushed = start..index.last().map_or(0, |last| end.min(last.last + 1));
     let prefix = evicted_prefix(&state, log, flushed);
@@ -115,10 +116,12 @@ pub(crate) fn export(
     for found in &prefix {
         objects.prefetch_index(found);
     }
-    let (mut evicted, mut rows, mut offsets) =
-        (EvictedRecords::default(), Vec::new(), start..start);
+    let mut evicted = EvictedRecords::default();
+    let mut rows = Vec::new();
+    let mut offsets = start..start;
     for found in &prefix {
-        let (queries, before) = (objects.open(found).map_err(failed)?, evicted.subjects.len());
+        let queries = objects.open(found).map_err(failed)?;
+        let before = evicted.subjects.len();
         let subjects = queries.subjects(&found.extent, &hidden.within(found.offsets()));
         evicted.subjects.extend(subjects.map_err(failed)?);
         if evicted.bytes() > request.max_bytes {
@@ -171,7 +174,9 @@ pub(crate) fn adopt(
     storage::begin_remote_wait();
     let guard = lock(&tier.link_ids);
     let (ids, counter) = tier_rows::link_ids(engine, given.len() as u32 / 2)?;
-    let (now_ms, mut links, mut markers) = (engine.clock_ms(), Vec::new(), Vec::new());
+    let now_ms = engine.clock_ms();
+    let mut links = Vec::new();
+    let mut markers = Vec::new();
     let shift_ms = now_ms - evicted.clock_ms;
     for id in ids {
         let mut row = ObjectRow::decode(given.next().ok_or(TierRowError)?)?;
@@ -187,7 +192,9 @@ pub(crate) fn adopt(
         });
         (row.id, row.extents) = (id, vec![(log, found.extent.last)]);
         row.stale_since_ms = row.stale_since_ms.map(|since_ms| since_ms + shift_ms);
-        (found.log, found.link, found.extent.file) = (log, row.link, id);
+        found.log = log;
+        found.link = row.link;
+        found.extent.file = id;
         found.extent.appended_ms += shift_ms;
         found.oldest_appended_ms += shift_ms;
         evicted.rows.extend([row.put(), found.put()].into_iter().filter_map(encoded));
@@ -199,6 +206,7 @@ pub(crate) fn adopt(
     put_holders(&*tier.store, epoch, &links)?;
     request_each(&markers, |marker, done| tier.store.get(marker, 0..1, done))?;
     evicted.extents.iter_mut().for_each(|extent| extent.appended_ms += shift_ms);
-    (evicted.clock_ms, evicted.is_adopted) = (now_ms, true);
+    evicted.clock_ms = now_ms;
+    evicted.is_adopted = true;
     Ok(true)
 }

@@ -459,7 +459,8 @@ impl SegmentPool {
     /// Turns a released segment into a free file, or removes it.
     fn recycle(&self, segment: Arc<Segment>, erased_below: u64) {
         let name = segment::name(segment.header.sequence);
-        let (length, filled) = (segment.length(), segment.filled());
+        let length = segment.length();
+        let filled = segment.filled();
         let has_capacity = self.len() < self.capacity() && !self.has_small_reserve();
         // A second name means that the segment has become a data file.
         let useful = self.options.rewrites

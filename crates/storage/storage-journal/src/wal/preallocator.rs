@@ -47,7 +47,8 @@ fn run(pool: &SegmentPool) {
     if let Err(error) = rustix::process::nice(NICE) {
         tracing::debug!(%error, "failed to lower the priority of the segment preallocator");
     }
-    let (mut groups, mut quiet_at) = (0, Instant::now());
+    let mut groups = 0;
+    let mut quiet_at = Instant::now();
     loop {
         let until = match pool.step() {
             PoolStep::Done => Some(Instant::now()),

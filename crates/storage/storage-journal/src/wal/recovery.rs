@@ -419,7 +419,8 @@ pub(crate) fn read_group(
 
 /// Like [`read_group`], for a group with one flipped bit. Returns `None` for any other damage.
 fn read_corrected(segment: &Segment, position: u64, lsn: u64) -> Option<GroupRead> {
-    let (file, uuid) = (segment.file(), &segment.header.uuid);
+    let file = segment.file();
+    let uuid = &segment.header.uuid;
     let head = vfs::read_bytes(file, position, group::HEADER_BYTES).ok()?;
     let header = flipped_bit::correct_header(&head, uuid).filter(|header| header.lsn == lsn)?;
     let bytes = vfs::read_bytes(file, position, usize::try_from(header.padded()).ok()?).ok()?;

@@ -122,7 +122,8 @@ impl Reserve {
     /// Returns any I/O error. The reserve is then unchanged.
     pub(crate) fn grow_for(&self, need: ReserveDemand) -> io::Result<()> {
         let space = self.vfs.space();
-        let (wanted, bytes) = (need.bytes(space), self.bytes());
+        let wanted = need.bytes(space);
+        let bytes = self.bytes();
         let more = wanted.saturating_sub(bytes);
         let fits = space.is_none_or(|space| space.available / 4 >= more);
         if self.is_released() || !fits || more <= bytes / 4 {

@@ -192,7 +192,8 @@ impl WriteQueue {
         read_state: Arc<ReadState>,
         closed_error: SubmitError,
     ) -> Self {
-        let (queues, wake) = (Mutex::default(), Condvar::new());
+        let queues = Mutex::default();
+        let wake = Condvar::new();
         Self { options, status, read_state, queues, wake, closed_error }
     }
 
@@ -454,7 +455,8 @@ impl Queues {
         self.waiting_bytes += bytes;
         self.urgent += usize::from(!lazy);
         if self.since.is_none() {
-            (self.since, self.delay_ms) = (Some(Instant::now()), delay_ms);
+            self.since = Some(Instant::now());
+            self.delay_ms = delay_ms;
         }
         self.delay_ms = self.delay_ms.min(delay_ms);
         let free = |write| self.data.is_empty() || !self.conflicts.conflicts_with(write);
@@ -518,7 +520,8 @@ impl Queues {
             self.move_to_group(waiting, &mut batch);
         }
         self.since = (!self.is_empty()).then(Instant::now);
-        (self.expected_writers.completed, self.expected_writers.expected) = (0, 0);
+        self.expected_writers.completed = 0;
+        self.expected_writers.expected = 0;
         batch.more = self.waiting_bytes >= OVERLAP_BYTES;
         batch
     }
@@ -591,7 +594,8 @@ mod tests {
             ops.map(key).collect()
         };
         let mut queues = Queues::default();
-        let (table, value) = ("t", Bytes::new());
+        let table = "t";
+        let value = Bytes::new();
         // The second write does not fit into a group with the first.
         for length in [GROUP_BYTES - 2_000, 4_000] {
             queues.push(waiting(Op::Remove { table, key: vec![0; length].into() }), false);

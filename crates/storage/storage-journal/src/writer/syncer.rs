@@ -60,7 +60,8 @@ impl Syncer {
         if self.thread.is_none()
             && let Some(on_done) = &self.on_done
         {
-            let (slot, on_done) = (self.slot.clone(), on_done.clone());
+            let slot = self.slot.clone();
+            let on_done = on_done.clone();
             let spawned = thread::Builder::new()
                 .name("syncer".into())
                 .spawn(move || slot.run(on_done.as_ref()));

@@ -79,7 +79,8 @@ impl Chain {
             self.durable_lsn = self.durable_lsn.max(header.durable_lsn);
             self.clock_ms = self.clock_ms.max(header.clock_ms);
             self.groups.push(GroupLocation { name: name.to_owned(), range: at..next, header });
-            (at, lsn) = (next, lsn + 1);
+            at = next;
+            lsn += 1;
         }
         // Headers after an invalid group can still record a higher durable LSN.
         for at in (at.next_multiple_of(4096)..end).step_by(4096) {

@@ -96,7 +96,8 @@ fn startup_tolerates_one_corrupt_segment_header_copy() {
     let name = small_log().list("").expect("alive").remove(0);
     for seed in 0..200 {
         let sim = small_log();
-        let (byte, bit) = (random.below(FIRST_GROUP / 2) as usize, seed as u8);
+        let byte = random.below(FIRST_GROUP / 2) as usize;
+        let bit = seed as u8;
         let other = byte + FIRST_GROUP as usize / 2;
         assert!(sim.flip_bit(&name, if seed % 2 == 0 { byte } else { other }, bit));
         drop(open(&sim.fork(1), 2).expect("the other copy is good"));
@@ -133,7 +134,8 @@ fn read_never_returns_corrupt_records() {
 fn recovery_ignores_group_from_another_use_of_the_disk() {
     // Both forks start from the same WAL. One writes a group, which is then copied into the other.
     let sim = small_log();
-    let (this, other) = (sim.fork(1), sim.fork(2));
+    let this = sim.fork(1);
+    let other = sim.fork(2);
     let journal = open(&other, 2).expect("good");
     storage::suite::commit(&journal, durable([put("stale", 20)])).expect("space");
     let stale = Chain::read(&other).groups.pop().expect("just written");
@@ -232,7 +234,9 @@ pub(crate) fn read_all(history: &History) -> (VisibleBatches, u64) {
 
 #[test]
 fn flipped_bit_in_data_file_fails_startup_or_is_reported() {
-    let (mut rejected, mut reported, mut harmless) = (0, 0, 0);
+    let mut rejected = 0;
+    let mut reported = 0;
+    let mut harmless = 0;
     for seed in 0..4 {
         let (before, clean) = flushed_history(seed);
         let mut random = Random::new(seed.into());
@@ -241,7 +245,8 @@ fn flipped_bit_in_data_file_fails_startup_or_is_reported() {
             let length = before.sim.contents(&name).expect("exists").len();
             for attempt in 0..12 {
                 let mut history = before.fork(attempt);
-                let (byte, bit) = (random.below(length as u64) as usize, attempt as u8);
+                let byte = random.below(length as u64) as usize;
+                let bit = attempt as u8;
                 assert!(history.sim.flip_bit(&name, byte, bit));
                 let place = format!("seed {seed}: bit {bit} of byte {byte} of {name}");
                 match history.open_and_keep() {

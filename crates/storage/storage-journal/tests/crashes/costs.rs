@@ -93,7 +93,8 @@ fn group_costs_one_write_and_one_sync() {
 fn write_and_space_amplification_are_bounded() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1);
-    let (kept, length) = (200, 3_000);
+    let kept = 200;
+    let length = 3_000;
     let mut most = 0;
     suite::commit(&journal, durable([create(LOG, WriteMode::Durable)])).expect("space");
     suite::commit(&journal, durable([create(LogId(2), WriteMode::Durable)])).expect("space");
@@ -132,7 +133,10 @@ fn unsettled_reference_pins_only_its_own_record() {
     let journal = open(&sim, 1);
     suite::commit(&journal, durable([create(LOG, WriteMode::Durable)])).expect("space");
     suite::commit(&journal, durable([create(QUEUE, WriteMode::Durable)])).expect("space");
-    let (count, every, kept, length) = (2_000_u64, 40, 50, 3_000);
+    let count = 2_000_u64;
+    let every = 40;
+    let kept = 50;
+    let length = 3_000;
     let mut most = 0;
     for at in 0..count {
         let queues = if at.is_multiple_of(every) { &[QUEUE][..] } else { &[] };

@@ -78,7 +78,8 @@ fn is_named(damage: &[Damage], log: LogId, offset: Offset) -> bool {
 
 /// Checks that all batches are intact or named as lost, and returns the number of lost ones.
 fn check_losses(journal: &JournalEngine, all: &Batches, case: &str) -> usize {
-    let (left, damage) = (read_all(journal), journal.damage());
+    let left = read_all(journal);
+    let damage = journal.damage();
     assert!(left.iter().all(|(at, bytes)| all.get(at) == Some(bytes)), "{case}: wrong bytes");
     for at in all.keys().filter(|at| !left.contains_key(at)) {
         assert!(is_named(&damage, at.0, at.1), "{case}: {at:?} is not in {damage:#?}");
@@ -130,7 +131,8 @@ impl Harm {
 /// Returns each file that holds acknowledged data, with each kind of damage to it.
 fn cases(sim: &SimFs) -> Vec<(String, Harm)> {
     let chain = Chain::read(sim);
-    let (mut cases, mut kinds) = (Vec::new(), BTreeSet::new());
+    let mut cases = Vec::new();
+    let mut kinds = BTreeSet::new();
     for name in sim.list("").expect("alive") {
         let kind = name.rsplit('.').next().expect("a name").to_owned();
         let bytes = sim.contents(&name).expect("exists");
@@ -167,7 +169,8 @@ fn startup_quarantines_damage_to_every_kind_of_file() {
     let (intact, all) = populated();
     let mut lossy = 0;
     for (name, harm) in cases(&intact) {
-        let (sim, case) = (intact.fork(1), format!("{harm:?} in {name}"));
+        let sim = intact.fork(1);
+        let case = format!("{harm:?} in {name}");
         harm.apply(&sim, &name);
         let journal = open(&sim, OnDamage::Quarantine).unwrap_or_else(|e| panic!("{case}: {e}"));
         let lost = check_losses(&journal, &all, &case);
@@ -198,7 +201,8 @@ fn offline_repair_leaves_an_intact_directory() {
         |sim: &SimFs| storage_journal::repair(Arc::new(sim.clone()), options(sim, OnDamage::Fail));
     assert!(repair(&intact).expect("intact").is_none());
     for (name, harm) in cases(&intact).into_iter().step_by(3) {
-        let (sim, case) = (intact.fork(1), format!("{harm:?} in {name}"));
+        let sim = intact.fork(1);
+        let case = format!("{harm:?} in {name}");
         harm.apply(&sim, &name);
         let repaired = repair(&sim).unwrap_or_else(|error| panic!("{case}: {error}"));
         assert!(repaired.is_some_and(|journal| !journal.damage().is_empty()), "{case}");
@@ -242,7 +246,8 @@ fn repair_is_repeatable_after_crash_at_every_operation() {
         sim.die_after(step);
         drop(open(&sim, OnDamage::Quarantine));
         let has_finished = !sim.is_dead();
-        let (sim, case) = (sim.crash(CrashModel::Power), format!("crash at {step}"));
+        let sim = sim.crash(CrashModel::Power);
+        let case = format!("crash at {step}");
         let journal = open(&sim, OnDamage::Quarantine).unwrap_or_else(|e| panic!("{case}: {e}"));
         assert_eq!(check_losses(&journal, &all, &case), 2, "{case}");
         assert!(journal.bounds(LOGS[0]).expect("exists").end >= RECORDS.into(), "{case}");

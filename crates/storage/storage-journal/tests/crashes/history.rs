@@ -567,7 +567,8 @@ impl History {
                 let now = data_files(&self.sim);
                 let what = now.iter().zip(&before).find(|(one, other)| one != other);
                 let what = what.map(|(one, _)| one.0.clone());
-                let (now, before) = (names(&now), names(&before));
+                let now = names(&now);
+                let before = names(&before);
                 Err(format!(
                     "{place} was flipped: {error}, changed: {changed}: {what:?}: {before} -> {now}"
                 ))

@@ -289,7 +289,8 @@ fn reads_succeed_during_flushes_and_merges() {
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for reader in 1..=2 {
-            let (journal, ended) = (&journal, &ended);
+            let journal = &journal;
+            let ended = &ended;
             scope.spawn(move || {
                 let mut generator = suite::Generator::new(reader);
                 while !ended.load(Ordering::Relaxed) {

@@ -302,7 +302,8 @@ fn check_data_file(sim: &SimFs, kind: DataFileKind, logs: &Logs, seed: u64) {
     for (info, (log, batches)) in extents.iter().zip(logs) {
         let records: u64 = batches.iter().map(|batch| batch.last - batch.base + 1).sum();
         let bytes: u64 = batches.iter().map(|batch| batch.bytes.len() as u64).sum();
-        let (first, last) = (&batches[0], &batches[batches.len() - 1]);
+        let first = &batches[0];
+        let last = &batches[batches.len() - 1];
         assert_eq!((info.log, info.base, info.last), (*log, first.base, last.last));
         assert_eq!((info.records, info.bytes), (records, bytes));
         let appended = || batches.iter().map(|batch| batch.appended_ms);
@@ -370,7 +371,8 @@ fn long_log() -> Vec<Batch> {
 
 #[test]
 fn column_scan_finds_rare_subject_in_both_directions() {
-    let (sim, batches) = (SimFs::new(1), long_log());
+    let sim = SimFs::new(1);
+    let batches = long_log();
     let kind = DataFileKind::Dedicated { base: batches[0].base };
     let extents = write(&sim, ID, kind, &vec![(LogId(1), batches.clone())]);
     assert_eq!(verify(&sim, ID, kind), []);
@@ -387,7 +389,8 @@ fn column_scan_finds_rare_subject_in_both_directions() {
         );
     }
     assert!(rare.len() > 2, "{rare:?}");
-    let (mut ahead, mut back) = (Vec::new(), Vec::new());
+    let mut ahead = Vec::new();
+    let mut back = Vec::new();
     let mut from = 0;
     while let Some(found) = reader.next(from, &wanted).expect("valid") {
         ahead.push(found);
@@ -531,7 +534,8 @@ fn verify_detects_truncated_or_extended_data_file() {
 #[test]
 fn data_file_under_another_name_is_rejected() {
     let sim = SimFs::new(1);
-    let (kind, other) = (DataFileKind::Dedicated { base: 0 }, FileId(8));
+    let kind = DataFileKind::Dedicated { base: 0 };
+    let other = FileId(8);
     write(&sim, ID, kind, &vec![small().remove(1)]);
     write(&sim, other, kind, &vec![small().remove(1)]);
     for (to, from) in data_file::names(ID, kind).zip(data_file::names(other, kind)) {

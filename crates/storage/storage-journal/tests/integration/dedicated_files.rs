@@ -50,7 +50,8 @@ fn commit(journal: &JournalEngine, ops: Vec<Op>) {
 fn offsets(bytes: &[u8]) -> (u64, u64) {
     let number = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight"));
     let length = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four"));
-    let (mut at, mut end) = (0, number(0));
+    let mut at = 0;
+    let mut end = number(0);
     while at < bytes.len() {
         assert_eq!(number(at), end, "offsets are consecutive");
         assert_eq!(bytes[at + 16], 2, "the batch format is v2");

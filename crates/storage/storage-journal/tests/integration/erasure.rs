@@ -59,7 +59,8 @@ fn markers(bytes: &[u8]) -> Vec<u64> {
 
 /// Returns an append that has a marker in its value and, unless it is tiny, in its subject.
 fn record(log: LogId, number: u64, bytes: usize) -> Append {
-    let (mut tail, mut value) = (BytesMut::new(), marker(number).into_bytes());
+    let mut tail = BytesMut::new();
+    let mut value = marker(number).into_bytes();
     value.resize(bytes, b' ');
     batch::put_varint(&mut tail, -1);
     batch::put_varint(&mut tail, bytes.try_into().unwrap());
@@ -138,13 +139,15 @@ impl Node {
 #[test]
 fn disk_has_exactly_the_live_records_after_an_hour() {
     for seed in 0..12 {
-        let (mut node, mut random) = (Node::create(small()), Random::new(seed));
+        let mut node = Node::create(small());
+        let mut random = Random::new(seed);
         let [mut visible, mut queued, mut unread] = [(); 3].map(|()| BTreeSet::new());
         let cursor = |floor| {
             let state = Some(CursorState { floor, ..CursorState::default() });
             Op::Cursor { name: Bytes::from_static(b"c"), log: LOG, state }
         };
-        let (mut end, mut floor) = (0, 0);
+        let mut end = 0;
+        let mut floor = 0;
         node.commit([cursor(0)]);
         for round in 0..5 {
             for _ in 0..random.below(120) {

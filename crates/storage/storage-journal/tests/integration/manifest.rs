@@ -275,7 +275,8 @@ fn manifest_history_detects_missing_fsync() {
 
 /// Returns ten edits, enough to rotate the manifest twice, with the state after each.
 fn script() -> Vec<(Edit, ManifestState)> {
-    let (mut random, mut ids) = (Random::new(5), 0);
+    let mut random = Random::new(5);
+    let mut ids = 0;
     let mut content = ManifestState::new(DIR_ID);
     let mut script = Vec::new();
     for _ in 0..10 {
@@ -339,7 +340,8 @@ fn manifest_fault_either_rejects_edit_or_poisons() {
         (Fault::ShortWrite, false, false),
         (Fault::SyncFails, false, true),
     ] {
-        let (mut rejected, mut poisoned) = (0, 0);
+        let mut rejected = 0;
+        let mut poisoned = 0;
         for after in 0..60 {
             let sim = SimFs::new(after);
             let mut manifest = create(&sim);
@@ -479,7 +481,8 @@ fn manifest_detects_corrupt_last_edit_after_commit_marker() {
 
 #[test]
 fn manifest_treats_corrupt_last_edit_without_marker_as_torn() {
-    let (mut detected, mut dropped) = (0, 0);
+    let mut detected = 0;
+    let mut dropped = 0;
     for seed in 0..40 {
         let sim = SimFs::new(seed);
         let mut manifest = create(&sim);
@@ -573,7 +576,8 @@ fn manifest_dropped_tail_never_reappears() {
 #[test]
 fn manifest_detects_corrupt_edit_from_following_edit_without_markers() {
     let (sim, _, _, before) = two_edits();
-    let (name, current) = (file(&sim), sim.contents("CURRENT").expect("there"));
+    let name = file(&sim);
+    let current = sim.contents("CURRENT").expect("there");
     let mut bytes = sim.contents(&name).expect("there");
     let fresh = SimFs::new(1);
     drop(create(&fresh));
@@ -602,7 +606,8 @@ fn manifest_falls_back_to_older_marker_after_partial_write() {
             }
             manifest.apply(&Edit { boot: Some(boot), ..Edit::default() }).expect("applies");
         }
-        let (name, current) = (file(&sim), sim.contents("CURRENT").expect("there"));
+        let name = file(&sim);
+        let current = sim.contents("CURRENT").expect("there");
         let found = manifest::read(&sim).expect("valid").expect("there");
         assert_eq!(found.boot, 2);
         let mut bytes = sim.contents(&name).expect("there");
@@ -654,7 +659,8 @@ fn manifest_open_fails_when_file_is_missing_or_swapped() {
         let boot = manifest.content().boot + 1;
         manifest.apply(&Edit { boot: Some(boot), ..Edit::default() }).expect("applies");
     }
-    let (newer, newer_bytes) = (file(&sim), sim.contents(&file(&sim)).expect("there"));
+    let newer = file(&sim);
+    let newer_bytes = sim.contents(&file(&sim)).expect("there");
     let error = rejected(&[both[0], both[1], (&newer, &newer_bytes)]);
     assert!(matches!(error, OpenError::CurrentOld { current: 1, newer: 2 }), "{error}");
 }

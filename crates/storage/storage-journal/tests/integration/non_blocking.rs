@@ -52,7 +52,8 @@ fn first_base(journal: &JournalEngine, from: u64) -> Result<u64, ReadError> {
 fn non_blocking_query_reads_no_file_and_blocking_query_succeeds() {
     let sim = SimFs::new(1);
     let journal = filled(Arc::new(sim.clone()));
-    let (filter, before) = (Filter::literal(&subject()), sim.counts());
+    let filter = Filter::literal(&subject());
+    let before = sim.counts();
     let _scope = NonBlocking::enter();
     let errors = [
         journal.read(LOG, 0, ONE).err(),
@@ -103,7 +104,8 @@ fn adjacent_wal_frames_take_one_read_and_damage_loses_only_one_of_them() {
         tail.extend_from_slice(&[letter; 10_000]);
         batch::put_varint(&mut tail, 0);
         let record = StoredRecord { subject: subject(), timestamp_ms: 1, tail: tail.freeze() };
-        let (body, targets) = (Body::Record(record), Vec::new());
+        let body = Body::Record(record);
+        let targets = Vec::new();
         let append = Append { log: LOG, body, targets, dedup_id: None, rules: None };
         commit(Op::Append(append)).expect("space");
     }

@@ -44,7 +44,8 @@ fn plant(sim: &SimFs, id: FileId, bytes: &[u8]) {
 fn reseal(bytes: &mut [u8], blocks: &[usize]) {
     let seed = crc32c::crc32c(&bytes[..60]);
     bytes[60..64].copy_from_slice(&seed.to_le_bytes());
-    let (index, footer) = (blocks[blocks.len() - 1], bytes.len() - 64);
+    let index = blocks[blocks.len() - 1];
+    let footer = bytes.len() - 64;
     let mut at = index;
     for block in blocks.windows(2) {
         let crc = crc32c::crc32c_append(seed, &bytes[block[0] + 8..block[1]]).to_le_bytes();
@@ -316,7 +317,8 @@ fn state_table_survives_crash_after_dir_sync() {
 
 #[test]
 fn state_table_is_complete_or_rejected_after_crash_during_write() {
-    let (mut whole, mut rejected) = (0, 0);
+    let mut whole = 0;
+    let mut rejected = 0;
     for seed in 0..200 {
         let sim = SimFs::new(seed);
         sim.die_after(Random::new(seed.into()).below(5));

@@ -93,7 +93,8 @@ fn deleted_subjects_are_freed_although_other_records_of_their_batch_stay() {
 
 #[test]
 fn subjects_follow_random_deletes_and_trims() {
-    let (journal, mut random) = (open(&SimFs::new(1), 64 << 10), Generator::new(1));
+    let journal = open(&SimFs::new(1), 64 << 10);
+    let mut random = Generator::new(1);
     create(&journal, None);
     let mut records = BTreeMap::new();
     for round in 0..50 {

@@ -66,7 +66,9 @@ fn wal_stays_bounded_when_writer_outpaces_flush() {
     let journal = open(&sim, 16 << 20, 64 << 10);
     let (tx, answers) = mpsc::channel();
     let started = Instant::now();
-    let (mut taken, mut most, mut backlog) = (0, 0, 0);
+    let mut taken = 0;
+    let mut most = 0;
+    let mut backlog = 0;
     while taken < 2_000 {
         let sender = tx.clone();
         journal.submit(record(16 << 10), Box::new(move |result| drop(sender.send(result))));

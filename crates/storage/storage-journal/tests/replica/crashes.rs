@@ -25,8 +25,10 @@ struct Script {
 impl Script {
     /// Commits random writes, whose results and effects must match the reference model.
     fn new(seed: u64, length: usize) -> Self {
-        let (leader, mut script) = (Node::new(seed), Self::default());
-        let (mut generator, mut model) = (Generator::new(seed), Model::default());
+        let leader = Node::new(seed);
+        let mut script = Self::default();
+        let mut generator = Generator::new(seed);
+        let mut model = Model::default();
         wait(|done| leader.replica.save_metadata(Bytes::from("leader"), done)).expect("saves");
         let mut engine = leader.lead();
         script.digests.push(leader.digest().1);
@@ -135,7 +137,9 @@ impl<'a> Follower<'a> {
 
     /// Runs a step, and changes the model as if it had succeeded.
     fn run(&mut self, step: Step) -> Result<(), ReplicaError> {
-        let (replica, matched, script) = (&self.replica, self.matched(), self.script);
+        let replica = &self.replica;
+        let matched = self.matched();
+        let script = self.script;
         let applied = replica.state().applied.map_or(0, |id| id.index as usize + 1);
         match step {
             Step::Append(_) if self.has_stale() => self.run(Step::Truncate),
@@ -200,7 +204,8 @@ impl<'a> Follower<'a> {
                 let next = script.snapshots.iter().find(|(index, _)| *index >= self.committed);
                 let Some((index, chunks)) = next else { return Ok(()) };
                 self.log.entries.retain(|entry| *index < matched && entry.id.index > *index as u64);
-                (self.log.purged, self.committed) = (Some(script.entries[*index].id), index + 1);
+                self.log.purged = Some(script.entries[*index].id);
+                self.committed = index + 1;
                 install(replica, chunks)
             }
         }
@@ -282,7 +287,8 @@ impl<'a> Follower<'a> {
 #[test]
 fn follower_matches_the_leader_after_random_crashes() {
     let seeds = std::env::var("REPLICA_SEEDS").map_or(8, |seeds| seeds.parse().expect("a number"));
-    let (mut script, mut crashes) = (Script::default(), 0);
+    let mut script = Script::default();
+    let mut crashes = 0;
     for seed in 0..seeds {
         if seed % 4 == 0 {
             script = Script::new(seed, 200);
@@ -313,7 +319,8 @@ fn follower_matches_the_leader_after_a_crash_at_every_operation() {
     let steps = [Vote, AppendStale, Truncate, Append(3), Apply(1), Maintain, Purge, Append(40)];
     let steps = [&steps[..], &[Install, Apply(0), Maintain]].concat();
     for operations in 0.. {
-        let (disk, log) = (first.disk.fork(operations), first.log.clone());
+        let disk = first.disk.fork(operations);
+        let log = first.log.clone();
         let mut follower = Follower::new(&script, disk, operations + 2, log, first.committed);
         follower.disk.die_after(operations);
         let context = format!("operation {operations}");

@@ -98,7 +98,8 @@ fn damaged_records_fail_the_read_until_they_are_fetched() {
     let engine = node.lead();
     flip(&node, ".pack", 0, 9_000);
     let read_all = || -> Result<u64, ReadError> {
-        let (limits, mut next) = (ReadLimits { max_bytes: usize::MAX, include_pinned: false }, 0);
+        let limits = ReadLimits { max_bytes: usize::MAX, include_pinned: false };
+        let mut next = 0;
         while next < 100 {
             for batch in engine.read(LOG, next, limits)? {
                 assert_eq!(batch.base, next, "nothing is skipped");
@@ -149,7 +150,8 @@ fn damage_is_remembered_across_a_restart_and_is_not_sent_in_a_snapshot() {
 #[test]
 fn merge_that_has_failed_on_a_full_disk_does_not_delay_a_repair() {
     const TIER: usize = 8;
-    let (node, peer) = (Node::new(1), Node::new(2));
+    let node = Node::new(1);
+    let peer = Node::new(2);
     let engine = node.fill(0);
     while node.files(".pack").len() < TIER {
         node.commit(engine.as_ref(), record(3_000)).expect("appends");
@@ -242,8 +244,10 @@ fn purge_of_lost_records_ends_the_repair_although_a_queue_pins_them() {
 
 #[test]
 fn peer_that_lags_sends_only_the_records_that_it_has_applied() {
-    let ([node], lagging) = (replicas(), Node::new(5));
-    let (entries, expected) = (node.entries(), node.digest());
+    let [node] = replicas();
+    let lagging = Node::new(5);
+    let entries = node.entries();
+    let expected = node.digest();
     let (node, _) = lose_pack(node);
     node.maintain();
     let [requested] = &node.replica.missing_records()[..] else { panic!("one range") };

@@ -38,8 +38,8 @@ fn single_node_becomes_a_replica_with_its_data() {
             suite::commit(&engine, record(3_000)).expect("appends");
             engine.maintain();
         }
-        let (leader, follower) =
-            (Node::open(disk.crash(CrashModel::Kill), options()), Node::new(2));
+        let leader = Node::open(disk.crash(CrashModel::Kill), options());
+        let follower = Node::new(2);
         let state = leader.replica.state();
         assert!(state.has_data && state.last.is_none() && !follower.replica.state().has_data);
         let engine = leader.lead();

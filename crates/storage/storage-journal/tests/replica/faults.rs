@@ -65,7 +65,8 @@ fn full_replica_can_be_emptied_and_resumes() {
 
 #[test]
 fn append_waits_for_disk_space_and_is_overtaken_by_a_vote() {
-    let (leader, follower) = (Node::new(1), Node::new(2));
+    let leader = Node::new(1);
+    let follower = Node::new(2);
     let engine = leader.fill(20);
     follower.follow(&leader.entries());
     leader.commit(engine.as_ref(), record(1 << 20)).expect("appends");

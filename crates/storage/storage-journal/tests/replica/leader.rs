@@ -78,8 +78,10 @@ fn write_that_arrives_during_a_throttling_pause_is_committed_at_its_end() {
 fn threaded_replicas_agree_after_pipelined_writes_and_a_snapshot() {
     let open =
         |disk: SimFs| Arc::new(JournalReplica::open(Arc::new(disk), options()).expect("opens"));
-    let (disk, leader) = (SimFs::new(2), open(SimFs::new(1)));
-    let (follower, engine) = (open(disk.clone()), lead_alone(&leader));
+    let disk = SimFs::new(2);
+    let leader = open(SimFs::new(1));
+    let follower = open(disk.clone());
+    let engine = lead_alone(&leader);
     suite::commit(engine.as_ref(), create(WriteMode::Async)).expect("creates");
     let burst = || (0..80).map(|_| submit(engine.as_ref(), record(100_000))).collect::<Vec<_>>();
     let mut outcomes = burst();
@@ -119,7 +121,8 @@ fn close_records_the_commit_index_when_the_segment_is_full() {
 #[test]
 fn group_costs_one_write_and_one_sync() {
     let large = Options { segment_bytes: 8 << 20, ..options() };
-    let (leader, follower) = (Node::open(SimFs::new(1), large), Node::open(SimFs::new(2), large));
+    let leader = Node::open(SimFs::new(1), large);
+    let follower = Node::open(SimFs::new(2), large);
     let engine = leader.fill(1);
     follower.follow(&leader.entries());
     let before = leader.disk.counts();
@@ -131,7 +134,8 @@ fn group_costs_one_write_and_one_sync() {
     assert_eq!((cost.writes, cost.all_syncs(), cost.reads), (21, 20, 0));
     assert!(cost.bytes_written <= 21 * 4096 + (64 << 10), "{} bytes", cost.bytes_written);
 
-    let (entries, before) = (leader.entries(), follower.disk.counts());
+    let entries = leader.entries();
+    let before = follower.disk.counts();
     follower.append(&entries[3..]);
     follower.apply(22);
     let cost = follower.disk.counts() - before;
@@ -209,7 +213,8 @@ fn memory_log_is_replicated_and_survives_a_restart() {
         node.commit(engine.as_ref(), record(3_000)).expect("appends");
     }
     node.maintain();
-    let (digest, node) = (node.digest(), node.crash(CrashModel::Power));
+    let digest = node.digest();
+    let node = node.crash(CrashModel::Power);
     node.apply(61);
     assert_eq!(node.digest(), digest);
     let bounds = node.replica.reader().bounds(LOG).expect("exists");

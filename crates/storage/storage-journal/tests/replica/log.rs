@@ -10,7 +10,8 @@ use crate::node::{LOG, Node, entry, export, install, options, record, wait, writ
 
 #[test]
 fn recovery_applies_committed_entries_and_keeps_the_others_readable() {
-    let (leader, follower) = (Node::new(1), Node::new(2));
+    let leader = Node::new(1);
+    let follower = Node::new(2);
     leader.fill(5);
     let entries = leader.entries();
     follower.append(&entries);
@@ -24,7 +25,8 @@ fn recovery_applies_committed_entries_and_keeps_the_others_readable() {
 
 #[test]
 fn segments_with_unapplied_entries_are_not_flushed() {
-    let (leader, follower) = (Node::new(1), Node::new(2));
+    let leader = Node::new(1);
+    let follower = Node::new(2);
     leader.fill(100);
     leader.entries().chunks(1).for_each(|entry| follower.append(entry));
     follower.maintain();
@@ -53,7 +55,8 @@ fn flushed_segments_stay_readable_until_purged_and_are_not_replayed() {
     assert!((85..100).contains(&needed), "{needed}");
     node.purge(node.replica.purgeable(u64::MAX).expect("flushed"));
     assert!(node.files(".seg").len() <= 5, "{:?}", node.files(".seg"));
-    let (kept, node) = (node.entries(), node.crash(CrashModel::Power));
+    let kept = node.entries();
+    let node = node.crash(CrashModel::Power);
     assert!(entries.ends_with(&kept) && node.entries() == kept);
 }
 
@@ -100,10 +103,13 @@ fn committed_entry_cannot_be_truncated_or_overwritten() {
 
 #[test]
 fn snapshot_is_pinned_while_its_sender_flushes_merges_and_purges() {
-    let (leader, follower) = (Node::new(1), Node::new(2));
+    let leader = Node::new(1);
+    let follower = Node::new(2);
     let engine = leader.fill(100);
     leader.maintain();
-    let (digest, packs, before) = (leader.digest(), leader.files(".pack"), leader.disk.counts());
+    let digest = leader.digest();
+    let packs = leader.files(".pack");
+    let before = leader.disk.counts();
     let mut source = wait(|done| leader.replica.export(done)).expect("exports");
     assert_eq!(leader.disk.counts(), before, "the export is free until its first chunk");
     leader.commit(engine.as_ref(), write(Op::Trim { log: LOG, first: 100 })).expect("trims");
@@ -126,7 +132,8 @@ fn snapshot_is_pinned_while_its_sender_flushes_merges_and_purges() {
 
 #[test]
 fn snapshot_waits_for_disk_space_before_it_is_installed() {
-    let (leader, follower) = (Node::new(1), Node::new(2));
+    let leader = Node::new(1);
+    let follower = Node::new(2);
     leader.fill(40);
     let mut sink = follower.replica.import();
     for chunk in export(&leader.replica) {
@@ -143,10 +150,12 @@ fn snapshot_waits_for_disk_space_before_it_is_installed() {
 
 #[test]
 fn corrupt_or_incomplete_snapshot_is_refused_and_leaves_no_files() {
-    let (leader, follower) = (Node::new(1), Node::new(2));
+    let leader = Node::new(1);
+    let follower = Node::new(2);
     leader.fill(40);
     let chunks = export(&leader.replica);
-    let (mut flipped, mut swapped) = (chunks.clone(), chunks.clone());
+    let mut flipped = chunks.clone();
+    let mut swapped = chunks.clone();
     let mut bytes = chunks[2].to_vec();
     bytes[9_000] ^= 1;
     flipped[2] = bytes.into();

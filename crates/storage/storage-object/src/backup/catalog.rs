@@ -73,7 +73,8 @@ impl CatalogWriter {
         let stored = previous.iter().flatten().map(|part| (part.name.clone(), part.length));
         let mut uploads =
             repositories.each_ref().map(|it| Upload::new(it, stored.clone().collect()));
-        let (mut parts, mut omitted) = ([Vec::new(), Vec::new()], BTreeSet::new());
+        let mut parts = [Vec::new(), Vec::new()];
+        let mut omitted = BTreeSet::new();
         snapshot.encode::<BackupError>(
             |table, key, value| (self.redact)(table, key, value, &mut omitted),
             |content| {
@@ -86,11 +87,13 @@ impl CatalogWriter {
         let uploaded_bytes = uploads.into_iter().map(Upload::finish).sum::<Result<u64, _>>()?;
         if parts != previous {
             let Clocks { engine_ms, wall_ms } = snapshot.clocks;
-            let (shard, created_ms) = (self.shard, wall_ms.max(self.created_ms + 1));
+            let shard = self.shard;
+            let created_ms = wall_ms.max(self.created_ms + 1);
             self.created_ms = created_ms;
             let older = PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
             for (repository, parts) in repositories.iter().zip(parts.clone()) {
-                let (id, omitted) = (backup_id(created_ms), omitted.clone());
+                let id = backup_id(created_ms);
+                let omitted = omitted.clone();
                 let cluster = self.cluster.clone();
                 let entry = CatalogEntry { shard, cluster, engine_ms, wall_ms, omitted, parts };
                 repository.finish(&Manifest {
@@ -109,7 +112,8 @@ impl CatalogWriter {
                 PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
             }
         }
-        (self.directory, self.parts) = (directory(epoch.epoch), parts);
+        self.directory = directory(epoch.epoch);
+        self.parts = parts;
         Ok(())
     }
 

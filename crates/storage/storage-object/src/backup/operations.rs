@@ -144,7 +144,8 @@ impl Backups {
         let state = OperationState::Running;
         let status =
             OperationStatus { kind, backup, started_ms: now_ms, bytes: 0, lost_objects: 0, state };
-        let (backups, started) = (self.clone(), status.clone());
+        let backups = self.clone();
+        let started = status.clone();
         self.progress.store(0, Ordering::Relaxed);
         let thread = std::thread::Builder::new().name("backup".to_owned());
         thread.spawn(move || backups.run(request, started))?;
@@ -153,7 +154,8 @@ impl Backups {
     }
 
     fn run(&self, request: BackupRequest, mut status: OperationStatus) {
-        let (repository, progress) = (&self.repository, &self.progress);
+        let repository = &self.repository;
+        let progress = &self.progress;
         let OperationStatus { kind, backup, started_ms, .. } = &status.clone();
         let result = match request {
             BackupRequest::Create { source, kind, cluster_id } => {

@@ -66,7 +66,8 @@ impl Repository {
     }
 
     pub(super) fn in_directory(store: Arc<RemoteStore>, root: &str) -> Self {
-        let (manifests, data) = (format!("{root}/manifests"), format!("{root}/data"));
+        let manifests = format!("{root}/manifests");
+        let data = format!("{root}/data");
         Self { store, manifests, data, summaries: Mutex::default(), damaged: Mutex::default() }
     }
 
@@ -213,8 +214,8 @@ impl Repository {
             (_, _) if rows.is_empty() => Vec::new(),
             (_, _) => return Err(BackupError::Refused("the object tier is not configured".into())),
         };
-        let (lost_objects, uploaded_bytes) =
-            ((rows.len() - objects.len()) as u64, upload.finish()?);
+        let lost_objects = (rows.len() - objects.len()) as u64;
+        let uploaded_bytes = upload.finish()?;
         Ok(ShardCopy { shard: *shard, files, objects, uploaded_bytes, lost_objects })
     }
 
@@ -283,7 +284,8 @@ impl<'a> Upload<'a> {
 
     /// Starts the upload of a part that is named by its content.
     pub(super) fn part(&mut self, content: Bytes) -> Result<Part, ObjectError> {
-        let (length, sha256) = (content.len() as u64, manifest::sha256(&content));
+        let length = content.len() as u64;
+        let sha256 = manifest::sha256(&content);
         let part = Part { name: self.name(&sha256), length, sha256: Some(sha256) };
         self.put(&part, content).map(|()| part)
     }
@@ -308,7 +310,9 @@ impl<'a> Upload<'a> {
         for file in set.files().map_err(unreadable)? {
             // The checksums of the parts would only preserve the damage.
             set.verify(&file).map_err(unreadable)?;
-            let (reader, mut parts, mut position) = (set.open(&file)?, Vec::new(), 0);
+            let reader = set.open(&file)?;
+            let mut parts = Vec::new();
+            let mut position = 0;
             while position < file.length {
                 let content = reader.read(position, PART_BYTES)?;
                 if content.is_empty() {
@@ -331,7 +335,8 @@ impl<'a> Upload<'a> {
         rows: &[ObjectRow],
         report: &ReportProgress<'_>,
     ) -> Result<Vec<ObjectEntry>, BackupError> {
-        let (mut objects, mut unknown_keys) = (Vec::new(), UnknownKeys::default());
+        let mut objects = Vec::new();
+        let mut unknown_keys = UnknownKeys::default();
         for ObjectRow { id, link, length, .. } in rows {
             let (place, pack) = epoch.locate(*id, *link);
             let name = self.name(&format!("{:032x}-{pack:016x}", place.namespace));

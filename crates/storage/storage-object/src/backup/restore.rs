@@ -142,7 +142,8 @@ impl StoredShard<'_> {
         target: &RestoreTarget<'_>,
     ) -> Result<(JournalEngine, Vec<ObjectError>), BackupError> {
         self.write_files(&*target.vfs, |_| true)?;
-        let (journal, mut lost) = (target.open()?, Vec::new());
+        let journal = target.open()?;
+        let mut lost = Vec::new();
         if let Some((store, old)) = target.tier.zip(TierEpoch::of(&journal)?) {
             let copies: HashMap<_, _> = self.objects.iter().map(|it| (it.id, &it.part)).collect();
             let rows = ObjectRow::all(&journal)?.into_iter().filter(|it| it.delete_at_ms.is_none());
@@ -176,7 +177,8 @@ impl StoredShard<'_> {
             if entry.name.contains('/') {
                 return Err(refused(format!("invalid file name {:?}", entry.name)));
             }
-            let (file, mut position) = (vfs.create(&entry.name)?, 0);
+            let file = vfs.create(&entry.name)?;
+            let mut position = 0;
             if !is_needed(&entry.name) {
                 continue;
             }

@@ -36,7 +36,8 @@ impl Damage {
             return format!("{file}: {reason}");
         };
         let owner = owner.map_or_else(|| format!("log {}", log.0), str::to_owned);
-        let (first, last) = (offsets.start, offsets.end.saturating_sub(1));
+        let first = offsets.start;
+        let last = offsets.end.saturating_sub(1);
         let verb = if *is_certain { "are" } else { "may be" };
         format!("offsets {first} to {last} of {owner} {verb} lost ({file}: {reason})")
     }

@@ -341,7 +341,8 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
 ///
 /// The batch is copied only if the field is wrong.
 pub fn with_max_timestamp(bytes: Bytes, max_timestamp_ms: i64) -> Bytes {
-    let (field, wanted) = (MAX_TIMESTAMP_AT..MAX_TIMESTAMP_AT + 8, max_timestamp_ms.to_be_bytes());
+    let field = MAX_TIMESTAMP_AT..MAX_TIMESTAMP_AT + 8;
+    let wanted = max_timestamp_ms.to_be_bytes();
     if bytes.get(field.clone()).is_none_or(|declared| declared == wanted) {
         return bytes;
     }

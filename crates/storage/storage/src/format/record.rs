@@ -440,12 +440,16 @@ mod death {
         }
         let reason = DeadLetterReason::from_byte(rest.get_u8())?;
         let flags = rest.get_u8();
-        let (count, time_ms, ttl) = (rest.get_u64_le(), rest.get_i64_le(), rest.get_u64_le());
+        let count = rest.get_u64_le();
+        let time_ms = rest.get_i64_le();
+        let ttl = rest.get_u64_le();
         let mut field = || {
             let length = if rest.len() < 4 { return None } else { rest.get_u32_le() as usize };
             (length <= rest.len()).then(|| rest.split_to(length))
         };
-        let (queue, exchange, name) = (field()?, field()?, field()?);
+        let queue = field()?;
+        let exchange = field()?;
+        let name = field()?;
         let address = if flags & TO_QUEUE != 0 {
             Address::Queue(name)
         } else {

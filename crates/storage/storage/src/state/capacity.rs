@@ -286,7 +286,8 @@ impl<P: Location> Planner<'_, P> {
             let mut appended: Vec<_> = self.appended(id).collect();
             appended.sort_unstable();
             for (base, last) in appended {
-                let (base, end) = (base.max(rest.start), (last + 1).min(rest.end));
+                let base = base.max(rest.start);
+                let end = (last + 1).min(rest.end);
                 let here = end.saturating_sub(base);
                 if here >= excess {
                     return base + excess;

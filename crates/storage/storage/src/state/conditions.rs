@@ -137,7 +137,8 @@ impl<P: Location> Planner<'_, P> {
         }
         let is_counted = self.subject_limit(log).is_some_and(|(_, from)| from <= first);
         // `deleted` is the highest deleted offset below which a visible record might exist.
-        let (mut last, mut deleted) = (None, None);
+        let mut last = None;
+        let mut deleted = None;
         let mut visit = |subject: &Subject, end: Option<Offset>| match end {
             Some(offset) if is_visible(&offset) => last = last.max(end),
             Some(offset) if offset < first => {}

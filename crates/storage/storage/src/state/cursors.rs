@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn packed_cursors_agree_with_btree_map() {
         let mut random = Generator::new(5);
-        let (mut cursors, mut expected) = (Cursors::default(), BTreeMap::new());
+        let mut cursors = Cursors::default();
+        let mut expected = BTreeMap::new();
         for step in 0..5_000 {
             let length = random.below(5);
             let bytes = (0..length).map(|_| random.below(3).to_le_bytes()[0]);

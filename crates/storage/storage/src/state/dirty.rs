@@ -44,7 +44,8 @@ impl KeyList {
         let mut all = Bytes::from(self.bytes);
         (0..self.len).map(move |_| {
             let mut rest = &all[..];
-            let (number, length) = (take_varint(&mut rest), take_varint(&mut rest));
+            let number = take_varint(&mut rest);
+            let length = take_varint(&mut rest);
             let start = all.len() - rest.len();
             let length = usize::try_from(length).expect("the key was in memory");
             (number, all.split_to(start + length).split_off(start))

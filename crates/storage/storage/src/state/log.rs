@@ -583,7 +583,8 @@ impl<P: Location> Log<P> {
             self.extra_mut().deleted.add(range.start..=range.end - 1);
         }
         for span in spans {
-            let (base, last) = (span.base.max(range.start), span.last.min(range.end - 1));
+            let base = span.base.max(range.start);
+            let last = span.last.min(range.end - 1);
             let new = self.extra_mut().deleted.add(base..=last);
             self.visible = self.visible.saturating_sub(new);
             if !self.any_visible(span.base, span.last)
@@ -778,9 +779,11 @@ impl<P: Location> Log<P> {
     }
 
     pub(super) fn bounds(&self) -> Bounds {
-        let (first, next) = (self.first_visible(0), self.row.next);
+        let first = self.first_visible(0);
+        let next = self.row.next;
         let end = self.stable_limit().map_or(next, |limit| limit.max(first).min(next));
-        let (mut last_deleted, mut records) = (self.extra().deleted.last(), self.visible);
+        let mut last_deleted = self.extra().deleted.last();
+        let mut records = self.visible;
         if let Some(transactions) = &self.extra().transactions {
             last_deleted = last_deleted.max(transactions.excluded.last());
             // A lease gap is the only large part of the unstable range that has no records.
@@ -841,7 +844,8 @@ impl<P: Location> Log<P> {
     pub(super) fn add_extent(&mut self, extent: Extent) {
         let batches = self.index.from(extent.base).take_while(|batch| batch.base <= extent.last);
         let removed: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
-        let (mut bytes, mut visible) = (0, 0);
+        let mut bytes = 0;
+        let mut visible = 0;
         for (base, last) in removed {
             let shown = self
                 .index

@@ -91,7 +91,8 @@ impl<P: Location> LogTable<P> {
             }
             None => self.chunks.push(log),
         };
-        let (chunks, hasher) = (&self.chunks, &self.hasher);
+        let chunks = &self.chunks;
+        let hasher = &self.hasher;
         self.slots.insert_unique(hash, slot, |slot| {
             chunks.get(*slot).map_or(0, |log| hasher.hash_one(log.row.log))
         });

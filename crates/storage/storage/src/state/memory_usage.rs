@@ -132,7 +132,8 @@ impl<P: Location> State<P> {
             return IndexMemory { volatile, ..memory.unwrap_or_default() };
         }
         let memory = self.usage.first.memory();
-        let (rows, other) = (memory.rows - self.saved_bytes(), memory.other + self.shared_bytes());
+        let rows = memory.rows - self.saved_bytes();
+        let other = memory.other + self.shared_bytes();
         IndexMemory { rows, other, volatile, ..memory }
     }
 

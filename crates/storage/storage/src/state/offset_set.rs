@@ -50,7 +50,8 @@ impl OffsetSet {
             return from;
         }
         // All offsets in `from..low` are in the set, and not all of those up to `high` are.
-        let (mut low, mut high) = (from + 1, self.last().map_or(from, |last| last + 1));
+        let mut low = from + 1;
+        let mut high = self.last().map_or(from, |last| last + 1);
         while low < high {
             let middle = low.midpoint(high);
             if self.count(from, middle) == middle + 1 - from {

@@ -136,7 +136,8 @@ pub(super) struct PendingLog {
 impl PendingLog {
     fn new(row: LogRow, limits: Option<Box<RetentionState>>) -> Self {
         let windows = HashMap::new();
-        let (transactions, changes) = (HashMap::new(), Changes::default());
+        let transactions = HashMap::new();
+        let changes = Changes::default();
         let batches = Vec::new();
         Self {
             row,
@@ -544,7 +545,8 @@ impl<'a, P: Location> Planner<'a, P> {
     }
 
     pub(super) fn pending_log_mut(&mut self, log: LogId) -> &mut PendingLog {
-        let (state, before) = (self.state, self.before);
+        let state = self.state;
+        let before = self.before;
         let steps = &mut self.plan.steps;
         self.pending.logs.entry(log).or_insert_with(|| {
             if let Some(pending) = before.and_then(|before| before.logs.get(&log)) {
@@ -646,7 +648,9 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Plans an append, and the expiry of the records that it supersedes.
     fn append_with_rules(&mut self, append: Append, durable: bool) -> Appended {
         let Some(rules) = append.rules.as_deref() else { return self.append(append, durable) };
-        let (log, supersedes, compress) = (append.log, rules.supersedes, rules.compress);
+        let log = append.log;
+        let supersedes = rules.supersedes;
+        let compress = rules.compress;
         let unwanted = rules.unwanted.clone();
         let subject = match &append.body {
             Body::Record(StoredRecord { subject, .. }) | Body::Batch { subject, .. } => {
@@ -654,7 +658,8 @@ impl<'a, P: Location> Planner<'a, P> {
             }
             Body::Records(_) => None,
         };
-        let (mut previous, mut has_uncounted) = (None, false);
+        let mut previous = None;
+        let mut has_uncounted = false;
         if let Some(subject) = &subject {
             self.index_planned_subjects(log);
             has_uncounted = supersedes.is_some() && self.has_uncounted(log, subject);
@@ -733,9 +738,11 @@ impl<'a, P: Location> Planner<'a, P> {
                 Appended { base, last: base, queue_offsets, ..Appended::default() }
             }
             Body::Records(records) if targets.is_empty() && volatile => {
-                let (base, count) = (row.next, records.len() as u64);
+                let base = row.next;
+                let count = records.len() as u64;
                 for record in records {
-                    let (body, targets) = (Body::Record(record), Vec::new());
+                    let body = Body::Record(record);
+                    let targets = Vec::new();
                     self.append(
                         Append { log, body, targets, dedup_id: None, rules: None },
                         durable,
@@ -854,7 +861,8 @@ impl<'a, P: Location> Planner<'a, P> {
     ) -> Vec<Option<Offset>> {
         let mut queue_offsets = Vec::with_capacity(targets.len());
         for run in targets.chunk_by(|one, next| one.queue == next.queue) {
-            let (queue, count) = (run[0].queue, run.len() as u64);
+            let queue = run[0].queue;
+            let count = run.len() as u64;
             let first = self.row(queue).map(|_| self.assign(queue, count, durable));
             queue_offsets.extend((0..count).map(|nth| Some(first? + nth)));
         }

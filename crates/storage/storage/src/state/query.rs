@@ -715,7 +715,8 @@ impl Page {
     ) -> Result<(), FetchError> {
         self.batches.reserve(batches.len());
         let hides_any = hidden.deleted().next(0).or(hidden.excluded.next(0)).is_some();
-        let (from, mut batches) = (*at, batches.into_iter());
+        let from = *at;
+        let mut batches = batches.into_iter();
         let part = self.part_from(from);
         while let Some(found) = batches.find(|found| found.last >= from) {
             let bytes = match source.fetch_ahead(log, &found, batches.as_slice()) {
@@ -792,7 +793,9 @@ impl<P: Location> State<P> {
             return Ok(LogPart::Extent(extent, hidden));
         }
         let mut found: Vec<LocatedBatch<P>> = Vec::new();
-        let (mut bytes, mut last_column, part) = (0, None, page.part_from(at));
+        let mut bytes = 0;
+        let mut last_column = None;
+        let part = page.part_from(at);
         for batch in log.index.from(at).take_while(|batch| !hidden.is_unstable(batch.base)) {
             if !include_pinned && batch.hidden {
                 continue;

@@ -111,7 +111,8 @@ impl Block {
             self.slots.splice(..0, std::iter::repeat_n(VACANT, self.start - index));
             self.start = index;
         }
-        let (at, [low, high]) = (index - self.start, distance.to_le_bytes());
+        let at = index - self.start;
+        let [low, high] = distance.to_le_bytes();
         self.slots.resize(self.slots.len().max(at + 1), VACANT);
         self.slots[at] = [source, low, high];
         self.set_delivered(index, (reference.deliveries, reference.expires_ms));
@@ -326,13 +327,15 @@ mod tests {
     #[test]
     fn references_agree_with_btree_map() {
         let mut random = Generator::new(1);
-        let (mut refs, mut expected) = (References::default(), BTreeMap::new());
+        let mut refs = References::default();
+        let mut expected = BTreeMap::new();
         for _ in 0..20_000 {
             let at = 200 + random.below(400);
             let state @ (deliveries, expires_ms) =
                 [(0, 0), (1, 0), (2, 0), (1, 9)][index_in_block(random.below(4))];
             if random.below(2) == 0 {
-                let (log, offset) = (LogId(random.below(300)), random.below(3) * 65_535);
+                let log = LogId(random.below(300));
+                let offset = random.below(3) * 65_535;
                 let new = StoredRef { log, offset, priority: 1, deliveries, expires_ms };
                 assert_eq!(refs.insert(at, &new), !expected.contains_key(&at));
                 expected.entry(at).or_insert(new);
@@ -351,9 +354,11 @@ mod tests {
 
     #[test]
     fn waiting_reference_takes_less_than_five_bytes() {
-        let (mut refs, mut counts) = (References::default(), ReferenceCounts::default());
+        let mut refs = References::default();
+        let mut counts = ReferenceCounts::default();
         for at in 0..25_600 {
-            let (log, offset) = (LogId(1), at);
+            let log = LogId(1);
+            let offset = at;
             refs.insert(at, &StoredRef { log, offset, priority: 0, deliveries: 0, expires_ms: 0 });
             counts.add(offset);
         }
@@ -363,7 +368,8 @@ mod tests {
     #[test]
     fn reference_counts_agree_with_a_list() {
         let mut random = Generator::new(2);
-        let (mut counts, mut expected) = (ReferenceCounts::default(), Vec::new());
+        let mut counts = ReferenceCounts::default();
+        let mut expected = Vec::new();
         for step in 0..3_000 {
             let offset = 7 * random.below(90);
             if random.below(3_000) > step {
@@ -374,7 +380,8 @@ mod tests {
                 let existed = found.map(|at| expected.swap_remove(at)).is_some();
                 assert_eq!(counts.remove(offset), existed && !expected.contains(&offset));
             }
-            let (base, last) = (offset, offset + random.below(300));
+            let base = offset;
+            let last = offset + random.below(300);
             let within = (base..=last).filter(|at| at % 7 == 0 && expected.contains(at));
             assert_eq!(counts.count(base, last), within.clone().count() as u64);
             assert!(counts.offsets(base, last).eq(within));

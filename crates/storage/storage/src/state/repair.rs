@@ -37,7 +37,8 @@ impl<P: Location> State<P> {
     /// Only the next checkpoint makes this durable.
     pub fn note_repair_loss(&mut self, id: LogId, offsets: Range<Offset>) {
         if self.existing(id).is_some() {
-            let (table, key) = (repair_losses::TABLE, id.0.to_be_bytes());
+            let table = repair_losses::TABLE;
+            let key = id.0.to_be_bytes();
             let row = repair_losses::add(&self.get(table, &key).unwrap_or_default(), offsets);
             self.apply_row(table, &key, Some(&row));
         }
@@ -48,7 +49,8 @@ impl<P: Location> State<P> {
     /// checkpoint makes this durable.
     pub fn note_unknown_gap(&mut self, id: LogId, skipped: Range<Offset>) {
         if self.existing(id).is_some() {
-            let (table, key) = (unknown_gaps::TABLE, id.0.to_be_bytes());
+            let table = unknown_gaps::TABLE;
+            let key = id.0.to_be_bytes();
             let mut row = GapRow::decode(self.get(table, &key));
             row.mark += self.gap_step(&key);
             row.skip(skipped);
@@ -67,7 +69,8 @@ impl<P: Location> State<P> {
     pub(super) fn note_skipped_lease(&mut self, id: LogId, skipped: Range<Offset>) {
         let Some(mode) = self.row(id).map(|row| row.mode) else { return };
         self.interrupted_logs.push((id, skipped.end));
-        let (table, key) = (unknown_gaps::TABLE, id.0.to_be_bytes());
+        let table = unknown_gaps::TABLE;
+        let key = id.0.to_be_bytes();
         let mut row = GapRow::decode(self.get(table, &key));
         if ranges::contains(&row.skipped, skipped.end - 1) {
             return;
@@ -89,7 +92,9 @@ impl<P: Location> State<P> {
 
     /// See [`Engine::power_loss_ops`](crate::Engine::power_loss_ops).
     pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
-        let (table, mut ops, mut logs) = (unknown_gaps::TABLE, Vec::new(), 0);
+        let table = unknown_gaps::TABLE;
+        let mut ops = Vec::new();
+        let mut logs = 0;
         let last_boot_id = self.get(table, &BOOT_KEY);
         // The page cache outlives the process, so a crash of that alone loses nothing.
         let has_rebooted = boot_id.is_none() || boot_id != last_boot_id;
@@ -124,7 +129,8 @@ impl<P: Location> State<P> {
     /// Returns the write with which all replicas give up lost records. No operation takes a record
     /// from its queues, so the write also notes the loss, for [`Self::needs_repair`].
     pub fn give_up_ops(&self, log: LogId, ranges: Vec<Range<Offset>>) -> Vec<Op> {
-        let (table, key) = (repair_losses::TABLE, log.0.to_be_bytes());
+        let table = repair_losses::TABLE;
+        let key = log.0.to_be_bytes();
         let row = self.get(table, &key).unwrap_or_default();
         let value = ranges.iter().cloned().fold(row, |row, lost| repair_losses::add(&row, lost));
         let mut ops = vec![Op::UseReserve, Op::Put { table, key: key.to_vec().into(), value }];
@@ -164,7 +170,9 @@ impl<P: Location> State<P> {
     /// Marks every row as changed, so that the next checkpoint needs no earlier one.
     pub fn mark_all_dirty(&mut self) {
         for log in self.logs.iter() {
-            let (id, extra, dirty) = (log.row.log, log.extra(), &mut self.dirty);
+            let id = log.row.log;
+            let extra = log.extra();
+            let dirty = &mut self.dirty;
             dirty.add(RowKey::Log(id));
             let subjects = log.subjects.all();
             dirty.extend(subjects.map(|slot| RowKey::Subject(id, slot.subject())));

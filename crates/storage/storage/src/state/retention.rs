@@ -98,10 +98,12 @@ impl<P: Location> Planner<'_, P> {
         runs: impl Iterator<Item = (SizeRun, &'s Subject)> + Clone,
     ) {
         let pending = self.pending_log_mut(log);
-        let (changes, limits) = (&mut pending.changes, &pending.limits);
+        let changes = &mut pending.changes;
+        let limits = &pending.limits;
         let keeps_sizes = limits.as_ref().is_some_and(|limits| limits.policy.max_bytes.is_some());
         let max_per_subject = limits.as_ref().and_then(|limits| limits.policy.max_per_subject);
-        let (mut records, mut bytes) = (0, 0);
+        let mut records = 0;
+        let mut bytes = 0;
         for (run, _) in runs.clone() {
             records += run.count;
             bytes += run.bytes;

@@ -284,8 +284,10 @@ mod tests {
 
     #[test]
     fn index_and_its_changed_pages_agree_with_a_map() {
-        let (mut index, mut random) = (SizeIndex::default(), Generator::new(1));
-        let (mut expected, mut rows) = (BTreeMap::new(), BTreeMap::new());
+        let mut index = SizeIndex::default();
+        let mut random = Generator::new(1);
+        let mut expected = BTreeMap::new();
+        let mut rows = BTreeMap::new();
         for end in (20..8_000).step_by(20) {
             let new: Vec<_> = (end - 20..end).map(|at| record(at, 63 + random.below(3))).collect();
             expected.extend(new.iter().map(|run| (run.base, run.bytes)));
@@ -294,7 +296,8 @@ mod tests {
                 let start = random.below(end);
                 start..start + random.below(15) * random.below(15)
             };
-            let (removed, read) = (any_range(), any_range());
+            let removed = any_range();
+            let read = any_range();
             index.remove(&removed, false);
             expected.retain(|offset, _| !removed.contains(offset));
             let found: u64 = index.within(read.clone()).map(|run| run.bytes).sum();
@@ -324,7 +327,8 @@ mod tests {
 
     #[test]
     fn large_index_stops_growing_and_keeps_its_total() {
-        let (mut state, log) = (State::<Bytes>::new(), LogId(1));
+        let mut state = State::<Bytes>::new();
+        let log = LogId(1);
         let policy = RetentionPolicy { max_bytes: Some(10 << 30), ..RetentionPolicy::default() };
         state.apply(&Mutation::Log(LogRow::none(log)));
         state.apply(&Mutation::SetRetention { log, policy });

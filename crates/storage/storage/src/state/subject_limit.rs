@@ -171,7 +171,8 @@ impl<P: Location> Planner<'_, P> {
         let limit = self.subject_limit(log).filter(|(_, from)| *from == older.range.end);
         let Some(((limit, _), stored)) = limit.zip(self.state.existing(log)) else { return };
         self.delete_expired(log);
-        let (hidden, mut removed) = (stored.hidden(false), self.deleted(log));
+        let hidden = stored.hidden(false);
+        let mut removed = self.deleted(log);
         ranges::add(&mut removed, 0..self.offset_bounds(log).0);
         let mut excess = Vec::new();
         for (subject, offsets) in &mut older.subjects {

@@ -34,7 +34,8 @@ impl<P: Location> Log<P> {
         &'a self,
         slot: &Slot<'a>,
     ) -> Option<impl DoubleEndedIterator<Item = Offset> + use<'a, P>> {
-        let (first, extra) = (slot.first.max(self.row.first), self.extra());
+        let first = slot.first.max(self.row.first);
+        let extra = self.extra();
         let is_counted = extra.policy.max_per_subject.is_some() && first >= extra.counted_from;
         let is_alone = |last| last <= first || extra.deleted.contains_all(first..last);
         if !is_counted && !slot.last.is_none_or(is_alone) {
@@ -59,8 +60,8 @@ impl<P: Location> Log<P> {
     /// can reach. Otherwise one remaining record would keep all subjects of its batch in memory.
     pub(super) fn release_deleted_subjects(&mut self, range: &Range<Offset>) {
         let flushed = self.index.last_extent().map_or(0, |extent| extent.last + 1);
-        let (start, end) =
-            (range.start.max(flushed), range.end.min(self.floor().unwrap_or(u64::MAX)));
+        let start = range.start.max(flushed);
+        let end = range.end.min(self.floor().unwrap_or(u64::MAX));
         if self.extra().deleted.next(start).is_none_or(|next| next >= end) {
             return;
         }

@@ -106,7 +106,9 @@ impl Repr {
             Self::Single { dirty, unresolved, wal_records, first, end, name } => {
                 let slot = map.insert(name.as_bytes());
                 map.change(slot, |entry| {
-                    (entry.first, entry.end, entry.wal_records) = (first, end, wal_records);
+                    entry.first = first;
+                    entry.end = end;
+                    entry.wal_records = wal_records;
                     entry.set_dirty(dirty)
                 });
                 map.index_last_offsets();
@@ -263,11 +265,15 @@ impl SubjectTable {
         if let Repr::Single { first, end, .. } = &mut self.0
             && newest.is_empty()
         {
-            (*first, *end) = (ends.0, ends.1.saturating_add(1));
+            *first = ends.0;
+            *end = ends.1.saturating_add(1);
             return;
         }
         let map = self.map_mut();
-        map.change(slot, |entry| (entry.first, entry.end) = (ends.0, ends.1.saturating_add(1)));
+        map.change(slot, |entry| {
+            entry.first = ends.0;
+            entry.end = ends.1.saturating_add(1);
+        });
         map.histories.load(slot, None, newest);
     }
 
@@ -337,7 +343,8 @@ impl SubjectTable {
         match &mut self.0 {
             Repr::Empty => false,
             Repr::Single { dirty, unresolved, end, .. } => {
-                (*end, *unresolved) = (last.map_or(0, |last| last.saturating_add(1)), false);
+                *end = last.map_or(0, |last| last.saturating_add(1));
+                *unresolved = false;
                 !std::mem::replace(dirty, true)
             }
             Repr::Map(map) => map.set_last(slot, last),
@@ -526,7 +533,8 @@ mod tests {
 
     #[test]
     fn single_subject_state_survives_conversion_to_map() {
-        let (mut table, hidden) = (SubjectTable::default(), DeletedOffsets::default());
+        let mut table = SubjectTable::default();
+        let hidden = DeletedOffsets::default();
         table.intern(&Subjects::One(subject("a")), 2);
         assert!(table.add_record(0, 5, 0, &hidden), "the slot becomes dirty");
         assert!(!table.add_record(0, 6, 0, &hidden));
@@ -547,7 +555,8 @@ mod tests {
 
     #[test]
     fn per_subject_history_converts_table_to_map() {
-        let (mut table, hidden) = (SubjectTable::default(), DeletedOffsets::default());
+        let mut table = SubjectTable::default();
+        let hidden = DeletedOffsets::default();
         table.intern(&Subjects::One(subject("a")), 3);
         for offset in 0..3 {
             table.add_record(0, offset, 2, &hidden);

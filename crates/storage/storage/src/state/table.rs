@@ -78,7 +78,8 @@ impl TableRows {
 
     /// Sets a row to a copy of `value`.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], is_dirty: bool) -> Option<OldRow> {
-        let (flags, is_large) = (if is_dirty { DIRTY } else { 0 }, value.len() > INLINE_BYTES_MAX);
+        let flags = if is_dirty { DIRTY } else { 0 };
+        let is_large = value.len() > INLINE_BYTES_MAX;
         let packed = if is_large { vec![flags | LARGE] } else { [&[flags], value].concat() };
         let old = self.rows.insert(key, &packed).and_then(|old| self.release(key, &old));
         if is_large {

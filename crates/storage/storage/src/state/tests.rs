@@ -8,7 +8,8 @@ fn two_logs() -> (State<Bytes>, Extent) {
     for log in [LogId(1), LogId(2)] {
         state.apply(&Mutation::Log(LogRow { next: 10, ..LogRow::none(log) }));
     }
-    let (file, section) = (7, (4096, 77));
+    let file = 7;
+    let section = (4096, 77);
     let extent =
         Extent { base: 0, last: 4, file, section, bytes: 9, max_timestamp_ms: 1, appended_ms: 1 };
     (state, extent)
@@ -49,7 +50,8 @@ fn deleted_set_is_trimmed_with_the_log_start() {
 fn skipped_lease_is_noted_once_and_is_a_gap_only_in_memory() {
     for mode in [WriteMode::Durable, WriteMode::Async, WriteMode::Memory] {
         let row = LogRow { mode, next: 3, lease: 50, ..LogRow::none(LogId(1)) };
-        let (table, key) = (unknown_gaps::TABLE, row.log.0.to_be_bytes());
+        let table = unknown_gaps::TABLE;
+        let key = row.log.0.to_be_bytes();
         let mut stored = None;
         // A log without a later write skips the same lease at the next start.
         for _ in 0..2 {

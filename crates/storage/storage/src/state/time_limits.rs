@@ -70,10 +70,12 @@ impl<P: Location> Log<P> {
         if end <= base {
             return 0;
         }
-        let (deleted, unpinned) = (&self.extra().deleted, &self.extra().unpinned);
+        let deleted = &self.extra().deleted;
+        let unpinned = &self.extra().unpinned;
         let first = if self.row.dropped { end } else { self.row.first.clamp(base, end) };
         let floor = self.floor().map_or(end, |floor| floor.clamp(base, end));
-        let (low, high) = (first.min(floor), first.max(floor));
+        let low = first.min(floor);
+        let high = first.max(floor);
         let between = if first < floor { deleted } else { unpinned };
         let above = std::iter::successors(unpinned.next(high), |at| unpinned.next(at + 1));
         let unread = (low - base)
@@ -108,8 +110,8 @@ impl<P: Location> State<P> {
     /// Requests an erasure if `from..to` has a dead offset.
     pub(super) fn note_dead(&mut self, id: LogId, from: Offset, to: Offset) {
         let Some(log) = self.logs.get(id) else { return };
-        let (erasures, limit_ms) =
-            (&mut self.timed_work.erasures, log.extra().policy.erase_within_ms);
+        let erasures = &mut self.timed_work.erasures;
+        let limit_ms = log.extra().policy.erase_within_ms;
         if log.row.mode != WriteMode::Memory
             && !erasures.contains(TimeLimit::of(limit_ms))
             && log.dead_in(from, to.min(log.row.next)) > 0

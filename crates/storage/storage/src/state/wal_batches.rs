@@ -31,7 +31,8 @@ impl<P> WalBatch<P> {
         column: Column,
         location: P,
     ) -> Self {
-        let ((base, last), (max_timestamp_ms, appended_ms)) = (span, times);
+        let (base, last) = span;
+        let (max_timestamp_ms, appended_ms) = times;
         let location = Some(location);
         Self { base, last, max_timestamp_ms, appended_ms, column, location, hidden: false }
     }
@@ -121,7 +122,8 @@ impl<P> WalBatches<P> {
             self.batches.retain(|batch| batch.location.is_some());
             self.gaps = 0;
         }
-        let (length, capacity) = (self.batches.len(), self.batches.capacity());
+        let length = self.batches.len();
+        let capacity = self.batches.capacity();
         if length == 0 {
             self.batches = VecDeque::new();
         } else if capacity > 64 && length < capacity / 4 {

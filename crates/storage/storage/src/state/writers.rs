@@ -54,7 +54,8 @@ pub(super) fn encode(extra: &Extra, end: Offset, clock_ms: i64) -> Bytes {
 /// Adds the encoded writers to a log.
 fn decode(extra: &mut Extra, mut input: &[u8], clock_ms: i64) -> Result<(), TryGetError> {
     for _ in 0..input.try_get_u64()? {
-        let (id, epoch) = (input.try_get_i64()?, input.try_get_i16()?);
+        let id = input.try_get_i64()?;
+        let epoch = input.try_get_i16()?;
         let written_ms = clock_ms.saturating_sub(input.try_get_i64()?);
         let mut producer = ProducerState { epoch, written_ms, ..ProducerState::default() };
         for _ in 0..input.try_get_u64()? {
@@ -72,7 +73,8 @@ fn decode(extra: &mut Extra, mut input: &[u8], clock_ms: i64) -> Result<(), TryG
         extra.producers.insert(id, producer);
     }
     while !input.is_empty() {
-        let (id, offset) = (input.try_get_u128()?, input.try_get_u64()?);
+        let id = input.try_get_u128()?;
+        let offset = input.try_get_u64()?;
         extra.dedup.load(id, offset, clock_ms.saturating_sub(input.try_get_i64()?));
     }
     Ok(())
@@ -89,7 +91,8 @@ impl<P: Location> State<P> {
     pub(super) fn set_writers(&mut self, id: LogId, clock_ms: i64, encoded: &[u8]) {
         let Some(extra) = self.logs.get_mut(id).map(Log::extra_mut) else { return };
         self.dirty.extend(row_keys(extra, id));
-        let (producers, message_ids) = (extra.producers.len(), extra.dedup.seen.len());
+        let producers = extra.producers.len();
+        let message_ids = extra.dedup.seen.len();
         extra.producers.clear();
         extra.dedup = DedupWindow::default();
         if let Some(transactions) = &mut extra.transactions {

@@ -113,7 +113,8 @@ fn note_of_purge_keeps_other_records_of_subject(engine: &dyn Engine) {
     let append = |name| Op::Append(record(LOG, name, "x"));
     commit_ok(engine, [create(LOG)]);
     commit_ok(engine, ["b", "a"].repeat(4).into_iter().map(append).collect::<Vec<_>>());
-    let (name, filter) = (subject("a"), Filter::literal(&subject("a")));
+    let name = subject("a");
+    let filter = Filter::literal(&subject("a"));
     for (offset, start, left) in
         [(7, 6, &[1, 3, 5][..]), (1, 0, &[3, 5]), (3, 2, &[5]), (5, 0, &[])]
     {

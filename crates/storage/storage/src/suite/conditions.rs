@@ -115,7 +115,8 @@ fn raised_subject_limit_counts_existing_records(engine: &dyn Engine) {
 }
 
 fn duplicate_is_acknowledged_by_full_log(engine: &dyn Engine) {
-    let (max_records, discard) = (Some(1), DiscardPolicy::New);
+    let max_records = Some(1);
+    let discard = DiscardPolicy::New;
     open(
         engine,
         RetentionPolicy { max_records, discard, dedup_window_ms: 60_000, ..Default::default() },

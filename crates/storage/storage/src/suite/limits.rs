@@ -136,7 +136,8 @@ fn average_size_is_measured_after_a_delete(engine: &dyn Engine) {
 }
 
 fn per_subject(limit: u32, max_records: u64) -> RetentionPolicy {
-    let (max_per_subject, max_records) = (Some(limit), Some(max_records));
+    let max_per_subject = Some(limit);
+    let max_records = Some(max_records);
     RetentionPolicy { max_per_subject, max_records, ..RetentionPolicy::default() }
 }
 

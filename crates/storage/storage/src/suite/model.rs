@@ -298,11 +298,13 @@ impl Model {
             let queues = queues.filter(|queue| !persistent || queue.mode != WriteMode::Memory);
             queues.flat_map(|queue| queue.refs.values().map(|r| (r.log, r.offset))).collect()
         };
-        let (persistent, referred) = (referred(true), referred(false));
+        let persistent = referred(true);
+        let referred = referred(false);
         for (id, log) in &mut self.logs {
             let cursors = self.cursors.iter().filter(|((_, cursor_log), _)| cursor_log == id);
             let floor = cursors.map(|(_, state)| state.floor).min().unwrap_or(Offset::MAX);
-            let (first, dropped) = (log.first, log.dropped);
+            let first = log.first;
+            let dropped = log.dropped;
             log.records.retain(|offset, record| {
                 let visible = !dropped && *offset >= first && !record.deleted;
                 let awaited = *offset >= floor && !log.unpinned.contains(offset);
@@ -423,7 +425,8 @@ impl Model {
         log.windows.extend(window);
         let last = log.next - 1;
         if log.policy.max_bytes.is_some() {
-            let (bytes, count) = (size_of_body(&append.body), log.next - base);
+            let bytes = size_of_body(&append.body);
+            let count = log.next - base;
             let share = |index| bytes / count + u64::from(index < bytes % count);
             log.sizes.extend((0..count).map(|index| (base + index, (share(index), base))));
         }

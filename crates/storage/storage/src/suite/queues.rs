@@ -175,7 +175,8 @@ fn cursors_are_listed_by_name_and_log(engine: &dyn Engine) {
         let cursors = engine.cursors(from, limit);
         cursors.into_iter().map(|(name, log, state)| (name, log, state.floor)).collect::<Vec<_>>()
     };
-    let (a, b) = (Bytes::from("a"), Bytes::from("b"));
+    let a = Bytes::from("a");
+    let b = Bytes::from("b");
     assert_eq!(listed(b"", 9), [(a.clone(), LOG, 7), (a, QUEUE, 6), (b.clone(), LOG, 5)]);
     assert_eq!(listed(b"a\0", 9), [(b, LOG, 5)]);
     assert_eq!(listed(b"", 1).len(), 1);

@@ -40,7 +40,8 @@ fn marker(id: i64, epoch: i16, kind: BatchKind) -> Op {
 
 /// Returns the base offsets of the batches that a reader gets.
 fn bases(engine: &dyn Engine, limits: ReadLimits, isolation: Isolation) -> Vec<u64> {
-    let (mut found, mut from) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut from = 0;
     loop {
         let batches = match isolation {
             Isolation::Committed => engine.read(LOG, from, limits),

@@ -66,8 +66,10 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
 
 /// Returns the number of seeds with findings.
 fn simulate(options: &Options) -> io::Result<usize> {
-    let (started, mut out) = (Instant::now(), io::stdout());
-    let (mut failed, mut totals) = (Vec::new(), BTreeMap::<_, u64>::new());
+    let started = Instant::now();
+    let mut out = io::stdout();
+    let mut failed = Vec::new();
+    let mut totals = BTreeMap::<_, u64>::new();
     for seed in options.seeds.clone() {
         let run = || match options.scenario {
             Scenario::Standby => simulation::run_promotion(seed),

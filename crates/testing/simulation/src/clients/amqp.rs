@@ -133,7 +133,8 @@ async fn consume_until_disconnected(
     loop {
         // The consumer tag, which has two bytes, precedes the delivery tag and the flag.
         let arguments = expect(&mut socket, DELIVER).await?;
-        let (tag, is_redelivered) = (&arguments[2..10], arguments[10] == 1);
+        let tag = &arguments[2..10];
+        let is_redelivered = arguments[10] == 1;
         receive(&mut socket).await?;
         let body = receive(&mut socket).await?;
         client.receive(QUEUE, &body, None);

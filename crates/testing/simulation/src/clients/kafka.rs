@@ -90,8 +90,9 @@ async fn connect(client: &Client, node: Option<usize>) -> Option<Socket> {
 
 /// Repeats the creation of a topic until it exists.
 pub(super) async fn create_topic(client: &Client, topic: &str, partitions: u32) {
-    let (name, count, timeout_ms) =
-        (string(topic), partitions.to_be_bytes(), 5_000_i32.to_be_bytes());
+    let name = string(topic);
+    let count = partitions.to_be_bytes();
+    let timeout_ms = 5_000_i32.to_be_bytes();
     // A run is far shorter than the retention, so only a wrong clock can make a record expire.
     let settings = [&ONE[..], &string("retention.ms"), &string("3600000")].concat();
     // One replica and no assignments.
@@ -142,8 +143,10 @@ pub(super) async fn move_bursts(client: Client, moves: Arc<Notify>) {
 }
 
 async fn reassign(client: &Client, socket: &mut Socket, partition: Partition, shard: ShardId) {
-    let (world, Partition(topic, index)) = (&client.world, partition);
-    let (mut nodes, leader) = (world.nodes_of(shard), world.leader(shard));
+    let world = &client.world;
+    let Partition(topic, index) = partition;
+    let mut nodes = world.nodes_of(shard);
+    let leader = world.leader(shard);
     nodes.sort_by_key(|node| Some(*node) != leader);
     // The header's tags and the timeout. Each length is one more than the number of elements.
     let mut request = vec![0, 0, 0, 0, 0, 2, topic.len() as u8 + 1];
@@ -197,8 +200,10 @@ pub(super) async fn produce(
     batch: &[u8],
 ) -> Option<Result<u64, i16>> {
     let id = transactional_id.map_or(NULL_STRING.to_vec(), string);
-    let (topic, length) = (partition.encode(), (batch.len() as u32).to_be_bytes());
-    let (all_replicas, timeout_ms) = ((-1_i16).to_be_bytes(), 30_000_i32.to_be_bytes());
+    let topic = partition.encode();
+    let length = (batch.len() as u32).to_be_bytes();
+    let all_replicas = (-1_i16).to_be_bytes();
+    let timeout_ms = 30_000_i32.to_be_bytes();
     let parts: [&[u8]; 6] = [&id, &all_replicas, &timeout_ms, &topic, &length, batch];
     let mut answer = call(socket, PRODUCE, &parts).await?.slice(topic.len()..);
     Some(match answer.get_i16() {
@@ -258,9 +263,12 @@ async fn fetch(
     partition: Partition,
     next: &mut u64,
 ) -> Option<()> {
-    let (topic, isolation) = (partition.subject(), [u8::from(partition.0 == transactions::TOPIC)]);
-    let (prefix, limit) = (partition.encode(), 1_000_000_i32.to_be_bytes());
-    let (wait_ms, offset) = (500_i32.to_be_bytes(), next.to_be_bytes());
+    let topic = partition.subject();
+    let isolation = [u8::from(partition.0 == transactions::TOPIC)];
+    let prefix = partition.encode();
+    let limit = 1_000_000_i32.to_be_bytes();
+    let wait_ms = 500_i32.to_be_bytes();
+    let offset = next.to_be_bytes();
     let parts: [&[u8]; 8] =
         [&MINUS_ONE_32, &wait_ms, &ONE, &limit, &isolation, &prefix, &offset, &limit];
     let mut answer = call(socket, FETCH, &parts).await?.slice(4 + prefix.len()..);
@@ -287,12 +295,14 @@ async fn fetch(
 
 /// Commits each offset once.
 pub(super) async fn commit_offsets(client: Client) {
-    let (group, topic) = (string(GROUP), LOG.encode());
+    let group = string(GROUP);
+    let topic = LOG.encode();
     loop {
         let Some(mut socket) = connect(&client, None).await else { continue };
         loop {
             let value = client.write(GROUP);
-            let (empty, offset) = (string(""), value.to_be_bytes());
+            let empty = string("");
+            let offset = value.to_be_bytes();
             let parts: [&[u8]; 7] =
                 [&group, &MINUS_ONE_32, &empty, &MINUS_ONE_64, &topic, &offset, &empty];
             match call(&mut socket, OFFSET_COMMIT, &parts).await {
@@ -315,7 +325,8 @@ pub(super) async fn observe(client: Client, node: usize) {
 }
 
 async fn observe_once(client: &Client, socket: &mut Socket) -> Option<()> {
-    let (world, topic) = (&client.world, LOG.encode());
+    let world = &client.world;
+    let topic = LOG.encode();
     client.think(4_000).await;
     let is_healed = world.state().is_healed;
     match if is_healed { 0 } else { world.below(4) } {

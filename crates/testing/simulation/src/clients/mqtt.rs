@@ -50,7 +50,8 @@ fn send(socket: &Socket, first: u8, parts: &[&[u8]]) {
 /// Returns the first byte and the body of the next packet. It can be cancelled.
 async fn receive(socket: &mut Socket) -> Option<(u8, Bytes)> {
     socket.fill(2).await?;
-    let (mut header, mut length) = (2, usize::from(socket.input[1]));
+    let mut header = 2;
+    let mut length = usize::from(socket.input[1]);
     if length >= 128 {
         socket.fill(3).await?;
         (header, length) = (3, length - 128 + (usize::from(socket.input[2]) << 7));
@@ -65,7 +66,8 @@ async fn expect(socket: &mut Socket, kind: u8) -> Option<Bytes> {
 
 /// Connects to a random node. Returns the socket and the number of the claim.
 async fn connect(client: &Client, durable_session: Option<&str>) -> Option<(Socket, u64)> {
-    let (mut socket, connection) = (client.connect("mqtt", None).await, client.world.next_id());
+    let mut socket = client.connect("mqtt", None).await;
+    let connection = client.world.next_id();
     if let Some(session) = durable_session {
         client.world.record(Event::Claim { session: session.to_owned(), connection });
     }
@@ -103,7 +105,8 @@ struct DurableSession {
 /// Subscribes to `filter` and publishes to `target`, both with QoS 2, in a durable session.
 pub(super) async fn exchange(client: Client, filter: &'static str, target: &'static str) {
     client.declare_producer(true);
-    let (outgoing, incoming) = (BTreeMap::new(), BTreeSet::new());
+    let outgoing = BTreeMap::new();
+    let incoming = BTreeSet::new();
     let mut session = DurableSession {
         client,
         filter,
@@ -132,7 +135,8 @@ impl DurableSession {
         for (&id, &number) in &self.outgoing {
             self.transmit(&socket, id, number, DUP);
         }
-        let (mut next_message, mut heard) = (elapsed(), elapsed());
+        let mut next_message = elapsed();
+        let mut heard = elapsed();
         socket.read_timeout += Duration::from_secs(2);
         while elapsed() < heard + socket.read_timeout {
             let wait = next_message.saturating_sub(elapsed());
@@ -229,7 +233,8 @@ pub(super) async fn read_late(client: Client, filter: &'static str, subjects: &'
             if first & QOS_1 != 0 {
                 send(&socket, PUBACK, &[&body.split_to(2)]);
             }
-            let (id, source) = (id_of(&body), (connection, client.world.kernels()));
+            let id = id_of(&body);
+            let source = (connection, client.world.kernels());
             let subject = subject_of(subjects, id.1);
             if deliveries.insert(id, source).is_none_or(|earlier| earlier == source) {
                 client.receive(subject, &body, None);
@@ -253,7 +258,8 @@ async fn subscribe(client: &Client, filter: &str) -> Option<()> {
 pub(super) async fn monitor_sensor(client: Client) {
     while subscribe(&client, TELEMETRY).await.is_none() {}
     client.declare_reader(TELEMETRY, true);
-    let (world, mut received) = (client.world.clone(), BTreeSet::new());
+    let world = client.world.clone();
+    let mut received = BTreeSet::new();
     spawn(async move {
         loop {
             send_telemetry(&world).await;
@@ -352,10 +358,12 @@ pub(super) async fn stay_online(client: Client, wills: SeenWills) {
 }
 
 async fn use_connection_with_will(client: &Client, wills: &SeenWills) -> Option<()> {
-    let (mut socket, will) =
-        (client.connect("mqtt", None).await, client.world.next_id().to_string());
-    let (flags, topic) = (WILL_QOS_1 | client.world.choose(&[0, CLEAN]), string(&client.name));
-    let (protocol, will_topic) = (string("MQTT"), string("wills"));
+    let mut socket = client.connect("mqtt", None).await;
+    let will = client.world.next_id().to_string();
+    let flags = WILL_QOS_1 | client.world.choose(&[0, CLEAN]);
+    let topic = string(&client.name);
+    let protocol = string("MQTT");
+    let will_topic = string("wills");
     send(&socket, CONNECT, &[&protocol, &[4, flags, 0, 0], &topic, &will_topic, &string(&will)]);
     expect(&mut socket, CONNACK).await.filter(|answer| answer[1] == 0)?;
     send(&socket, SUBSCRIBE, &[&ID, &topic, &[0]]);
@@ -387,7 +395,8 @@ pub(super) async fn retain(client: Client) {
 }
 
 async fn use_retained(client: &Client, socket: &mut Socket) -> Option<()> {
-    let (key, topic) = ("state", string("state"));
+    let key = "state";
+    let topic = string("state");
     client.read(key);
     send(socket, SUBSCRIBE, &[&ID, &topic, &[0]]);
     expect(socket, SUBACK).await.filter(|answer| answer[2] == 0)?;

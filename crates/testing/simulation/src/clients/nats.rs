@@ -131,7 +131,8 @@ pub(super) async fn publish_during_moves(client: Client, moves: Arc<Notify>) {
 
 /// Checks that pipelined messages get ascending sequence numbers, unless a shard fails over meanwhile.
 async fn publish_burst(client: &Client, socket: &mut Socket) -> Option<()> {
-    let (world, kernels) = (&client.world, client.world.kernels());
+    let world = &client.world;
+    let kernels = client.world.kernels();
     for number in 0..BURST_MESSAGES {
         socket.sender.send(format!("PUB {BURSTS} _INBOX.{number} 0\r\n\r\n"));
         sleep(world.millis(0..3)).await;

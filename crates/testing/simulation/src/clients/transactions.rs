@@ -68,7 +68,8 @@ impl<'a> Instance<'a> {
         let parts: [&[u8]; 2] = [&string(&client.name), &60_000_i32.to_be_bytes()];
         let mut answer = call(&mut socket, INIT_PRODUCER_ID, &parts).await?.slice(4..);
         (answer.get_i16() == 0).then(|| {
-            let (id, epoch) = (answer.get_i64(), answer.get_i16());
+            let id = answer.get_i64();
+            let epoch = answer.get_i16();
             let producer = Producer { id, epoch, sequence: 0, is_transactional: true };
             Self { client, socket, producer, has_repeated: false }
         })
@@ -76,7 +77,8 @@ impl<'a> Instance<'a> {
 
     /// Commits, aborts or abandons one transaction. Returns `None` unless it has ended.
     async fn transact(&mut self) -> Option<()> {
-        let (client, world) = (self.client, &self.client.world);
+        let client = self.client;
+        let world = &self.client.world;
         let producer = || client.name.clone();
         world.record(Event::Begin { producer: producer() });
         let kernels = world.kernels();
@@ -134,7 +136,9 @@ impl<'a> Instance<'a> {
 
     /// Returns the error code.
     async fn attempt(&mut self, step: &Step<'_>) -> Option<i16> {
-        let (socket, name, producer) = (&mut self.socket, &self.client.name, self.producer);
+        let socket = &mut self.socket;
+        let name = &self.client.name;
+        let producer = self.producer;
         let prefix =
             [&string(name)[..], &producer.id.to_be_bytes(), &producer.epoch.to_be_bytes()].concat();
         match *step {

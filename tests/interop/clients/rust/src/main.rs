@@ -27,7 +27,8 @@ macro_rules! echo {
                     client.try_disconnect().expect("the request queue is full");
                 }
                 Event::Incoming(Incoming::Publish(message)) => {
-                    let (to, payload) = (format!("{}/out", $name), message.payload.to_vec());
+                    let to = format!("{}/out", $name);
+                    let payload = message.payload.to_vec();
                     client.try_publish(to, message.qos, false, payload).expect("the request queue is full");
                 }
                 Event::Incoming(Incoming::PubAck(_) | Incoming::PubComp(_)) => println!("acknowledged"),

@@ -112,7 +112,8 @@ fn rules_of(options: &StreamOptions) -> BTreeSet<String> {
 }
 
 pub(crate) fn of_queue(new: &QueueOptions) -> String {
-    let (mut found, old) = (Differences::default(), QueueOptions::default());
+    let mut found = Differences::default();
+    let old = QueueOptions::default();
     compare!(found, old, new;
         is_stream message_ttl_ms unused_ms max_messages max_bytes max_age_ms overflow
         max_priority single_active delivery_limit consumer_timeout_ms);
@@ -139,7 +140,8 @@ fn of_exchange(exchange: &Exchange) -> String {
 }
 
 pub(crate) fn of_consumer(old: Option<&ConsumerConfig>, new: &ConsumerConfig) -> String {
-    let (mut found, default) = (Differences::default(), ConsumerConfig::default());
+    let mut found = Differences::default();
+    let default = ConsumerConfig::default();
     let old = old.unwrap_or(&default);
     found.add_set("filters", &dotted(&old.filters), &dotted(&new.filters));
     compare!(found, old, new;

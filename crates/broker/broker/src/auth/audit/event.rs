@@ -87,7 +87,8 @@ pub struct AuditEvent {
 impl AuditEvent {
     /// Creates the event of one occurrence.
     pub fn new(kind: AuditKind, actor: &Actor, unix_ms: i64, action: String) -> Self {
-        let (user, address) = (actor.identity.user.to_string(), actor.address);
+        let user = actor.identity.user.to_string();
+        let address = actor.address;
         Self { user, address, ..Self::anonymous(kind, unix_ms, action) }
     }
 
@@ -156,7 +157,8 @@ impl AuditEvent {
             [&self.tenant, &self.user, &self.client, &self.details]
                 .map(|text| Some(text.as_str()).filter(|text| !text.is_empty()));
         let address = self.address.map(tracing::field::display);
-        let (action, result) = (&self.action, self.kind.result());
+        let action = &self.action;
+        let result = self.kind.result();
         let count = (self.count > 1).then_some(self.count);
         tracing::info!(target: "audit", tenant, user, client, address, action, details, result, count);
     }

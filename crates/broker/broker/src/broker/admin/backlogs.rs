@@ -207,7 +207,8 @@ impl Broker {
         visit: &mut dyn FnMut(Backlog) -> ControlFlow<()>,
     ) -> bool {
         let permissions = scope.viewer.map(|conn| self.shared.authorizer.permissions(conn));
-        let (permissions, mut counter) = (permissions.as_deref(), self.lag_counter());
+        let permissions = permissions.as_deref();
+        let mut counter = self.lag_counter();
         let (groups, is_complete) = match scope.kind.is_none_or(has_positions) {
             true => self.group_backlogs(&scope, permissions, &mut counter),
             false => (BTreeMap::new(), true),
@@ -442,7 +443,8 @@ impl Broker {
         query: &ConsumerQuery,
         counter: &mut LagCounter,
     ) -> (Vec<ConsumerFigures>, bool) {
-        let (mut all, mut after) = (Vec::new(), Some(ConsumerName::default()));
+        let mut all = Vec::new();
+        let mut after = Some(ConsumerName::default());
         while let Some(from) = after.take_if(|_| all.len() < CONSUMERS_MAX) {
             let (shared, state) = (&self.shared, self.lock());
             let lookup = ReceiverLookup {
@@ -493,8 +495,8 @@ impl Broker {
             for (mut figures, progress) in page {
                 if !query.lists_members {
                     let lag = counter.undelivered(&progress);
-                    (figures.undelivered, figures.is_upper_bound) =
-                        (lag.records, lag.is_upper_bound);
+                    figures.undelivered = lag.records;
+                    figures.is_upper_bound = lag.is_upper_bound;
                 }
                 all.push(figures);
             }

@@ -144,8 +144,9 @@ impl Broker {
     /// not wait.
     pub fn consumer_lags(&self, limit: usize) -> ConsumerLags {
         let _scope = NonBlocking::enter();
-        let (mut counter, mut total, mut lagging) =
-            (self.lag_counter(), Lag::default(), Ranking::new(limit));
+        let mut counter = self.lag_counter();
+        let mut total = Lag::default();
+        let mut lagging = Ranking::new(limit);
         for committed in self.committed_offsets(|_, _| true) {
             let lag = counter.partition(&committed.source, committed.at.offset);
             if !committed.has_consumers {
@@ -177,7 +178,8 @@ impl Broker {
     /// Returns the total lag of the sessions. If one call cannot examine them all, the total is that
     /// of the last complete pass. It does not wait.
     pub fn session_lag(&self) -> Lag {
-        let (_scope, mut counter) = (NonBlocking::enter(), self.lag_counter());
+        let _scope = NonBlocking::enter();
+        let mut counter = self.lag_counter();
         let mut scan = self.session_lag.lock().unwrap_or_else(PoisonError::into_inner);
         if scan.left.is_empty() {
             scan.left = self.lock().sessions.ids(usize::MAX);
@@ -212,7 +214,8 @@ impl Broker {
         let state = self.lock();
         let selected = state.coordinators.group_offsets().filter(|it| selects(it.kind, it.group));
         let resolved = selected.take(POSITIONS_MAX).filter_map(|it| {
-            let (stream, partition) = (Bytes::copy_from_slice(it.stream), it.partition);
+            let stream = Bytes::copy_from_slice(it.stream);
+            let partition = it.partition;
             Some(Committed {
                 kind: it.kind,
                 group: Bytes::copy_from_slice(it.group),

@@ -59,7 +59,8 @@ impl<T, K> Page<T, K> {
         mut select: impl FnMut(O) -> Option<T>,
     ) -> Self {
         let mut objects = objects.peekable();
-        let (mut items, mut next) = (Vec::new(), None);
+        let mut items = Vec::new();
+        let mut next = None;
         let mut steps = TurnSteps::default();
         for left in (0..scan_limit.max(1)).rev() {
             let Some(object) = objects.next() else { break };
@@ -179,7 +180,8 @@ impl BrokerHandle {
     }
 
     fn stream_summary(&self, permissions: &Permissions, found: StreamOrView) -> StreamSummary {
-        let (engine, shards) = (&*self.broker.shared.engine, &self.broker.shared.shards);
+        let engine = &*self.broker.shared.engine;
+        let shards = &self.broker.shared.shards;
         match found {
             StreamOrView::Stream(stream) => {
                 let (is_view, is_hidden) = {
@@ -208,7 +210,8 @@ impl BrokerHandle {
                 }
             }
             StreamOrView::View(view) => {
-                let (name, filters) = (view.name.clone(), vec![Filter::literal(&view.subject)]);
+                let name = view.name.clone();
+                let filters = vec![Filter::literal(&view.subject)];
                 let (first, end) = self.broker.shared.view_bounds(&view).unwrap_or_default();
                 let log = PartitionSource::of_view(&self.broker.shared.router, view).log();
                 StreamSummary {
@@ -408,7 +411,8 @@ impl Broker {
 
     /// The ready messages of a stream queue include the records of its stream.
     pub(super) fn queue_summary(&self, catalog: &catalog::Catalog, queue: &Queue) -> QueueSummary {
-        let (mut status, mut ready_bytes) = (queue.status(), queue.estimated_bytes());
+        let mut status = queue.status();
+        let mut ready_bytes = queue.estimated_bytes();
         if status.declaration.options().is_stream {
             let logs = catalog
                 .stream(&status.declaration.name)

@@ -146,7 +146,9 @@ impl Broker {
 
     /// Returns the backlog of one consumer, if it exists and `viewer` can describe it.
     fn backlog(&self, viewer: ConnId, key: &ConsumerKey) -> Option<Backlog> {
-        let (kind, name, mut found) = (Some(key.kind), Some(key.name.clone()), None);
+        let kind = Some(key.kind);
+        let name = Some(key.name.clone());
+        let mut found = None;
         let scope =
             BacklogScope { viewer: Some(viewer), has_sessions: true, kind, name, sessions: None };
         self.backlogs(scope, &mut |backlog| {

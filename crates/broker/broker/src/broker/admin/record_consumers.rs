@@ -263,7 +263,8 @@ impl RecordSearch<'_> {
     /// Adds the shared consumers of the partition. Returns `true` if the relay has yet to bring the
     /// record to the home.
     fn add_shared_consumers(&mut self, consumer: ConsumerName) -> Result<bool, RequestError> {
-        let (broker, shards) = (self.broker, &self.broker.shared.shards);
+        let broker = self.broker;
+        let shards = &self.broker.shared.shards;
         let lookup = RecordLookup {
             consumer: consumer.clone(),
             log: self.log.0,
@@ -291,7 +292,8 @@ impl RecordSearch<'_> {
 
     /// Returns `true` if another message cannot be told from the record by its content.
     fn is_same(&self, other: &Message) -> bool {
-        let (own, record) = (&self.message.record, &other.record);
+        let own = &self.message.record;
+        let record = &other.record;
         own.timestamp_ms == record.timestamp_ms
             && own.key == record.key
             && own.value == record.value
@@ -311,7 +313,8 @@ impl RecordSearch<'_> {
 
     /// Finds the record in the relay log by its content. Returns `None` if the log is too long.
     fn relay_offsets(&self) -> Option<Vec<u64>> {
-        let (mut from, mut offsets) = (0, Vec::new());
+        let mut from = 0;
+        let mut offsets = Vec::new();
         let timestamp_ms = self.message.record.timestamp_ms;
         for _ in 0..RELAY_READS_MAX {
             let batches = self.broker.shared.engine.read(self.log, from, RELAY_READ).ok()?;
@@ -336,7 +339,8 @@ impl RecordSearch<'_> {
 
     /// Returns the queues to which the current bindings route the record.
     fn routed_queues(&self) -> Vec<QueueId> {
-        let (shared, message) = (&self.broker.shared, self.message);
+        let shared = &self.broker.shared;
+        let message = self.message;
         let exchange = match &message.address {
             Address::Subject(exchange, _) => exchange,
             Address::Queue(name) => return Vec::from_iter(self.broker.lock().queues.id(name)),
@@ -356,7 +360,9 @@ impl RecordSearch<'_> {
     }
 
     fn add_queues(&mut self, place: HomeOffset) {
-        let (broker, log, mut ids) = (self.broker, self.log, self.routed_queues());
+        let broker = self.broker;
+        let log = self.log;
+        let mut ids = self.routed_queues();
         let state = broker.lock();
         let key_of =
             |id: QueueId| Some(ConsumerKey::of_queue(&state.queues.get(id)?.declaration.name));
@@ -387,7 +393,9 @@ impl RecordSearch<'_> {
     }
 
     fn add_sessions(&mut self, place: HomeOffset) {
-        let (broker, log, subjects) = (self.broker, self.log, self.subjects);
+        let broker = self.broker;
+        let log = self.log;
+        let subjects = self.subjects;
         let Some((exchange, _)) = matched_in(self.message) else { return };
         let mut ids = broker.shared.router.read().sessions_of(&exchange, subjects[0]);
         if subjects[0] != subjects[1] {
@@ -403,7 +411,8 @@ impl RecordSearch<'_> {
         let has_expired = expiry.is_some_and(|at_ms| at_ms <= self.query.unix_ms);
         for step in ids.chunks(SESSIONS_PER_STEP) {
             let state = broker.lock();
-            let (sessions, processed) = (&state.sessions, state.commits.get(log));
+            let sessions = &state.sessions;
+            let processed = state.commits.get(log);
             for id in step {
                 let found = match place {
                     // Only connected sessions get such a message, and they do not acknowledge it.

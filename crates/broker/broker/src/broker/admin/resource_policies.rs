@@ -78,7 +78,8 @@ impl Broker {
             ((_, true), _) => {}
             ((name, false), true) => creators.remove(RouteKey::policy(name), ops),
             ((name, false), false) => {
-                let (principal, key) = (Some(author.principal().into()), RouteKey::policy(name));
+                let principal = Some(author.principal().into());
+                let key = RouteKey::policy(name);
                 creators.record_principal(&self.shared.authorizer, principal, key, true, ops);
             }
         };
@@ -104,7 +105,8 @@ impl Broker {
         cx: &RequestContext<'_>,
         policies: &ResourcePolicies,
     ) -> Result<(), SubmitError> {
-        let (mut after, (sender, results)) = (Bytes::new(), mpsc::channel());
+        let mut after = Bytes::new();
+        let (sender, results) = mpsc::channel();
         loop {
             let slice: Vec<_> = {
                 let queues = &self.lock().queues;
@@ -127,7 +129,8 @@ impl Broker {
             let changes = slice.iter().flat_map(|(id, queue)| {
                 state.topology_handler().set_effective_queue(cx, *id, queue)
             });
-            let (ops, sender) = (changes.collect::<Vec<_>>(), sender.clone());
+            let ops = changes.collect::<Vec<_>>();
+            let sender = sender.clone();
             if !ops.is_empty() {
                 // The lock keeps this write in order with later changes of the catalog.
                 let batch = WriteBatch { ops, mode: WriteMode::Durable };
@@ -144,7 +147,8 @@ impl Broker {
         old: &ResourcePolicies,
         new: &ResourcePolicies,
     ) {
-        let (mut after, protocols) = (Bytes::new(), &self.shared.protocols.0);
+        let mut after = Bytes::new();
+        let protocols = &self.shared.protocols.0;
         loop {
             let slice: Vec<_> =
                 self.lock().catalog.exchanges_after(&after).take(SLICE).cloned().collect();

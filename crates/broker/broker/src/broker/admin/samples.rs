@@ -56,7 +56,8 @@ impl Broker {
             streams.take(limit).map(|it| (it.name.clone(), it.id, it.logs.clone())).collect()
         };
         // The engine has locks of its own, so it is queried without the broker lock.
-        let (engine, shards) = (&*self.shared.engine, &self.shared.shards);
+        let engine = &*self.shared.engine;
+        let shards = &self.shared.shards;
         let bounds = |log| shards.bounds(engine, LogId(log)).filter(|_| shards.knows(LogId(log)));
         let sample = |(name, id, logs): (Bytes, [u8; 16], Vec<u64>)| StreamSample {
             name,

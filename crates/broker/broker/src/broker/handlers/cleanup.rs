@@ -152,7 +152,9 @@ impl QueueHandler<'_> {
         cx: &mut RequestContext<'_>,
         resource: &BindTarget,
     ) -> Option<Vec<Op>> {
-        let (mut page, mut steps, mut has_more): (Vec<Binding>, _, _) = (Vec::new(), 0, false);
+        let mut page: Vec<Binding> = Vec::new();
+        let mut steps = 0;
+        let mut has_more = false;
         for binding in self.bindings_of(resource) {
             has_more = steps >= BINDING_STEPS;
             if has_more {

@@ -129,11 +129,14 @@ impl BrokerHandle {
 
     /// Handles an event of the shared consumers, and the reads that follow from it.
     pub(crate) fn on_consumer_event(&mut self, cx: &mut RequestContext<'_>, event: ConsumerEvent) {
-        let (broker, shared) = (self.broker.clone(), cx.shared);
+        let broker = self.broker.clone();
+        let shared = cx.shared;
         let mut state = broker.lock();
         let mut handler = state.consumer_handler();
         let ConsumerParts { consumers, timers, secrets, lookup } = handler.consumer_parts(shared);
-        let (mut round, mut scan, mut next) = (None, None, NextRead::None);
+        let mut round = None;
+        let mut scan = None;
+        let mut next = NextRead::None;
         match event {
             ConsumerEvent::Round(id) => {
                 round = consumers.begin_round(cx, timers, &lookup, secrets, id).zip(Some(id));
@@ -214,7 +217,8 @@ impl BrokerHandle {
     ) {
         for advisory in advisories {
             let id = random_id(&mut self.broker.lock().random);
-            let (protocols, unix_ms) = (&cx.shared.protocols.0, cx.now.unix_ms);
+            let protocols = &cx.shared.protocols.0;
+            let unix_ms = cx.now.unix_ms;
             let events = protocols
                 .iter()
                 .filter_map(|protocol| protocol.consumer_advisory(&advisory, id, unix_ms));
@@ -228,7 +232,8 @@ impl BrokerHandle {
 impl ConsumerHandler<'_> {
     /// Makes the routers mirror the subscriptions to new push subjects on this shard (ADR 90).
     pub(super) fn announce_push_subjects(&mut self, cx: &RequestContext<'_>) {
-        let (subjects, shards) = (self.consumers.take_push_subjects(), &cx.shared.shards);
+        let subjects = self.consumers.take_push_subjects();
+        let shards = &cx.shared.shards;
         if !subjects.is_empty() && !shards.is_home() {
             shards.shard_channels.set_push_subjects(shards.tenant(), subjects);
         }
@@ -236,7 +241,8 @@ impl ConsumerHandler<'_> {
 
     fn consumer_parts<'a>(&'a mut self, shared: &'a SharedState) -> ConsumerParts<'a> {
         let Self { consumers, timers, secrets, connections, catalog, .. } = self;
-        let (router, authorizer) = (&shared.router, &shared.authorizer);
+        let router = &shared.router;
+        let authorizer = &shared.authorizer;
         let protocols = &shared.protocols.0;
         let lookup = ReceiverLookup { router, authorizer, connections, catalog, protocols };
         ConsumerParts { consumers, timers, secrets, lookup }
@@ -249,7 +255,8 @@ impl ConsumerHandler<'_> {
         reply_to: ReplyTo,
         ConsumerRequest { consumer: name, operation }: ConsumerRequest,
     ) -> Result<NextRead, RequestError> {
-        let (conn, shared) = (reply_to.conn, cx.shared);
+        let conn = reply_to.conn;
+        let shared = cx.shared;
         let client = shared.authorizer.principal(conn);
         let id = self.authorize_consumer(cx, client.as_deref(), &name, &operation);
         let id = id.map_err(|action| cx.deny(conn, action));
@@ -284,7 +291,8 @@ impl ConsumerHandler<'_> {
                 return Err(missing(self));
             }
             (ConsumerOperation::Delete | ConsumerOperation::DeleteOwned(_), Some(id)) => {
-                let (before, mut ops) = (self.admission().memory.total(cx), Vec::new());
+                let before = self.admission().memory.total(cx);
+                let mut ops = Vec::new();
                 self.record(cx, conn, "delete consumer", &name, "");
                 self.consumers.announce(id, AdvisoryKind::Deleted);
                 self.consumers.remove(cx, self.timers, id, &mut ops);
@@ -318,7 +326,8 @@ impl ConsumerHandler<'_> {
             }
             (ConsumerOperation::Acquire(request), Some(id)) => {
                 let plan = self.consumers.plan_acquisition(cx, reply_to, id, request)?;
-                let (token, records) = (request.member, request.records.into());
+                let token = request.member;
+                let records = request.records.into();
                 self.consumers.add_requester(id, Requester { conn, token, records }, &shared.peers);
                 return Ok(NextRead::Acquire(Box::new(plan)));
             }
@@ -397,7 +406,8 @@ impl ConsumerHandler<'_> {
         if !cx.serves(put.log) {
             return Err(RequestError::ShardUnavailable);
         }
-        let (conn, existing) = (put.reply_to.conn, self.consumers.find(&put.name));
+        let conn = put.reply_to.conn;
+        let existing = self.consumers.find(&put.name);
         // A consumer that another client has created during the read was not authorized.
         let is_other = |(id, config): (ConsumerId, &ConsumerConfig)| {
             *config != put.config
@@ -455,7 +465,9 @@ impl ConsumerHandler<'_> {
                 self.check_describe_consumer(permissions, name, config, is_creator).is_ok()
             })
         });
-        let (mut ids, mut total, mut bytes) = (Vec::new(), 0, 0);
+        let mut ids = Vec::new();
+        let mut total = 0;
+        let mut bytes = 0;
         let bytes_max = reply_bytes_max(cx.budget());
         for (id, name, config) in visible {
             if total >= skip && ids.len() < limit.min(PAGE_MAX) && bytes < bytes_max {

@@ -78,7 +78,8 @@ impl BrokerHandle {
                 coordinators.change_transactional_ids(cx, timers, |ids, _| ids.reload(now, idle));
             } else if idle.updated_ms > ids.expired_until_ms(now) {
                 // Recovery needs the row to continue a transaction that a batch has begun.
-                let (key, value) = (ids.row_key(&idle.id), Bytes::copy_from_slice(&idle.row));
+                let key = ids.row_key(&idle.id);
+                let value = Bytes::copy_from_slice(&idle.row);
                 let ops = vec![Op::Put { table, key, value }];
                 return cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
                     match result {

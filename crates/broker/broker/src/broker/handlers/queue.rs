@@ -311,7 +311,8 @@ impl TopologyHandler<'_> {
         reply_to: ReplyTo,
         mut declaration: QueueDeclaration,
     ) {
-        let (conn, default_type) = (reply_to.conn, self.settings.default_queue_type);
+        let conn = reply_to.conn;
+        let default_type = self.settings.default_queue_type;
         if declaration.default_type.take().is_some_and(|assumed| assumed != default_type) {
             declaration.default_type = Some(default_type);
             return cx.reject(reply_to, RequestError::DifferentQueue(Box::new(declaration)));
@@ -341,7 +342,8 @@ impl TopologyHandler<'_> {
             return cx.reject(reply_to, error);
         }
         detach_queue(&mut declaration);
-        let (mut ops, is_stream) = (Vec::new(), declaration.options().is_stream);
+        let mut ops = Vec::new();
+        let is_stream = declaration.options().is_stream;
         let effective = self.policies.queue(&cx.shared.protocols.0, &declaration);
         if is_stream
             && let Err(error) =

@@ -14,7 +14,8 @@ impl BrokerHandle {
     /// Returns the identity and the current permissions of a connection.
     pub fn caller(&self, conn: ConnId) -> CallerInfo {
         let shared = &self.broker.shared;
-        let (principal, address) = (shared.authorizer.principal(conn), shared.peers.address(conn));
+        let principal = shared.authorizer.principal(conn);
+        let address = shared.peers.address(conn);
         let permissions = shared.authorizer.permissions(conn);
         CallerInfo { address, ..shared.caller(principal.as_deref(), permissions) }
     }
@@ -40,7 +41,8 @@ impl BrokerHandle {
         }
         call.operation = Bytes::copy_from_slice(&call.operation);
         detach_record(&mut call.record);
-        let (events, worker) = (cx.shared.events.clone(), cx.worker);
+        let events = cx.shared.events.clone();
+        let worker = cx.worker;
         let done = Box::new(move |result: Result<_, _>| {
             let reply = result.map_or_else(Reply::Error, Reply::Service);
             events.post(worker, BrokerEvent(EventKind::Reply { reply_to, reply }));

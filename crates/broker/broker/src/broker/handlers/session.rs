@@ -181,7 +181,8 @@ impl SessionHandler<'_> {
         let is_durable =
             |id: &SessionId| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
         let resumed = known.filter(|id| !attach.clean && is_durable(id));
-        let (is_restored, mut will_row) = (is_replay(&attach), None);
+        let is_restored = is_replay(&attach);
+        let mut will_row = None;
         if is_restored {
             cx.shared.shards.shard_channels.restore.advance(cx.now.instant);
             will_row = known.and_then(|id| self.sessions.cancel_timers(id));
@@ -451,7 +452,8 @@ impl SessionHandler<'_> {
             return None;
         }
         self.pins.keep_in_flight_pinned(self.sessions, id);
-        let (exchange, filter) = (subscription.exchange.clone(), subscription.filter.clone());
+        let exchange = subscription.exchange.clone();
+        let filter = subscription.filter.clone();
         Some(ActiveSubscription {
             number,
             exchange,
@@ -523,7 +525,8 @@ impl SessionHandler<'_> {
         let steps = batch.limit_to_turn(&permissions);
         self.sessions.charge_read(cx, steps);
 
-        let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
+        let authorizer = &cx.shared.authorizer;
+        let router = &cx.shared.router;
         if batch.messages.iter().any(|(_, message)| is_copy(message))
             && denies_copies(self.catalog, &permissions, plan.log)
         {
@@ -560,11 +563,14 @@ impl ReadHandler<'_> {
 
     /// Reads the logs in which a session lags. Returns `true` if there is more to read.
     fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: SessionId) -> bool {
-        let (mut reads, mut bytes, mut more) = (0, 0, false);
+        let mut reads = 0;
+        let mut bytes = 0;
+        let mut more = false;
         while bytes < ITERATION_BYTES && reads < ITERATION_READS {
             let plan = {
                 let state = &mut *self.broker.lock();
-                let (catalog, connections) = (&state.catalog, &state.connections);
+                let catalog = &state.catalog;
+                let connections = &state.connections;
                 state.sessions.plan_catch_up(cx, catalog, connections, &state.commits, id, reads)
             };
             let Some(plan) = plan else { return more };

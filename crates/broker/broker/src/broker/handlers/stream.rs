@@ -393,7 +393,8 @@ impl StreamHandler<'_> {
         )?;
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
-        let (mut logs, mut create_ops) = (Vec::new(), Vec::new());
+        let mut logs = Vec::new();
+        let mut create_ops = Vec::new();
         for _ in 0..self.partitions(cx, declaration) {
             let log = allocate_log(self.catalog, &mut create_ops);
             create_ops.push(Op::CreateLog {
@@ -725,8 +726,8 @@ fn source_to_purge(
     reply_to: ReplyTo,
     purge: &PurgeStream,
 ) -> Result<PartitionSource, RequestError> {
-    let (shared, permit) =
-        (cx.shared, cx.permit(catalog, &purge.stream, Access::Whole(Action::Purge))?);
+    let shared = cx.shared;
+    let permit = cx.permit(catalog, &purge.stream, Access::Whole(Action::Purge))?;
     if find_filter_view(catalog, &purge.stream).is_some() {
         return Err(NO_OWN_RECORDS);
     }

@@ -65,7 +65,8 @@ impl Consumer {
         &mut self,
         round: &mut Round<'_, impl Context>,
     ) -> RoundStart {
-        let (clock_ms, unix_ms) = (round.clock_ms, round.cx.now().unix_ms);
+        let clock_ms = round.clock_ms;
+        let unix_ms = round.cx.now().unix_ms;
         self.round += 1;
         self.handle_ack_deadlines(round);
         self.pin.take_if(|pin| pin.until_ms <= clock_ms);
@@ -272,7 +273,8 @@ impl Consumer {
         }
         let ReadOutput { mut position, redeliveries, records, removed, is_exact, .. } = output;
         removed.iter().for_each(|offset| self.settle(*offset, &mut round.effects));
-        let (from, sequence) = (self.position.next, self.sequence);
+        let from = self.position.next;
+        let sequence = self.sequence;
         let mut undelivered = records.len();
         let backlog = position.backlog();
         let candidate = |(offset, message), undelivered: usize| Candidate {
@@ -418,7 +420,8 @@ impl Consumer {
                 self.end_pull(round, pull, PullEnd::PinMismatch);
                 continue;
             }
-            let (backlog, pending) = (candidate.backlog + 1, self.acks.len() as u64);
+            let backlog = candidate.backlog + 1;
+            let pending = self.acks.len() as u64;
             if pull.request.pin != pin || !pull.reaches_threshold(backlog, pending) {
                 skipped.push(pull);
                 continue;
@@ -488,7 +491,8 @@ impl Consumer {
     /// Returns the current pin. If the consumer pins a client and has none, it creates one.
     fn assign_pin(&mut self, round: &mut Round<'_, impl Context>) -> Option<u64> {
         let PullSelection::Pinned(ms) = self.pull_selection() else { return None };
-        let (since_ms, until_ms) = (round.cx.now().unix_ms, add_ms(round.clock_ms, ms));
+        let since_ms = round.cx.now().unix_ms;
+        let until_ms = add_ms(round.clock_ms, ms);
         let new = || Box::new(Pin { id: round.secrets.next_u64(), since_ms, until_ms });
         Some(self.pin.get_or_insert_with(new).id)
     }
@@ -546,7 +550,8 @@ impl Consumer {
     }
 
     fn envelope(&self, output: ConsumerOutput) -> Box<ConsumerEnvelope> {
-        let (consumer, partitions) = (self.name.clone(), self.partitions);
+        let consumer = self.name.clone();
+        let partitions = self.partitions;
         Box::new(ConsumerEnvelope { consumer, partitions, output })
     }
 
@@ -593,7 +598,8 @@ impl Consumer {
         mut pull: WaitingPull,
         reason: PullEnd,
     ) {
-        let (records, bytes) = (pull.request.records, pull.request.bytes.unwrap_or(0));
+        let records = pull.request.records;
+        let bytes = pull.request.bytes.unwrap_or(0);
         let receivers = self.receivers_of(round, &mut pull);
         let status = ConsumerOutput::PullEnded { reason, records, bytes };
         self.send_status(round.cx, &pull.request.to, &receivers, status);

@@ -65,8 +65,8 @@ impl Layout {
             }
             move |shard: ShardId| sums.get(&shard).copied().unwrap_or(0)
         };
-        let (load, mut moves) =
-            (sum(&self.partitions, |one| one.weight.saturating_add(1)), Vec::new());
+        let load = sum(&self.partitions, |one| one.weight.saturating_add(1));
+        let mut moves = Vec::new();
         for stream in self.partitions.chunk_by(|one, next| one.stream == next.stream) {
             let count = sum(stream, |_| 1);
             for one in stream {
@@ -88,7 +88,8 @@ impl Layout {
         }
         let (.., log, to) = moves.into_iter().max()?;
         let moved = self.partitions.iter_mut().find(|one| one.log == log)?;
-        (moved.shard, moved.can_move) = (to, false);
+        moved.shard = to;
+        moved.can_move = false;
         // The shards can share their nodes.
         self.targets.values_mut().for_each(|room| *room = room.saturating_sub(moved.bytes));
         Some(*moved)

@@ -142,7 +142,8 @@ impl RelayEnd {
         match row {
             RelayRow::Position(position) => self.received = position,
             RelayRow::Stopped => {
-                (self.is_kept, self.stored_floor) = (false, Some(KeptRecords::Nothing))
+                self.is_kept = false;
+                self.stored_floor = Some(KeptRecords::Nothing);
             }
             RelayRow::Mark(mark) => self.marks.push_back(mark),
             RelayRow::Transaction(..) => {}
@@ -303,7 +304,8 @@ impl RelayEnd {
         if self.lower_sweeps < LINGER_SWEEPS {
             return false;
         }
-        (self.demand, self.lower_sweeps) = (current, 0);
+        self.demand = current;
+        self.lower_sweeps = 0;
         if current == Demand::None {
             self.start = StartState::Stopped;
         }

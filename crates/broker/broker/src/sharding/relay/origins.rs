@@ -84,7 +84,8 @@ impl Origins {
             let groups = forwarded.groups.iter().map(|name| Bytes::copy_from_slice(name)).collect();
             Box::new(Forwarded { groups, ..*forwarded })
         });
-        let (key, origin) = (self.key(subject, record), Origin { publisher, forwarded });
+        let key = self.key(subject, record);
+        let origin = Origin { publisher, forwarded };
         self.current.bytes += origin.memory();
         self.current.entries.entry(key).or_default().push(origin);
     }
@@ -111,7 +112,8 @@ impl Origins {
     }
 
     fn begin_generation(&mut self) {
-        (self.previous, self.sweeps) = (std::mem::take(&mut self.current), 0);
+        self.previous = std::mem::take(&mut self.current);
+        self.sweeps = 0;
     }
 }
 

@@ -64,7 +64,8 @@ impl ForwardProgress {
     pub(crate) fn update(&self, log: LogId, forwarded: u64, is_flowing: bool) -> Vec<HeldReply> {
         let mut logs = self.lock();
         let progress = logs.entry(log).or_default();
-        (progress.forwarded, progress.is_flowing) = (forwarded, is_flowing);
+        progress.forwarded = forwarded;
+        progress.is_flowing = is_flowing;
         progress.stalled_sweeps = 0;
         self.release(progress)
     }

@@ -59,7 +59,8 @@ pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<(LogId, RelayRow)> {
         (&POSITION, []) => RelayRow::Position(number(value)?),
         (&STOPPED, []) => RelayRow::Stopped,
         (&MARK, rest) => {
-            let ((position, count), end) = (rest.split_at_checked(8)?, number(value)?);
+            let (position, count) = rest.split_at_checked(8)?;
+            let end = number(value)?;
             let offsets = end.checked_sub(number(count)?)?..end;
             RelayRow::Mark(Mark { offsets, position: number(position)? })
         }
@@ -99,10 +100,8 @@ pub(crate) fn mark_op(log: LogId, position: u64, count: u64) -> Op {
 
 /// Returns the operations that keep the records from `floor` on, or no records.
 pub(crate) fn floor_ops(log: LogId, floor: Option<u64>) -> [Op; 2] {
-    let (state, stopped) = (
-        floor.map(|floor| CursorState { floor, ..CursorState::default() }),
-        key(log, STOPPED, &[]),
-    );
+    let state = floor.map(|floor| CursorState { floor, ..CursorState::default() });
+    let stopped = key(log, STOPPED, &[]);
     let row = if floor.is_some() { remove(stopped) } else { put(stopped, &[]) };
     [Op::Cursor { name: Bytes::from_static(CURSOR), log, state }, row]
 }
@@ -123,7 +122,8 @@ pub(crate) fn stored_floors(engine: &dyn Engine) -> BTreeMap<LogId, u64> {
 
 /// Adds the removal of a log's rows. Those of a write in flight are removed at the next start.
 pub(crate) fn remove_log(engine: &dyn Engine, log: LogId, ops: &mut Vec<Op>) {
-    let (prefix, mut limit) = (log.0.to_be_bytes(), 16);
+    let prefix = log.0.to_be_bytes();
+    let mut limit = 16;
     loop {
         let mut page = engine.scan(table::RELAY, &prefix, limit);
         page.retain(|(key, _)| key.starts_with(&prefix));

@@ -38,7 +38,8 @@ impl StepRead {
         let batches = engine.read(self.log, start, limits)?;
         let next = batches.last().map_or(end, |last| end.min(last.last + 1));
         let mut step = RelayStep { log: self.log.0, entries: Vec::new(), next };
-        let (mut records, mut bytes) = (0, 0);
+        let mut records = 0;
+        let mut bytes = 0;
         let is_full = |records, bytes| records >= self.records_max || bytes >= STEP_BYTES;
         for stored in batches.iter().filter(|stored| stored.last >= start && stored.base < end) {
             let own = stored.base.max(start)..end.min(stored.last + 1);

@@ -92,7 +92,9 @@ impl FeedStep {
         match work {
             Work::Scan(position) => vec![update(scan(source, position), None)],
             Work::Changes(keys, version) => {
-                let (mut updates, mut tables, mut bytes) = (Vec::new(), Vec::<Rows>::new(), 0);
+                let mut updates = Vec::new();
+                let mut tables = Vec::<Rows>::new();
+                let mut bytes = 0;
                 for (table, key) in std::mem::take(keys) {
                     let name =
                         source.tables.iter().find(|(source_table, _)| *source_table == table);
@@ -116,9 +118,11 @@ impl FeedStep {
 
 /// Reads the next page. It continues with the next table if one ends.
 fn scan(source: &FeedSource, (index, from): &mut ScanPosition) -> Vec<Rows> {
-    let (mut tables, mut bytes) = (Vec::new(), 0);
+    let mut tables = Vec::new();
+    let mut bytes = 0;
     while let Some(&(table, name)) = source.tables.get(*index) {
-        let (mut rows, mut end) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut end = None;
         for (key, value) in source.engine.scan(name, from, PAGE_ROWS + 1) {
             if rows.len() == PAGE_ROWS || bytes > UPDATE_BYTES {
                 end = Some(key);

@@ -129,7 +129,8 @@ impl ShardChannel {
             return step;
         }
         // The changes are sent whatever their size, because queued messages can depend on them.
-        let (feeds, mut scans) = (&mut self.feeds, 0);
+        let feeds = &mut self.feeds;
+        let mut scans = 0;
         self.active.retain(|scope| {
             let Some(feed) = feeds.get_mut(scope) else { return false };
             scans += usize::from(feed.is_scanning());

@@ -62,7 +62,8 @@ impl Waiters {
     /// Lets the changes of a deleted tenant stop waiting.
     pub(super) fn forget(&mut self, scope: Scope) {
         for change in self.changes.iter_mut().filter(|change| change.scope == scope) {
-            (change.missing, change.placements) = (Vec::new(), Vec::new());
+            change.missing = Vec::new();
+            change.placements = Vec::new();
         }
     }
 

@@ -94,7 +94,8 @@ impl Watchers {
     /// Takes the next notices of a watcher. The flag is `true` if more follow.
     pub(super) fn take_notices(&mut self, conn: ConnId) -> (Vec<ShardNotice>, bool) {
         let Some(watcher) = self.watchers.get_mut(&conn) else { return (Vec::new(), false) };
-        let (mut all, mut is_complete) = (std::mem::take(&mut watcher.changes), false);
+        let mut all = std::mem::take(&mut watcher.changes);
+        let mut is_complete = false;
         if let Some(from) = watcher.next_page.take() {
             let page: Vec<_> = self.placements.range((from, Bound::Unbounded)).take(PAGE).collect();
             let last = page.last().filter(|_| page.len() == PAGE);

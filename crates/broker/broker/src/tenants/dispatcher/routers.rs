@@ -107,7 +107,8 @@ impl TenantDispatcher {
                 self.with_connection(conn, |it| it.identify_publisher(conn, &client, &user));
             }
             ShardRequest::AwaitPublishes(stage) => {
-                let (tenant, reply_to) = (self.tenant_of(conn), ReplyTo { conn, request_id });
+                let tenant = self.tenant_of(conn);
+                let reply_to = ReplyTo { conn, request_id };
                 return self.in_tenant(now, tenant, sink, |it, cx| {
                     it.await_publishes(cx, reply_to, stage)
                 });
@@ -149,7 +150,8 @@ impl TenantDispatcher {
         }
         self.tenants.first.shared.peers.insert(conn, login.address);
         self.with_connection(conn, |handle| {
-            let (client, user) = (login.client.clone(), login.unverified_user.clone());
+            let client = login.client.clone();
+            let user = login.unverified_user.clone();
             handle.adopt(now, conn, login, sink).map(|()| {
                 handle.on_login(conn, sink);
                 if !user.is_empty() {
@@ -207,7 +209,8 @@ impl TenantDispatcher {
         epoch: u64,
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
-        let (shard_channels, (peer, is_initiator)) = (self.tenants.shard_channels().clone(), key);
+        let shard_channels = self.tenants.shard_channels().clone();
+        let (peer, is_initiator) = key;
         if peer == shard_channels.own() || self.routers.shard_channels.contains_key(&conn) {
             return Err(RequestError::InUse);
         }
@@ -256,8 +259,9 @@ impl TenantDispatcher {
     /// Handles a message from the other end of a shard channel.
     fn receive(&mut self, now: Now, conn: ConnId, bytes: &Bytes, sink: &mut dyn ConnectionSink) {
         let Some(end) = self.routers.shard_channels.get_mut(&conn) else { return };
-        let (id, handling, shard_channels) =
-            (end.id, end.handling.clone(), self.tenants.shard_channels().clone());
+        let id = end.id;
+        let handling = end.handling.clone();
+        let shard_channels = self.tenants.shard_channels().clone();
         let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
         if !shard_channels.is_open(id) {
             return;
@@ -338,7 +342,8 @@ impl TenantDispatcher {
         let shard_channels = self.tenants.shard_channels().clone();
         match scope {
             Scope::Meta if shard_channels.own() == ShardId::META => {
-                let (engine, tables) = (self.tenants.engine.clone(), CopiedTable::META.into());
+                let engine = self.tenants.engine.clone();
+                let tables = CopiedTable::META.into();
                 shard_channels.add_feed(id, scope, FeedSource { engine, tables });
             }
             Scope::Meta => {}
@@ -377,7 +382,8 @@ impl TenantDispatcher {
                 .for_each(|placement| sink.notice(conn, placement.into()));
         }
         let Some(end) = self.routers.shard_channels.get(&conn) else { return };
-        let (id, handling) = (end.id, end.handling.clone());
+        let id = end.id;
+        let handling = end.handling.clone();
         let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(ready) =
             shard_channels.flush(id, |bytes| sink.notice(conn, ShardNotice::Pipe(bytes).into()))

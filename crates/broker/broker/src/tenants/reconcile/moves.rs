@@ -110,7 +110,8 @@ fn make_relay_log(home: &dyn Engine, host: &dyn Engine, log: LogId, ops: &mut Ve
     ]);
     // The host knows how these transactions have ended. Here they would only block the relay.
     for open in home.producers(log).into_iter().filter(|it| it.transaction_start.is_some()) {
-        let (id, epoch) = (open.id, open.epoch);
+        let id = open.id;
+        let epoch = open.epoch;
         let producer = Producer { id, epoch, first_sequence: -1, count: 1, kind: BatchKind::Abort };
         let batch = storage::batch::marker(id, epoch, false, home.clock_ms());
         let body = Body::Batch { bytes: batch, subject: Subject::NONE, producer: Some(producer) };

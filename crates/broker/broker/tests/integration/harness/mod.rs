@@ -268,7 +268,8 @@ impl TestBroker {
 
     /// Returns a handle for worker 0 that can run on another thread.
     pub fn detached_worker(&self) -> DetachedWorker {
-        let (handle, events) = (self.inner.handle(0), self.events.clone());
+        let handle = self.inner.handle(0);
+        let events = self.events.clone();
         DetachedWorker { handle, events, now: self.now, sink: RecordingSink::default() }
     }
 

@@ -55,7 +55,8 @@ impl Publisher {
             choice => (&[5, 0x11, 0, 0, 0, 60], if choice == 1 { 0 } else { 30 }),
         };
         let will = [&[11, 0x18, 0, 0, 0, delay], &labeled(label)[1..], &text("t/will"), &text("x")];
-        let (head, name) = ([5, 0x06 | qos << 3, 0, 0], text(&format!("p{publisher}")));
+        let head = [5, 0x06 | qos << 3, 0, 0];
+        let name = text(&format!("p{publisher}"));
         let body = [&text("MQTT")[..], &head, properties, &name, &will.concat()].concat();
         server.send(conn, &packet(0x10, &body));
         let will = Some(Sent { label, topic: "t/will", qos });
@@ -167,7 +168,8 @@ impl Subscriber {
             1 => server.send(self.conn, &packet(0x40, &body.split_to(2))),
             _ => server.send(self.conn, &wire::pubrec(body.get_u16())),
         }
-        let (label, name) = ((body[4], body[5], body[6]), self.profile.name);
+        let label = (body[4], body[5], body[6]);
+        let name = self.profile.name;
         if self.received.insert(label) {
             let before = self.latest.insert(label.0, label);
             assert!(before < Some(label), "{context}: {name} got {label:?} after {before:?}");

@@ -148,15 +148,17 @@ impl Server {
         let broker = Broker::open(engine.clone(), worker_queues.clone(), options).unwrap();
         engine.hold_writes();
         let worker = |worker| {
-            let (worker_queues, inbox, outgoing) =
-                (worker_queues.clone(), VecDeque::new(), Vec::new());
+            let worker_queues = worker_queues.clone();
+            let inbox = VecDeque::new();
+            let outgoing = Vec::new();
             (
                 broker.handle(worker),
                 Sink { worker, worker_queues, inbox, outgoing, has_batch: false },
             )
         };
         let workers = (0..workers).map(worker).collect();
-        let (random, connections) = (Random::new(seed.into()), BTreeMap::new());
+        let random = Random::new(seed.into());
+        let connections = BTreeMap::new();
         Self {
             random,
             broker,
@@ -241,7 +243,8 @@ impl Server {
     /// Runs one random step of a worker or of the engine, which may have nothing to do.
     pub fn step(&mut self) {
         let worker = self.choose(self.workers.len());
-        let (action, overtaking) = (self.choose(12), self.random.chance(50));
+        let action = self.choose(12);
+        let overtaking = self.random.chance(50);
         let (handle, sink) = &mut self.workers[worker];
         match action {
             0 => sink.flush(),

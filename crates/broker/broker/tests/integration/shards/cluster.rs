@@ -47,8 +47,9 @@ impl TestCluster {
         let shards = (1..engines.len()).map(nodes).collect();
         topology.set(Topology { shards, ..Topology::default() });
         engines.push(Arc::new(memory()));
-        let (kernels, shard_channels, epochs) =
-            (Vec::new(), BTreeMap::new(), vec![1; engines.len()]);
+        let kernels = Vec::new();
+        let shard_channels = BTreeMap::new();
+        let epochs = vec![1; engines.len()];
         let mut cluster = Self {
             kernels,
             shard_channels,

@@ -132,7 +132,8 @@ fn write_at_any_step_is_stored_once_or_returned() {
 fn detached_shards_keep_a_partition_if_one_has_stopped_at_an_earlier_step() {
     for (from, behind) in [(HOME, HOME), (OLD, HOME), (OLD, OLD), (OLD, NEW)] {
         for rounds in 0.. {
-            let (mut early, mut late) = (filled(from), filled(from));
+            let mut early = filled(from);
+            let mut late = filled(from);
             if !begin_move(&mut early, rounds) {
                 break;
             }
@@ -200,7 +201,8 @@ fn balancer_spreads_only_plain_topics_without_receivers() {
         let mut small = TestCluster::disconnected(engines[..1].to_vec(), TestConfig::default);
         small.heal();
         let mut stream = declaration("t", filter, Retention::default());
-        (stream.partitions, stream.options.dedup_window_ms) = (2, dedup_window_ms);
+        stream.partitions = 2;
+        stream.options.dedup_window_ms = dedup_window_ms;
         small.declare(stream);
         let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
         cluster.heal();

@@ -135,7 +135,8 @@ fn stream_with_a_home_setting_stays_at_home_and_a_spread_one_cannot_get_it() {
     assert_eq!(status.shards, [shard(0)]);
     assert_eq!(moved_to(cluster.request(1, CLIENT, append_to("home", 0, &["x"]))), 0);
     cluster.declare(stream("spread"));
-    let (stream, retention) = (name("spread"), Retention::default());
+    let stream = name("spread");
+    let retention = Retention::default();
     let alter = Alter { stream, retention, filters: None, options: Some(options), dry_run: false };
     let reply = cluster.request(0, CLIENT, StreamRequest::Alter(Box::new(alter)));
     assert!(matches!(reply, Some(Reply::Error(RequestError::InvalidRecord(_)))), "{reply:?}");
@@ -145,8 +146,8 @@ fn stream_with_a_home_setting_stays_at_home_and_a_spread_one_cannot_get_it() {
 fn changed_retention_applies_on_the_shard_of_the_partition() {
     let mut cluster = TestCluster::new(1);
     cluster.declare(stream("orders"));
-    let (stream, retention) =
-        (name("orders"), Retention { max_records: Some(1), ..<_>::default() });
+    let stream = name("orders");
+    let retention = Retention { max_records: Some(1), ..<_>::default() };
     let alter = Alter { stream, retention, filters: None, options: None, dry_run: false };
     cluster.request(0, CLIENT, StreamRequest::Alter(Box::new(alter))).unwrap();
     for value in ["a", "b"] {
@@ -250,7 +251,8 @@ fn large_catalog_is_copied_in_pages_and_within_the_window() {
     cluster.advance_seconds(4);
     let options = StreamOptions { metadata: vec![0; 20_000].into(), ..StreamOptions::default() };
     for number in 0..600 {
-        let (name, options) = (format!("s{number}").into(), options.clone());
+        let name = format!("s{number}").into();
+        let options = options.clone();
         cluster.declare(StreamDeclaration { name, options, ..stream("") });
     }
     cluster.heal();

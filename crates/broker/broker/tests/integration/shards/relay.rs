@@ -95,7 +95,8 @@ impl Relay {
 
     /// Returns all messages of the session and of the queue.
     pub fn received(&mut self) -> [Vec<String>; 2] {
-        let (home, mut session) = (&mut self.cluster.kernels[HOME], Vec::new());
+        let home = &mut self.cluster.kernels[HOME];
+        let mut session = Vec::new();
         home.attach(conn(5), "s", false, 1_000);
         loop {
             let deliveries = home.take_deliveries(conn(5));
@@ -146,7 +147,8 @@ fn delivery_of_publishes_is_confirmed_after_an_outage_of_their_partition() {
 fn storage_of_publishes_is_confirmed_only_after_their_results() {
     for is_full in [false, true] {
         let mut relay = Relay::new();
-        let (engine, host) = (&relay.engines[PARTITION], &mut relay.cluster.kernels[PARTITION]);
+        let engine = &relay.engines[PARTITION];
+        let host = &mut relay.cluster.kernels[PARTITION];
         let publish = Publish { block_when_full: true, ..message("t", "first", AtLeastOnce) };
         engine.hold_writes(true);
         host.start(conn(2), Request::Publish(publish));
@@ -279,11 +281,13 @@ fn step_is_not_sent_back_when_its_write_has_an_unknown_outcome() {
 #[test]
 fn every_reader_gets_each_record_once_and_in_order_under_random_faults() {
     for seed in 0..12 {
-        let (mut relay, mut random) = (Relay::new(), Generator::new(seed));
+        let mut relay = Relay::new();
+        let mut random = Generator::new(seed);
         relay.add_durable_receivers();
         let mut sent = [Vec::new(), Vec::new()];
         for step in 0..150 {
-            let (cluster, shard) = (&mut relay.cluster, usize::from(random.below(2) == 1));
+            let cluster = &mut relay.cluster;
+            let shard = usize::from(random.below(2) == 1);
             match random.below(20) {
                 0 => cluster.restart(shard),
                 1 => cluster.isolate(PARTITION),

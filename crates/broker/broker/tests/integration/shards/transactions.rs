@@ -40,7 +40,8 @@ impl Coordinator for OneTransaction {
         self.is_committed = value == b"commit";
     }
     fn on_command(&mut self, _: Now, from: Requester, key: Bytes, end: Bytes, out: &mut Effects) {
-        (self.is_committed, self.waiter) = (end == "commit", Some(from));
+        self.is_committed = end == "commit";
+        self.waiter = Some(from);
         out.ends.push(self.end(vec![(key, Some(end))]));
     }
     fn on_disconnect(&mut self, _: Now, _: ConnId, _: &mut Effects) {}
@@ -100,7 +101,9 @@ fn transactional(sequence: i32, value: &str) -> Request {
 }
 
 fn end(decision: &'static str) -> Request {
-    let (coordinator, key, command) = ("one".into(), "id".into(), decision.into());
+    let coordinator = "one".into();
+    let key = "id".into();
+    let command = decision.into();
     Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
         coordinator,
         key,

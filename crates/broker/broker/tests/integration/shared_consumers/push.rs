@@ -6,7 +6,8 @@ use super::*;
 use crate::harness::subscription;
 
 pub(super) fn config(group: Option<&'static str>, heartbeat_ms: Option<u64>) -> ConsumerConfig {
-    let (group, flow_control) = (group.map(Bytes::from), heartbeat_ms.is_some());
+    let group = group.map(Bytes::from);
+    let flow_control = heartbeat_ms.is_some();
     let push = PushConfig { to: inbox("out"), group, flow_control, heartbeat_ms };
     ConsumerConfig { mode: DeliveryMode::Push(push), ack_wait_ms: Vec::new(), ..super::config() }
 }

@@ -40,7 +40,8 @@ pub(super) fn run(
     let config =
         Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT)).max_redirects(0).proxy(None);
     let config = config.tls_config(roots.http().build());
-    let (agent, url) = (config.build().new_agent(), endpoint.to_string());
+    let agent = config.build().new_agent();
+    let url = endpoint.to_string();
     let mut last_warning: Option<Instant> = None;
     while let Ok(first) = spans.recv() {
         let batch = collect_batch(first, spans);

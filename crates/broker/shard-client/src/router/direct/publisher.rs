@@ -67,7 +67,8 @@ impl LiveMessageRun {
     /// Counts a live message, and returns `true` if the run is long and fast enough.
     fn extend(&mut self, now: Instant) -> bool {
         if self.messages == 0 || self.since.is_none_or(|since| now > since + RUN_TIME) {
-            (self.messages, self.since) = (0, Some(now));
+            self.messages = 0;
+            self.since = Some(now);
         }
         self.messages += 1;
         self.messages >= RUN_MESSAGES
@@ -263,8 +264,10 @@ impl ShardRouter {
         conn: ConnId,
         outgoing: OutgoingRequest,
     ) -> Option<OutgoingRequest> {
-        let (now, connection) = (cx.now.instant, self.connections.get(conn)?);
-        let (home, direct) = (connection.home(), &mut self.direct);
+        let now = cx.now.instant;
+        let connection = self.connections.get(conn)?;
+        let home = connection.home();
+        let direct = &mut self.direct;
         let (Some(publisher), Some(source)) = (direct.publishers.get_mut(&conn), &direct.address)
         else {
             return Some(outgoing);
@@ -418,7 +421,8 @@ impl ShardRouter {
         let all = targets.subscribers.iter().cloned().chain(members);
         let copies = all.map(|receiver| Some((*route.joined.get(&receiver.0)?, receiver)));
         let copies: Vec<_> = copies.collect::<Option<_>>()?;
-        let (traffic, bytes) = (&mut route.unreported, record.size());
+        let traffic = &mut route.unreported;
+        let bytes = record.size();
         traffic.messages += 1;
         traffic.bytes_in += bytes;
         traffic.deliveries += copies.len();
@@ -536,7 +540,8 @@ impl ShardRouter {
             return self.forget_publisher(conn);
         }
         let Some(route) = &mut publisher.route else { return };
-        let (number, traffic) = (route.number, std::mem::take(&mut route.unreported));
+        let number = route.number;
+        let traffic = std::mem::take(&mut route.unreported);
         if route.peers.is_none() {
             self.stop_route(cx, number);
         } else {

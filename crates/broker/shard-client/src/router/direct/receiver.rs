@@ -138,7 +138,8 @@ impl ShardRouter {
             let request = DirectRequest::Decline(*publisher, route.number).into();
             return self.paths.request(cx, connection.home(), conn, None, request);
         };
-        let (key, receivers) = ((peer, route.number), &mut self.direct.receivers);
+        let key = (peer, route.number);
+        let receivers = &mut self.direct.receivers;
         let receiver = Receiver { conn, is_member: *is_member, is_waiting: false };
         receivers.by_route.insert((key, *position), receiver);
         receivers.by_conn.insert((conn, key, *position));

@@ -59,7 +59,9 @@ impl Cluster {
             (router, Worker::default())
         };
         let nodes = (0..NODES).map(node).collect();
-        let (wires, can_dial, are_peers_flowing) = (Vec::new(), true, true);
+        let wires = Vec::new();
+        let can_dial = true;
+        let are_peers_flowing = true;
         let mut this =
             Self { nodes, wires, events, now, random: seed, can_dial, are_peers_flowing };
         this.nodes[HOME].0.set_epoch(ShardId::META, Some(1));
@@ -84,7 +86,8 @@ impl Cluster {
     /// Runs every node once, and moves the bytes of the wires. Returns the amount of work.
     fn step(&mut self, is_delayed: bool) -> usize {
         let (now, events) = (self.now, std::mem::take(&mut *self.events.0.lock().unwrap()));
-        let (mut work, (home, worker)) = (events.len(), &mut self.nodes[HOME]);
+        let mut work = events.len();
+        let (home, worker) = &mut self.nodes[HOME];
         for (_, event) in events.into_iter().filter(|(worker, _)| *worker == 0) {
             home.on_event(now, ShardId::META, event, worker);
         }
@@ -224,7 +227,8 @@ fn up_to(end: u64) -> Vec<u64> {
 
 #[test]
 fn busy_publisher_bypasses_the_home() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
     let subscribers = [HOME, 1, 2].map(|node| cluster.subscriber(node, "a", None));
     let publisher = cluster.connect(1);
     cluster.warm_up(publisher, &mut next);
@@ -244,8 +248,10 @@ fn busy_publisher_bypasses_the_home() {
 
 #[test]
 fn later_message_through_the_home_waits_for_the_route() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
-    let (subscriber, publisher) = (cluster.subscriber(2, "*", None), cluster.connect(1));
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
+    let subscriber = cluster.subscriber(2, "*", None);
+    let publisher = cluster.connect(1);
     cluster.warm_up(publisher, &mut next);
     cluster.are_peers_flowing = false;
     let delivered = next;
@@ -260,8 +266,10 @@ fn later_message_through_the_home_waits_for_the_route() {
 
 #[test]
 fn silent_shard_conn_ends_the_wait_and_the_route() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
-    let (subscriber, publisher) = (cluster.subscriber(2, "a", None), cluster.connect(1));
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
+    let subscriber = cluster.subscriber(2, "a", None);
+    let publisher = cluster.connect(1);
     cluster.warm_up(publisher, &mut next);
     cluster.are_peers_flowing = false;
     let mut expected = up_to(next);
@@ -279,7 +287,8 @@ fn silent_shard_conn_ends_the_wait_and_the_route() {
 
 #[test]
 fn stalled_shard_conn_releases_the_publisher_and_loses_nothing() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
     let [stalled, other] = [2, 1].map(|node| cluster.subscriber(node, "a", None));
     let publisher = cluster.connect(1);
     cluster.warm_up(publisher, &mut next);
@@ -298,9 +307,11 @@ fn stalled_shard_conn_releases_the_publisher_and_loses_nothing() {
 
 #[test]
 fn unreachable_broker_does_not_hold_the_publisher() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
     cluster.can_dial = false;
-    let (subscriber, publisher) = (cluster.subscriber(2, "a", None), cluster.connect(1));
+    let subscriber = cluster.subscriber(2, "a", None);
+    let publisher = cluster.connect(1);
     cluster.publish(publisher, &mut next, 1_000);
     cluster.settle();
     assert_eq!((cluster.received(subscriber), cluster.direct_messages()), (up_to(next), 0));
@@ -308,9 +319,12 @@ fn unreachable_broker_does_not_hold_the_publisher() {
 
 #[test]
 fn durable_session_keeps_the_messages_at_the_home() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
-    let (subscriber, publisher) = (cluster.connect(2), cluster.connect(1));
-    let (name, expiry) = ("s".into(), Expiry::Never);
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
+    let subscriber = cluster.connect(2);
+    let publisher = cluster.connect(1);
+    let name = "s".into();
+    let expiry = Expiry::Never;
     let attach = AttachSession { name, clean: true, expiry, window: 1, will: None, claim: None };
     cluster.request(subscriber, Some(1), Request::Session(SessionRequest::Attach(attach)));
     cluster.settle();
@@ -330,8 +344,10 @@ fn durable_session_keeps_the_messages_at_the_home() {
 
 #[test]
 fn backlog_suspends_the_publisher_and_an_idle_route_ends() {
-    let (mut cluster, mut next) = (Cluster::new(1), 0);
-    let (subscriber, publisher) = (cluster.subscriber(2, "a", None), cluster.connect(1));
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
+    let subscriber = cluster.subscriber(2, "a", None);
+    let publisher = cluster.connect(1);
     cluster.warm_up(publisher, &mut next);
     cluster.publish(publisher, &mut next, 30_000);
     assert_eq!(cluster.nodes[1].1.suspended, [publisher.1]);
@@ -346,7 +362,8 @@ fn backlog_suspends_the_publisher_and_an_idle_route_ends() {
 fn changes_of_the_path_keep_the_order_and_lose_nothing() {
     let mut direct = 0;
     for seed in 0..40 {
-        let (mut cluster, mut next) = (Cluster::new(seed), 0);
+        let mut cluster = Cluster::new(seed);
+        let mut next = 0;
         let publisher = cluster.connect(1);
         let mut members = vec![cluster.subscriber(2, "*", Some("g"))];
         // Each subscriber has the first number that was published after its confirmation.

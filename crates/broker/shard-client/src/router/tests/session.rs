@@ -15,7 +15,8 @@ impl Fixture {
             Client::new(([10, 0, 0, 1], 5).into(), 1)
         ));
         this.send(0, &ToBroker::Notice(ShardNotice::Login(Login::default()).into()));
-        let (name, expiry) = ("pump".into(), Expiry::Never);
+        let name = "pump".into();
+        let expiry = Expiry::Never;
         let attach =
             AttachSession { name, clean: true, expiry, window: 1, will: None, claim: None };
         this.request(Some(0), SessionRequest::Attach(attach).into());

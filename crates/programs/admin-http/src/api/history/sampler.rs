@@ -90,7 +90,8 @@ pub(in crate::api) async fn sample_totals(
     store: &HistoryStore,
 ) {
     let mut last_ms = store.totals_ms.lock().await;
-    let (now_ms, fresh_ms) = (store.now_ms(), FRESH_MS.min(store.retention.interval_ms));
+    let now_ms = store.now_ms();
+    let fresh_ms = FRESH_MS.min(store.retention.interval_ms);
     if last_ms.is_some_and(|last_ms| now_ms - last_ms < fresh_ms) {
         return;
     }
@@ -108,7 +109,8 @@ pub(in crate::api) async fn sample_totals(
 }
 
 async fn sample_connections(services: &Services, store: &HistoryStore) {
-    let (began_ms, mut scan) = (store.now_ms(), ConnectionScan::from(services, 0, 0));
+    let began_ms = store.now_ms();
+    let mut scan = ConnectionScan::from(services, 0, 0);
     let measure = |one: &ConnectionSnapshot| {
         Measurement::new(Key::of_connection(one.conn), values(figures::CONNECTION, one))
     };
@@ -171,7 +173,8 @@ async fn sample_queues(broker: &Broker, store: &HistoryStore) {
 }
 
 async fn sample_consumers(status: &Arc<ServerStatus>, services: &Services, store: &HistoryStore) {
-    let (began_ms, mut is_complete) = (store.now_ms(), true);
+    let began_ms = store.now_ms();
+    let mut is_complete = true;
     for broker in services.tenants.homes() {
         let status = status.clone();
         // Counting can wait for the disk and for other shards. A kernel that closes waits for one tenant.

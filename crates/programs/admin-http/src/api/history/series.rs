@@ -43,10 +43,12 @@ impl Retention {
     /// Selects the samples to keep, newest first. The last one can be older than the window, because
     /// the first rate needs it.
     fn thin(self, now_ms: u64, samples: impl Iterator<Item = Sample>) -> Vec<Sample> {
-        let (mut samples, mut kept) = (samples.peekable(), Vec::<Sample>::new());
+        let mut samples = samples.peekable();
+        let mut kept = Vec::<Sample>::new();
         let step = self.coarse_ms();
         while let Some(sample) = samples.next() {
-            let (time, age) = (sample[0], now_ms.saturating_sub(sample[0]));
+            let time = sample[0];
+            let age = now_ms.saturating_sub(sample[0]);
             let is_last_of_step = kept.last().is_none_or(|newer| newer[0] / step != time / step);
             // Without the end of an idle period, the activity after it would be spread over it.
             let ends_gap = samples.peek().is_none_or(|older| time - older[0] > step);
@@ -105,7 +107,8 @@ impl Series {
 
     /// Returns the stored samples, newest first. Each has `length` numbers.
     fn decode(&self, length: usize) -> impl Iterator<Item = Sample> {
-        let (mut rest, mut sample) = (&self.encoded[..], vec![0; length]);
+        let mut rest = &self.encoded[..];
+        let mut sample = vec![0; length];
         from_fn(move || {
             (!rest.is_empty()).then(|| {
                 take(&mut rest, &mut sample);
@@ -131,8 +134,11 @@ impl Series {
     }
 
     fn prepend(&mut self, sample: Sample, retention: Retention, can_grow: bool) {
-        let (length, capacity) = (sample.len(), self.encoded.capacity());
-        let (mut rest, mut newest, mut bytes) = (&self.encoded[..], vec![0; length], Vec::new());
+        let length = sample.len();
+        let capacity = self.encoded.capacity();
+        let mut rest = &self.encoded[..];
+        let mut newest = vec![0; length];
+        let mut bytes = Vec::new();
         take(&mut rest, &mut newest);
         put(&mut bytes, &sample, &[]);
         put(&mut bytes, &newest, &sample);
@@ -161,8 +167,8 @@ impl Series {
 
     /// Returns the samples of the window, oldest first, including those of idle periods.
     pub(super) fn samples(&self, length: usize, now_ms: u64, retention: Retention) -> Vec<Sample> {
-        let (step, start_ms) =
-            (retention.interval_ms, now_ms.saturating_sub(retention.window_ms()));
+        let step = retention.interval_ms;
+        let start_ms = now_ms.saturating_sub(retention.window_ms());
         let mut all = Vec::<Sample>::new();
         for sample in self.decode(length) {
             let mut idle_until_ms = match all.last() {

@@ -164,7 +164,8 @@ pub(super) async fn show(
     let permit = cx.page_permit().await;
     let mut jsz = Jsz { server_id, now: timestamp(read_clocks().unix_ms), ..Jsz::default() };
     let with_streams = is_set(&query.streams) || is_set(&query.consumers);
-    let (mut stream_detail, mut room) = (Vec::new(), permit.max_bytes());
+    let mut stream_detail = Vec::new();
+    let mut room = permit.max_bytes();
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip: jsz.streams, limit: 1024 };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };

@@ -207,7 +207,9 @@ async fn connections(
 async fn statistics(services: &Services, caller: &Caller) -> Value {
     let clients = protocol_index(services);
     let links = services.protocols.iter().position(|name| *name == protocols::MONITORED_LINKS);
-    let (mut conns, mut leafnodes, mut subscriptions) = (0_usize, 0_usize, 0);
+    let mut conns = 0_usize;
+    let mut leafnodes = 0_usize;
+    let mut subscriptions = 0;
     let mut scan = ConnectionScan::from(services, 0, 0);
     while let Some(mut seen) = scan.next().await {
         seen.retain(|one| [Some(clients), links].contains(&Some(one.protocol.into())));
@@ -220,7 +222,8 @@ async fn statistics(services: &Services, caller: &Caller) -> Value {
         }
     }
     let totals = services.tenants.broker(&caller.tenant).map(|broker| broker.stats());
-    let (totals, name) = (totals.unwrap_or_default(), account_name(&caller.tenant));
+    let totals = totals.unwrap_or_default();
+    let name = account_name(&caller.tenant);
     json!({
         "now": timestamp(read_clocks().unix_ms),
         "account_statz": [{

@@ -105,7 +105,8 @@ impl Download {
         let index = (self.wanted.start / chunk_bytes).min(self.meta.chunks - 1);
         let after = self.meta.chunks - 1 - index;
         // The bounds are equal unless other records lie between the chunks.
-        let (mut low, mut high) = (self.offset + index, last.offset.saturating_sub(after));
+        let mut low = self.offset + index;
+        let mut high = last.offset.saturating_sub(after);
         while low < high {
             let middle = low + (high - low) / 2;
             match self.probe(middle).await? {
@@ -113,7 +114,8 @@ impl Download {
                 _ => high = middle,
             }
         }
-        (self.offset, self.position) = (low, index * chunk_bytes);
+        self.offset = low;
+        self.position = index * chunk_bytes;
         Ok(())
     }
 
@@ -151,7 +153,8 @@ impl Download {
                 Ok(bytes) => Ok(bytes.map(|bytes| (bytes, download))),
                 Err(error) => {
                     download.status.objects.aborted_downloads.add(1);
-                    let (bucket, object) = (download.store.bucket.as_str(), &download.meta.name);
+                    let bucket = download.store.bucket.as_str();
+                    let object = &download.meta.name;
                     tracing::warn!(bucket, ?object, ?error, "object download aborted");
                     Err(io::Error::other("the object cannot be read"))
                 }
@@ -183,7 +186,8 @@ pub(in crate::api) async fn respond(
     let malformed = || HttpError::conflict(format!("{name:?} has malformed metadata"));
     let chunks = Filter::literal(&store.bucket.chunk_subject(&meta.nuid).ok_or_else(malformed)?);
     let value = |text: String| HeaderValue::try_from(text).map_err(|_| malformed());
-    let (size, tag) = (meta.size, value(format!("\"{}\"", meta.nuid))?);
+    let size = meta.size;
+    let tag = value(format!("\"{}\"", meta.nuid))?;
     let is_current = request.get(header::IF_RANGE).is_none_or(|known| *known == tag);
     let range = request.get(header::RANGE).and_then(|range| range.to_str().ok());
     let range = range.filter(|_| is_current);

@@ -80,7 +80,8 @@ impl ObjectStore {
         selector: RecordSelector,
         batch: Option<u32>,
     ) -> ApiResult<FoundRecords> {
-        let (stream, max_bytes) = (self.bucket.stream_ref(), 256 << 10);
+        let stream = self.bucket.stream_ref();
+        let max_bytes = 256 << 10;
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
         let reply = self.cx.request(Call::get_records(get)).await;
         reply.map_err(|error| self.name_bucket(error))

@@ -120,7 +120,8 @@ impl Upload {
 
     /// Returns the chunk size, which the size limits of the bucket and of NATS clients can lower.
     fn chunk_bytes(&self) -> ApiResult<usize> {
-        let (cx, stream) = (&self.store.cx, self.store.bucket.stream());
+        let cx = &self.store.cx;
+        let stream = self.store.bucket.stream();
         let of_clients = cx.services()?.config.node().limits.payload_limit().bytes;
         let summary = cx.with_handle(|handle, conn| handle.stream(conn, &stream));
         let of_bucket = summary.and_then(|summary| summary.retention.max_message_bytes);
@@ -135,7 +136,9 @@ impl Upload {
         subject: &Subject,
         meta: &mut ObjectMeta,
     ) -> ApiResult<()> {
-        let (requests, user, mut hash) = (&self.status.requests, self.limits.user(), Sha256::new());
+        let requests = &self.status.requests;
+        let user = self.limits.user();
+        let mut hash = Sha256::new();
         while !reader.is_ended {
             // The first chunk goes alone, so that a caller without permission sends no more.
             let has_room = meta.chunks > 0 && requests.has_room(&user, 4 * WINDOW * CHUNK_BYTES);

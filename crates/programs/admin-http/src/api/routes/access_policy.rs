@@ -57,7 +57,8 @@ pub(super) async fn commit_change<T: Send + 'static>(
     cx: &ApiContext,
     change: impl FnOnce(&Broker, Actor, i64) -> Result<T, ChangeError> + Send + 'static,
 ) -> ApiResult<T> {
-    let (broker, actor) = (cx.services()?.broker.clone(), cx.actor());
+    let broker = cx.services()?.broker.clone();
+    let actor = cx.actor();
     let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now)).await?;
     cx.prune_login_sessions()?;
@@ -81,10 +82,11 @@ async fn check(
     cx: ApiContext,
     Body(request): Body<AccessCheck>,
 ) -> ApiResult<Json<admin_api::AccessCheckResult>> {
-    let (policy, broker) = (cx.describe_policy("users")?, cx.broker());
+    let policy = cx.describe_policy("users")?;
+    let broker = cx.broker();
     let wrong = |error: security::GrantError| HttpError::invalid(error.to_string());
-    let (action, kind) =
-        (request.action.parse().map_err(wrong)?, request.kind.parse().map_err(wrong)?);
+    let action = request.action.parse().map_err(wrong)?;
+    let kind = request.kind.parse().map_err(wrong)?;
     let identity = match &*request.user {
         "" => Identity::anonymous(),
         user if policy.user(user).is_some() => Identity::builtin(user),

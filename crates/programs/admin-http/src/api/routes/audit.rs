@@ -34,7 +34,8 @@ async fn list(
             && kind.as_ref().is_none_or(|kind| kind == event.kind.as_str())
             && paginator.matches(&event.action)
     };
-    let (mut items, mut budget) = (Vec::new(), paginator.budget());
+    let mut items = Vec::new();
+    let mut budget = paginator.budget();
     loop {
         let events =
             if is_reverse { broker.audit_before(cursor, STEP) } else { broker.audit(cursor, STEP) };

@@ -75,7 +75,8 @@ fn find(cx: &ApiContext, bucket: &BucketName) -> ApiResult<Bucket> {
 /// Lists the buckets that the caller can see, ordered by name.
 #[route(get, "/buckets", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Bucket>>> {
-    let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
+    let paginator = Paginator::of(request.page)?;
+    let prefix = STREAM_PREFIX.as_bytes();
     let scan = |after: &[u8], limit| {
         let after = [prefix, after].concat();
         let page = cx.with_handle(|handle, conn| handle.streams_after(conn, &after, limit));
@@ -125,11 +126,14 @@ async fn list_objects(
     Path(bucket): Path<String>,
     request: ListQuery,
 ) -> ApiResult<Response> {
-    let (paginator, store) = (Paginator::of(request.page)?, ObjectStore::new(cx, &bucket)?);
+    let paginator = Paginator::of(request.page)?;
+    let store = ObjectStore::new(cx, &bucket)?;
     let filter = store.bucket.meta_filter().ok_or_else(HttpError::internal)?;
     let permit = store.cx.page_permit().await;
-    let (mut offset, mut budget) = (paginator.number_after()?, paginator.budget());
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut offset = paginator.number_after()?;
+    let mut budget = paginator.budget();
+    let mut items = Vec::new();
+    let mut bytes = 0;
     loop {
         let from = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
         let found = store.records(from, Some(LIST_BATCH)).await?;

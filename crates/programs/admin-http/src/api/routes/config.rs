@@ -38,7 +38,8 @@ async fn alter(
 ) -> ApiResult<Json<Vec<ConfigChange>>> {
     let manager = cx.require_alter(AREA)?.config.clone();
     let audited = cx.begin_server_audit(action)?.with_details(details);
-    let (actor, now) = (cx.user().to_owned(), read_clocks().unix_ms);
+    let actor = cx.user().to_owned();
+    let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || {
         change(&manager, &actor, now)?;
         Ok(manager.history().pop())

@@ -55,7 +55,8 @@ pub(in crate::api) fn read_id_on(id: &str) -> Option<(ShardId, ConnId)> {
         return Some((ShardId::META, conn));
     }
     let (conn, shard) = id.rsplit_once('-')?;
-    let (shard, conn) = (ShardId(shard.parse().ok()?), read_id(conn)?);
+    let shard = ShardId(shard.parse().ok()?);
+    let conn = read_id(conn)?;
     (id_on(shard, conn) == id).then_some((shard, conn))
 }
 
@@ -80,7 +81,10 @@ impl<'a> ConnectionScan<'a> {
             self.services.local_clients.list_connections(self.worker, self.slot).await;
         match next {
             Some(slot) => self.slot = slot,
-            None => (self.worker, self.slot) = (self.worker + 1, 0),
+            None => {
+                self.worker += 1;
+                self.slot = 0;
+            }
         }
         Some(seen)
     }
@@ -182,7 +186,8 @@ fn split(mut connection: Connection, rows: &[Row]) -> Vec<Connection> {
             Some(at) => vec![channel.consumers.get(at)?.clone()],
             None => channel.consumers.clone(),
         };
-        let (mut copy, message_stats) = (connection.clone(), channel.message_stats.clone());
+        let mut copy = connection.clone();
+        let message_stats = channel.message_stats.clone();
         copy.channels.as_mut()?.items.push(Channel { consumers, message_stats, ..*channel });
         Some(copy)
     };
@@ -194,7 +199,8 @@ async fn scan_page(
     paginator: &Paginator,
     filter: ConnectionFilter,
 ) -> ApiResult<SortedPage<Row>> {
-    let (services, each) = (cx.services()?, filter.each);
+    let services = cx.services()?;
+    let each = filter.each;
     if each.is_some() && !paginator.is_sorted() {
         return Err(HttpError::invalid("each requires sort; add sort=key"));
     }
@@ -207,12 +213,15 @@ async fn scan_page(
         }
     };
     let mut scan = ConnectionScan::from(services, worker, slot);
-    let (mut pager, mut budget, mut scanned) = (paginator.pager(FIELDS), paginator.budget(), None);
+    let mut pager = paginator.pager(FIELDS);
+    let mut budget = paginator.budget();
+    let mut scanned = None;
     while !pager.is_full()
         && let Some(mut seen) = scan.next().await
     {
         seen.retain(|one| matcher.matches(one));
-        let (clients, mut rows) = (client_infos(services, &seen), Vec::new());
+        let clients = client_infos(services, &seen);
+        let mut rows = Vec::new();
         for (one, (tenant, info)) in seen.into_iter().zip(clients) {
             let of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
             if of_user && cx.includes_tenant(&tenant) {

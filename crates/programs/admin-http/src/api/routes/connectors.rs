@@ -86,7 +86,8 @@ async fn promote(
 async fn copy_schemas(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(DEFINITIONS)?;
     let rule = rules::find_own(&cx, KIND, &name, "copy the schemas of").await?;
-    let (key, definition) = (&rule.key, rule.connector());
+    let key = &rule.key;
+    let definition = rule.connector();
     let remote = definition.as_deref().and_then(registry_of);
     let remote =
         remote.ok_or_else(|| HttpError::conflict(format!("{key} has no `schema_registry`")))?;
@@ -96,7 +97,8 @@ async fn copy_schemas(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Sta
 
 /// Starts a command with the caller's permissions, or continues to wait for it.
 async fn run_command(cx: ApiContext, rule: &Arc<Rule>, command: CopyCommand) -> ApiResult<()> {
-    let (key, copy) = (&rule.key, rule.topic_copies());
+    let key = &rule.key;
+    let copy = rule.topic_copies();
     let copy = copy.ok_or_else(|| HttpError::conflict(format!("{key} has no `keep_offsets`")))?;
     let work = Box::pin(execute_command(cx, rule.clone(), command));
     copy.commands.run(command, work).await.map_err(|error| match error {
@@ -110,7 +112,8 @@ async fn execute_command(
     rule: Arc<Rule>,
     command: CopyCommand,
 ) -> Result<(), CopyError> {
-    let (key, definition) = (&rule.key, rule.connector());
+    let key = &rule.key;
+    let definition = rule.connector();
     let copy = rule.topic_copies().expect("`run_command` has checked it");
     let schemas = Box::pin(async {
         let Some(remote) = definition.as_deref().and_then(registry_of) else { return Ok(()) };
@@ -144,7 +147,9 @@ struct CallerRegistry<'a>(&'a ApiContext);
 impl LocalRegistry for CallerRegistry<'_> {
     fn call(&self, method: Method, target: String, body: String) -> RegistryReply<'_> {
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
-        let (path, query, body) = (path.to_owned(), query.to_owned(), body.into());
+        let path = path.to_owned();
+        let query = query.to_owned();
+        let body = body.into();
         Box::pin(schemas::run(self.0, RegistryCall { method, path, query, body }))
     }
 }
@@ -192,7 +197,8 @@ async fn test(
     if recent as usize > SAMPLES_MAX {
         return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
     }
-    let (rules, key) = (rules::rules(&cx)?, rules::key(&cx, KIND, &name));
+    let rules = rules::rules(&cx)?;
+    let key = rules::key(&cx, KIND, &name);
     let running = rules.all().await.into_iter().find(|rule| rule.key == key);
     let definition =
         match running.and_then(|rule| rule.connector()).filter(|_| definition.is_none()) {

@@ -61,7 +61,8 @@ async fn set_pause(
 }
 
 fn view(status: &ConsumerStatus) -> Consumer {
-    let (config, now_ms) = (&status.config, read_clocks().unix_ms);
+    let config = &status.config;
+    let now_ms = read_clocks().unix_ms;
     Consumer {
         name: text(&status.consumer.name),
         stream: text(&status.consumer.stream),
@@ -181,7 +182,8 @@ impl PageBuilder<'_> {
             (None, Some(name)) => return Err(HttpError::not_found("stream", name)),
             (None, None) => {}
         }
-        let (mut after, mut budget) = (only.is_none().then_some(first), self.paginator.budget());
+        let mut after = only.is_none().then_some(first);
+        let mut budget = self.paginator.budget();
         while let Some(from) = after {
             if budget.spend(STREAMS_PER_STEP) {
                 let end = ConsumerName { stream: from, partition: u32::MAX, name: Bytes::new() };

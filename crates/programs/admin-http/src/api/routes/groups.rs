@@ -101,7 +101,9 @@ pub(super) async fn describe(
             // The caller sees no end offset, or 0, for a stream whose figures are hidden from it.
             let Lag { records: lag, is_upper_bound: lag_is_upper_bound } =
                 if end_offset > Some(at.offset) { lag } else { Lag::default() };
-            let (stream, partition, offset) = (text(&at.stream), at.partition, at.offset);
+            let stream = text(&at.stream);
+            let partition = at.partition;
+            let offset = at.offset;
             GroupOffset { stream, partition, offset, end_offset, lag, lag_is_upper_bound }
         })
         .collect();
@@ -129,7 +131,8 @@ async fn count_lags(cx: &ApiContext, positions: &[GroupPosition]) -> ApiResult<V
     if !lags.iter().any(|lag| lag.is_upper_bound) {
         return Ok(lags);
     }
-    let (broker, positions) = (cx.broker().clone(), positions.to_vec());
+    let broker = cx.broker().clone();
+    let positions = positions.to_vec();
     Ok(tokio::task::spawn_blocking(move || broker.lags_at(&positions)).await?)
 }
 
@@ -139,7 +142,8 @@ async fn shared_offset(
     cache: &mut BoundsCache,
     consumer: ConsumerName,
 ) -> ApiResult<Option<GroupOffset>> {
-    let (stream, partition) = (consumer.stream.clone(), consumer.partition);
+    let stream = consumer.stream.clone();
+    let partition = consumer.partition;
     let status = match call_consumer(cx, consumer, Call::describe_consumer).await {
         Ok(status) => status.config.metadata.is_empty().then_some(status),
         Err(error) if is_hidden(&error) => None,

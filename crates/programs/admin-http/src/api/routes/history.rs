@@ -39,7 +39,8 @@ fn read(cx: &ApiContext, kind: Kind, key: &Key) -> ApiResult<Json<History>> {
 
 /// Checks the permission for the server and its nodes, and brings their history up to date.
 async fn refresh_totals(cx: &ApiContext) -> ApiResult<&HistoryStore> {
-    let (services, store) = (cx.require_describe("metrics")?, store(cx)?);
+    let services = cx.require_describe("metrics")?;
+    let store = store(cx)?;
     sample_totals(cx.status(), services, store).await;
     Ok(store)
 }
@@ -97,7 +98,8 @@ async fn of_consumer(
 }
 
 fn read_consumer(cx: &ApiContext, consumer: &ConsumerRef) -> ApiResult<Json<History>> {
-    let (name, identity) = (&consumer.name, lag::key_of(consumer));
+    let name = &consumer.name;
+    let identity = lag::key_of(consumer);
     let (kind, key) = Key::of_consumer(cx.broker().tenant_id(), &identity);
     let visible = find_backlog(cx, &identity, Some(cx.with_handle(|_, conn| conn)))
         .ok_or_else(|| HttpError::not_found(identity.kind, name))?;
@@ -117,7 +119,8 @@ fn read_consumer(cx: &ApiContext, consumer: &ConsumerRef) -> ApiResult<Json<Hist
 
 /// Returns a consumer as a connection sees it, or without one as a whole.
 fn find_backlog(cx: &ApiContext, key: &ConsumerKey, viewer: Option<ConnId>) -> Option<Backlog> {
-    let (kind, name) = (Some(key.kind), Some(key.name.clone()));
+    let kind = Some(key.kind);
+    let name = Some(key.name.clone());
     let scope = BacklogScope {
         viewer,
         has_sessions: cx.can_describe("connections"),

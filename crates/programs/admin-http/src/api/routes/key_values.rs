@@ -31,7 +31,8 @@ define_routes!(list, show, create, remove, list_keys, get_key, put_key, remove_k
 
 /// Describes a stream as a bucket, if it has the name of one.
 fn view(summary: &StreamSummary) -> Option<KvBucket> {
-    let (stream, retention) = (text(&summary.name), &summary.retention);
+    let stream = text(&summary.name);
+    let retention = &summary.retention;
     let name = Bucket::parse(stream.strip_prefix(STREAM_PREFIX)?)?.name().to_owned();
     let [bounds] = &summary.partitions[..] else { return None };
     Some(KvBucket {
@@ -56,7 +57,8 @@ fn find(cx: &ApiContext, bucket: &Bucket) -> ApiResult<KvBucket> {
 /// Lists the key-value buckets that the caller can see, ordered by name.
 #[route(get, "/kv", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<KvBucket>>> {
-    let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
+    let paginator = Paginator::of(request.page)?;
+    let prefix = STREAM_PREFIX.as_bytes();
     let scan = |after: &[u8], limit| {
         let after = [prefix, after].concat();
         let page = cx.with_handle(|handle, conn| handle.streams_after(conn, &after, limit));
@@ -84,7 +86,8 @@ async fn create(
     Body(spec): Body<KvBucketSpec>,
 ) -> ApiResult<Json<KvBucket>> {
     let KvBucketSpec { history, max_age_ms, max_bytes, max_value_bytes, memory } = spec;
-    let (bucket, history) = (bucket_named(&name)?, history.unwrap_or(1));
+    let bucket = bucket_named(&name)?;
+    let history = history.unwrap_or(1);
     up_to("history", history, HISTORY_MAX)?;
     super::streams::check_message_size(&cx, max_value_bytes)?;
     let settings =
@@ -109,7 +112,8 @@ async fn subjects_after(
 ) -> ApiResult<Vec<Subject>> {
     let logs = store.cx.with_handle(|handle, conn| handle.logs_of(conn, all));
     let (index, logs) = logs.map_err(|error| store.failed(error.into()))?;
-    let (stream, all) = (store.bucket.stream(), all.clone());
+    let stream = store.bucket.stream();
+    let all = all.clone();
     let Some(log) = logs.into_iter().find(|log| log.stream == stream) else {
         return Ok(Vec::new());
     };
@@ -126,14 +130,16 @@ async fn list_keys(
     Path(bucket): Path<String>,
     request: ListQuery,
 ) -> ApiResult<Response> {
-    let (paginator, store) =
-        (Paginator::of(request.page)?, KeyValueStore::open(cx, &bucket).await?);
+    let paginator = Paginator::of(request.page)?;
+    let store = KeyValueStore::open(cx, &bucket).await?;
     store.require_readable().await?;
     let all = store.bucket.filter(">").ok_or_else(HttpError::internal)?;
     let after = Some(&paginator.after).filter(|key| !key.is_empty());
     let mut after = after.map(|key| store.subject(key)).transpose()?;
     let permit = store.cx.page_permit().await;
-    let (mut items, mut bytes, mut budget) = (Vec::new(), 0, paginator.budget());
+    let mut items = Vec::new();
+    let mut bytes = 0;
+    let mut budget = paginator.budget();
     let mut is_full = false;
     loop {
         let subjects = subjects_after(&store, &all, after.clone()).await?;
@@ -213,7 +219,8 @@ async fn list_revisions(
     Path(bucket): Path<String>,
     PlainQuery(query): PlainQuery<KvRevisionQuery>,
 ) -> ApiResult<Response> {
-    let (keys, limit) = (query.key.as_deref().unwrap_or(">"), query.limit.unwrap_or(LIMIT));
+    let keys = query.key.as_deref().unwrap_or(">");
+    let limit = query.limit.unwrap_or(LIMIT);
     up_to("limit", limit, LIMIT_MAX)?;
     let store = KeyValueStore::open(cx, &bucket).await?;
     let filter = store.bucket.filter(keys).ok_or_else(|| invalid_key(keys))?;

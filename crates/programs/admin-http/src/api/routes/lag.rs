@@ -58,7 +58,8 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
         kind: kind.map(ConsumerKind::as_str),
         name: name.map(Bytes::from),
     };
-    let (mut ranking, mut position) = (Ranking::new(end + 1), 0_usize);
+    let mut ranking = Ranking::new(end + 1);
+    let mut position = 0_usize;
     let is_complete = cx.broker().backlogs(scope, &mut |backlog| {
         if backlog.lag.records >= min_lag.unwrap_or(0)
             && stream
@@ -72,7 +73,8 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
         ControlFlow::Continue(())
     });
     let all = ranking.into_items();
-    let (has_more, is_last) = (all.len() > end, end == LIMIT_MAX as usize);
+    let has_more = all.len() > end;
+    let is_last = end == LIMIT_MAX as usize;
     Ok(ConsumerLags {
         items: all.iter().take(end).skip(skipped).filter_map(view).collect(),
         next: (has_more && !is_last).then(|| end.to_string()),

@@ -96,9 +96,11 @@ fn deleted(cx: &ApiContext, result: mq9::Result<()>) -> ApiResult<StatusCode> {
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Mailbox>>> {
     let paginator = Paginator::of(request.page)?;
     let (mailboxes, caller) = open(&cx).await?;
-    let (after, limit) = (Some(paginator.after.clone()), u32::try_from(paginator.limit).ok());
+    let after = Some(paginator.after.clone());
+    let limit = u32::try_from(paginator.limit).ok();
     let query = MailboxQuery { after, limit, ..MailboxQuery::default() };
-    let (matches, mut budget) = (|address: &str| paginator.matches(address), paginator.budget());
+    let matches = |address: &str| paginator.matches(address);
+    let mut budget = paginator.budget();
     let page = mailboxes.list_matching(&caller, query, matches, |step| budget.spend(step)).await;
     let is_listed = page.next.as_ref() == page.mailboxes.last().map(|last| &last.address);
     let next = page.next.map(|key| if is_listed { key } else { paginator.opaque(key) });
@@ -226,7 +228,8 @@ async fn republish(
     let mut found =
         mailboxes.query(&caller, &address, query).await.map_err(|error| failed(&cx, error))?;
     found.retain(|message| id.is_none_or(|id| id == message.id));
-    let (audited, began) = (cx.begin_audit(format!("republish mailbox {address}")), Instant::now());
+    let audited = cx.begin_audit(format!("republish mailbox {address}"));
+    let began = Instant::now();
     let mut result = Republished::default();
     let owner_of = |it: &str| mailboxes.describe(mailboxes.system(), it).ok().map(|it| it.owner);
     let owner = owner_of(address.as_str());
@@ -235,7 +238,8 @@ async fn republish(
             if result.republished == limit || began.elapsed() >= REPUBLISH_TIME {
                 break;
             }
-            let (id, source) = (message.id, message.source().map(|(from, _)| from.to_owned()));
+            let id = message.id;
+            let source = message.source().map(|(from, _)| from.to_owned());
             // Another user may have taken the address since.
             let sent = match source.filter(|from| owner_of(from.as_str()) == owner) {
                 Some(source) => Some(mailboxes.send(&caller, &source, message.into_retry()).await),

@@ -107,13 +107,15 @@ async fn ids_of(cx: &ApiContext, id: &str) -> ApiResult<BTreeMap<ShardId, ConnId
 }
 
 async fn find(cx: &ApiContext, scope: MemberScope) -> ApiResult<Members> {
-    let (broker, viewer) = (cx.broker().clone(), cx.with_handle(|_, conn| conn));
+    let broker = cx.broker().clone();
+    let viewer = cx.with_handle(|_, conn| conn);
     let found = tokio::task::spawn_blocking(move || broker.members(viewer, &scope)).await?;
     let services = cx.services()?;
     let ids = found.all.iter().filter_map(|one| Some((one.shard, one.member.conn?)));
     let (own, others): (BTreeSet<_>, BTreeSet<_>) =
         ids.partition(|(shard, _)| *shard == services.tenants.shard());
-    let (mut snapshots, mut open) = (BTreeMap::new(), BTreeMap::new());
+    let mut snapshots = BTreeMap::new();
+    let mut open = BTreeMap::new();
     for (snapshot, connection) in
         connections::find(services, own.iter().map(|it| it.1).collect()).await
     {

@@ -59,7 +59,8 @@ async fn reset_offsets(
                     rocketmq_group";
         return Err(if to.kind.is_none() { error.hint(hint) } else { error });
     }
-    let (mut cache, mut items) = (BoundsCache::default(), Vec::new());
+    let mut cache = BoundsCache::default();
+    let mut items = Vec::new();
     for at in &mut positions {
         let stream = text(&at.stream);
         let bounds = cache.of(&cx, at).ok_or_else(|| HttpError::not_found("stream", &stream))?;

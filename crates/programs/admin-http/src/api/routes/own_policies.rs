@@ -43,8 +43,10 @@ async fn edit(
     declared: &Declare,
     PolicyChanges(changes): PolicyChanges,
 ) -> ApiResult<Json<AppliedPolicies>> {
-    let (all, own_name) = (cx.broker().resource_policies(), policy_name(kind, name));
-    let (current, policies) = (applied(cx, declared), || all.iter().map(|policy| &**policy));
+    let all = cx.broker().resource_policies();
+    let own_name = policy_name(kind, name);
+    let current = applied(cx, declared);
+    let policies = || all.iter().map(|policy| &**policy);
     // Only one policy applies to a resource, so its own one takes the settings of that policy over.
     let base = policies().find(|it| !it.is_operator && Some(&it.name) == current.policy.as_ref());
     let mut definition = base.map(|base| base.definition.clone()).unwrap_or_default();

@@ -190,7 +190,8 @@ async fn republish(
     Path(name): Path<String>,
     Body(request): Body<RepublishRecords>,
 ) -> ApiResult<Json<RepublishedRecords>> {
-    let (from, last) = (request.offset, request.last_offset.unwrap_or(request.offset));
+    let from = request.offset;
+    let last = request.last_offset.unwrap_or(request.offset);
     if last < from {
         return Err(HttpError::invalid("last_offset must not be less than offset"));
     }
@@ -207,7 +208,8 @@ async fn republish(
         found.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;
     let next = Some(next).filter(|next| *next <= last && *next < end);
     let mut result = RepublishedRecords { next, ..RepublishedRecords::default() };
-    let (audited, began) = (cx.begin_audit(format!("republish stream {name}")), Instant::now());
+    let audited = cx.begin_audit(format!("republish stream {name}"));
+    let began = Instant::now();
     let mut outcome = Ok(());
     for (offset, message) in found.into_iter().take_while(|(offset, _)| *offset <= last) {
         if began.elapsed() >= REPUBLISH_TIME {

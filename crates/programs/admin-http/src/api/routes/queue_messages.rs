@@ -65,12 +65,16 @@ impl<'a> PulledMessages<'a> {
     /// Takes the message with an id from any place in the queue, if it is still ready.
     async fn take(&mut self, id: &str) -> ApiResult<Option<Arc<Message>>> {
         let [position, source, offset] = parse_numbers(id).unwrap_or([u64::MAX; 3]);
-        let (cx, name, tag) = (self.cx, self.queue, DeliveryTag { source, offset });
+        let cx = self.cx;
+        let name = self.queue;
+        let tag = DeliveryTag { source, offset };
         let offsets = Some((position, position.saturating_add(1)));
-        let (all, failed) = (Search::default(), |error| search_error(cx, name, error));
+        let all = Search::default();
+        let failed = |error| search_error(cx, name, error);
         cx.with_handle(|it, conn| it.check_queue_search(conn, &queue_key(name))).map_err(failed)?;
         let step = Step::begin(cx, name, &all).await?;
-        let (queue, request) = (queue_key(name), step.request(offsets));
+        let queue = queue_key(name);
+        let request = step.request(offsets);
         let scan = cx.with_handle(|handle, conn| handle.search_queue(conn, &queue, request));
         let mut found = step.run(scan.map_err(failed)?).await?.map_err(failed)?;
         let is_held = found.states.get(&position).is_some_and(|state| state.0 == tag)
@@ -111,7 +115,8 @@ fn parse_numbers(text: &str) -> Option<[u64; 3]> {
 
 fn view(message: &Message, position: u64, (tag, redelivered): (DeliveryTag, bool)) -> QueueMessage {
     let record = &message.record;
-    let (history, spelling) = (history(record), Spelling::of_message(message));
+    let history = history(record);
+    let spelling = Spelling::of_message(message);
     QueueMessage {
         id: format!("{position:x}-{:x}-{:x}", tag.source, tag.offset),
         subject: message.subject().map(|subject| spelling.subject(subject)),
@@ -139,12 +144,15 @@ fn search_error(cx: &ApiContext, name: &str, error: RequestError) -> HttpError {
 
 /// Executes one step. A cursor has the next position, the end and the number of examined messages.
 async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMessages> {
-    let (cx, name, began) = (step.cx, step.name, Instant::now());
+    let cx = step.cx;
+    let name = step.name;
+    let began = Instant::now();
     let failed = |error| search_error(cx, name, error);
     let (mut offsets, examined) = cursor.map(|[next, end, count]| ((next, end), count)).unzip();
     let mut items = Vec::new();
     let ready = loop {
-        let (queue, request) = (queue_key(name), step.request(offsets));
+        let queue = queue_key(name);
+        let request = step.request(offsets);
         let scan = cx.with_handle(|handle, conn| handle.search_queue(conn, &queue, request));
         let QueuePage { page, states, ready } =
             step.run(scan.map_err(failed)?).await?.map_err(failed)?;
@@ -232,8 +240,10 @@ async fn move_messages(
     limit: u32,
     result: &mut Republished,
 ) -> ApiResult<()> {
-    let (began, to_queue) = (Instant::now(), to_queue.as_deref().map(queue_key));
-    let (mut pulls, mut ids) = (u64::from(PULL_MAX), ids.map(Vec::into_iter));
+    let began = Instant::now();
+    let to_queue = to_queue.as_deref().map(queue_key);
+    let mut pulls = u64::from(PULL_MAX);
+    let mut ids = ids.map(Vec::into_iter);
     while pulls > 0
         && result.republished + result.skipped < u64::from(limit)
         && began.elapsed() < REPUBLISH_TIME

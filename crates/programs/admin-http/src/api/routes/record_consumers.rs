@@ -39,7 +39,8 @@ async fn list(
         has_sessions: cx.can_describe("connections"),
         unix_ms: driver::read_clocks().unix_ms,
     };
-    let (broker, conn) = (cx.broker().clone(), cx.with_handle(|_, conn| conn));
+    let broker = cx.broker().clone();
+    let conn = cx.with_handle(|_, conn| conn);
     let permit = ScanPermit::acquire(&cx).await;
     let lookup = tokio::task::spawn_blocking(move || {
         let _permit = permit;
@@ -55,7 +56,8 @@ async fn list(
         Err(error) => return Err(read_error(&cx, &name, partition, error)),
     };
     let items = found.consumers.iter().filter_map(|(key, status)| {
-        let (state, deliveries) = (state_of(status.state), status.deliveries);
+        let state = state_of(status.state);
+        let deliveries = status.deliveries;
         Some(RecordConsumer { consumer: ref_of(key)?, state, deliveries })
     });
     let items = items.collect();

@@ -102,7 +102,8 @@ async fn show(
     Path((kind, name)): Path<(String, String)>,
 ) -> ApiResult<Json<Policy>> {
     require(&cx, Action::Describe, AREA)?;
-    let (all, is_operator) = (cx.broker().resource_policies(), is_operator(&kind)?);
+    let all = cx.broker().resource_policies();
+    let is_operator = is_operator(&kind)?;
     let policy = all.iter().find(|policy| policy.name == name && policy.is_operator == is_operator);
     Ok(Json(view(policy.ok_or_else(|| HttpError::not_found("policy", &name))?)))
 }
@@ -151,8 +152,8 @@ pub(super) async fn change(
     is_operator: bool,
     policy: Option<ResourcePolicy>,
 ) -> ApiResult<()> {
-    let (tenant, author) =
-        (cx.broker().clone(), cx.with_handle(|handle, conn| handle.caller(conn)));
+    let tenant = cx.broker().clone();
+    let author = cx.with_handle(|handle, conn| handle.caller(conn));
     if let Some(Err(required)) =
         policy.as_ref().map(|policy| broker::Broker::check_policy_routes(&author, policy))
     {

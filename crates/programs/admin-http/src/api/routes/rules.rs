@@ -89,7 +89,9 @@ pub(super) async fn put(
         ));
     }
     let starts_now = compiled.input().is_some_and(|input| input.start == Start::New);
-    let (tenant, creator, own) = (cx.broker().clone(), Caller::of(cx.client()), key.clone());
+    let tenant = cx.broker().clone();
+    let creator = Caller::of(cx.client());
+    let own = key.clone();
     let definition = text.public.clone();
     let put = async move { rules.put(&tenant, own, (text, compiled), &creator, create_only).await };
     let rule = change(cx, "save", &key, definition, put).await?;
@@ -102,7 +104,9 @@ pub(super) async fn put(
 
 pub(super) async fn delete(cx: &ApiContext, kind: RuleKind, name: &str) -> ApiResult<StatusCode> {
     let rule = find(cx, kind, name).await?;
-    let (rules, tenant, key) = (rules(cx)?, cx.broker().clone(), rule.key.clone());
+    let rules = rules(cx)?;
+    let tenant = cx.broker().clone();
+    let key = rule.key.clone();
     change(
         cx,
         "delete",
@@ -124,8 +128,9 @@ pub(super) async fn set_paused(
     if cx.confined_to().is_some() && rule.text().is_none() {
         return Err(denied(cx, format!("pause or resume {} of the configuration file", rule.key)));
     }
-    let (rules, key, verb) =
-        (rules(cx)?, rule.key.clone(), if paused { "pause" } else { "resume" });
+    let rules = rules(cx)?;
+    let key = rule.key.clone();
+    let verb = if paused { "pause" } else { "resume" };
     let rule =
         change(
             cx,
@@ -252,7 +257,8 @@ pub(super) async fn recent(
     input: &Input,
     limit: usize,
 ) -> ApiResult<Vec<Arc<Message>>> {
-    let (system, mut messages) = (system_client(cx)?, Vec::new());
+    let system = system_client(cx)?;
+    let mut messages = Vec::new();
     let streams = readable_streams(cx, &system, input).await?;
     let _permit = ScanPermit::acquire(cx).await;
     let mut reads = Vec::new();

@@ -25,7 +25,8 @@ async fn call(
     body: &Value,
 ) -> ApiResult<Value> {
     let subject = subject.replace('%', "%25").replace('/', "%2F");
-    let (path, body) = (format!("/{resource}/{subject}{rest}"), body.to_string().into());
+    let path = format!("/{resource}/{subject}{rest}");
+    let body = body.to_string().into();
     let result = run(cx, RegistryCall { method, path, query: String::new(), body }).await;
     let text = result.map_err(|ApiError { code, message, .. }| {
         let code = match status_of(code) {

@@ -165,7 +165,8 @@ impl<'a> Step<'a> {
         request: &'a Search,
     ) -> ApiResult<Self> {
         let limit = up_to("limit", request.limit.unwrap_or(LIMIT), SEARCH_LIMIT_MAX)?;
-        let (filter, permit) = (conditions(request)?, ScanPermit::acquire(cx).await);
+        let filter = conditions(request)?;
+        let permit = ScanPermit::acquire(cx).await;
         let evaluator = match &request.expression {
             Some(expression) => Some(Evaluator::new(cx, name, expression).await),
             None => None,
@@ -218,7 +219,8 @@ impl<'a> Step<'a> {
         partition: u32,
         offsets: Option<(u64, u64)>,
     ) -> ApiResult<SearchPage> {
-        let (cx, subject) = (self.cx, self.filter.subject.as_ref());
+        let cx = self.cx;
+        let subject = self.filter.subject.as_ref();
         let failed = |error| read_error(cx, self.name, partition, error);
         let reader = cx.with_handle(|handle, conn| {
             handle.search_reader(conn, &named(self.name), partition, subject)
@@ -245,7 +247,8 @@ impl<'a> Step<'a> {
         let Verdicts { matches: verdicts, mut error } = verdicts;
         for (index, ((offset, message), verdict)) in matches.into_iter().zip(verdicts).enumerate() {
             if self.is_full() {
-                (next, scanned) = (offset, scanned.saturating_sub((count - index) as u64));
+                next = offset;
+                scanned = scanned.saturating_sub((count - index) as u64);
                 break;
             } else if verdict == Some(true) {
                 self.match_bytes += message.memory();

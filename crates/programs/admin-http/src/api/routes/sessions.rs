@@ -60,7 +60,8 @@ fn select<'a>(
     batches: &mut dyn Iterator<Item = Vec<SessionStatus>>,
     is_selected: &dyn Fn(&SessionStatus) -> bool,
 ) -> ApiResult<Pager<'a, (SessionStatus, Lag)>> {
-    let (started, mut counter) = (Instant::now(), broker.lag_counter());
+    let started = Instant::now();
+    let mut counter = broker.lag_counter();
     let wants_highest = spec.order == Some(highest_lag_first());
     let mut pager = Pager::new(spec, FIELDS, limit);
     while !pager.is_full()
@@ -103,7 +104,8 @@ fn page(
     paginator: &Paginator,
     filter: &SessionFilter,
 ) -> ApiResult<SortedPage<Session>> {
-    let (mut after, mut budget) = (Some(paginator.number_after()?), paginator.budget());
+    let mut after = Some(paginator.number_after()?);
+    let mut budget = paginator.budget();
     let mut within_budget = std::iter::from_fn(|| {
         let from = after.filter(|_| !budget.spend(0))?;
         let (batch, next) = broker.sessions(from);
@@ -112,7 +114,8 @@ fn page(
         Some(batch)
     });
     let select = |batches: &mut dyn Iterator<Item = Vec<SessionStatus>>| {
-        let (spec, min_lag) = (&paginator.spec, filter.min_lag.unwrap_or(0));
+        let spec = &paginator.spec;
+        let min_lag = filter.min_lag.unwrap_or(0);
         select(broker, spec, paginator.limit, min_lag, batches, &|it| is_selected(filter, it))
     };
     let (pager, scanned) = match paginator.is_sorted() {

@@ -22,7 +22,8 @@ async fn create(
     if cx.services()?.has_users() {
         return Err(HttpError::conflict(AccessPolicyError::UsersExist.to_string()));
     }
-    let (roles, credentials) = (vec![ADMIN.to_owned()], hash_password(password).await?);
+    let roles = vec![ADMIN.to_owned()];
+    let credentials = hash_password(password).await?;
     let user = security::User { roles, credentials, ..security::User::new(&user) };
     let created = view(&user);
     change(&cx, Change::PutFirstUser(user)).await?;

@@ -124,7 +124,8 @@ async fn change_group(
         None => ("delete", String::new()),
     };
     let audited = cx.begin_audit(format!("{verb} site group {name}")).with_details(details);
-    let (tenant, own) = (cx.broker().tenant().clone(), name.clone());
+    let tenant = cx.broker().tenant().clone();
+    let own = name.clone();
     let change = tokio::spawn(async move { hub.change_group(&tenant, &own, group).await });
     let result = change.await.map_err(|_| HttpError::internal())?;
     audited.end(result.is_err());

@@ -35,7 +35,9 @@ fn replicas(cx: &ApiContext, totals: &Totals) -> f64 {
 #[route(get, "/storage/usage", AnsweredBy::Meta)]
 async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
     let totals = totals::current(cx.status(), cx.require_describe("storage")?).await;
-    let (mut streams, mut queues, mut pinned) = (0, 0, 0);
+    let mut streams = 0;
+    let mut queues = 0;
+    let mut pinned = 0;
     for tenant in super::usage::of_all_tenants(&cx).await? {
         streams += tenant.stream_bytes;
         queues += tenant.queue_bytes + tenant.delayed_bytes;
@@ -51,8 +53,8 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
         [streams, queues, pinned].map(|bytes| (bytes as f64 * factor) as u64);
     let records = stream_bytes + queue_bytes + pinned_bytes;
     // The records that are in no data file yet are in the WAL, and must not count twice.
-    let (rest, unflushed) =
-        (used.saturating_sub(records), records.saturating_sub(size("data_file")));
+    let rest = used.saturating_sub(records);
+    let unflushed = records.saturating_sub(size("data_file"));
     let wal_bytes = size("wal").saturating_sub(unflushed).min(rest);
     Ok(Json(DiskUsage {
         stream_bytes,
@@ -85,10 +87,12 @@ async fn subjects(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<La
     let request = Search { limit: Some(SAMPLE_RECORDS), ..Search::default() };
     authorize(&cx, &name, &request)?;
     let stream = super::streams::find(&cx, &name)?;
-    let (ranges, spelling) = (ranges(&stream.partitions), Spelling::of_stream(&stream));
+    let ranges = ranges(&stream.partitions);
+    let spelling = Spelling::of_stream(&stream);
     let stride = ranges.len().div_ceil(SAMPLES_MAX).max(1);
     let step = Step::begin(&cx, &name, &request).await?;
-    let (mut sums, mut is_estimate) = (BTreeMap::<String, (f64, f64)>::new(), false);
+    let mut sums = BTreeMap::<String, (f64, f64)>::new();
+    let mut is_estimate = false;
     for (partition, (start, end)) in ranges.into_iter().step_by(stride) {
         let page = step.scan(partition, Some((start, end))).await?;
         let covered = page.next.clamp(start + 1, end) - start;

@@ -227,7 +227,8 @@ async fn purge(
     if selector.lost {
         cx.require_alter("storage")?;
     }
-    let (below, found) = (selector.below, find(&cx, &name));
+    let below = selector.below;
+    let found = find(&cx, &name);
     let includes_lost =
         selector.lost || (selector.filter.is_none() && has_tier(&cx) && cx.can_alter("storage"));
     if includes_lost

@@ -85,7 +85,8 @@ impl<'a> TreeListing<'a> {
         };
         let budget = paginator.budget();
         let scan = SubjectScan::new(cx, &filter, after.as_ref(), true)?;
-        let (countable, position) = (COUNT_PER_PAGE, String::new());
+        let countable = COUNT_PER_PAGE;
+        let position = String::new();
         Ok(Self { scan, paginator, prefix, budget, countable, position })
     }
 
@@ -133,7 +134,10 @@ impl<'a> TreeListing<'a> {
     fn node(&mut self, level: String) -> ApiResult<Option<SubjectNode>> {
         let name = format!("{}{level}", self.prefix);
         let scan_max = (self.countable / 4).max(COUNT_MIN);
-        let (mut scanned, mut subjects, mut has_children, mut latest) = (0, 0, false, None);
+        let mut scanned = 0;
+        let mut subjects = 0;
+        let mut has_children = false;
+        let mut latest = None;
         while self.is_inside(&level)
             && (scanned < scan_max || subjects == 0)
             && let Some((subject, data)) = self.scan.next_subject()?

@@ -49,7 +49,8 @@ fn parse_cursor(after: &str) -> ApiResult<Option<PageCursor>> {
 /// Scans for one page of subjects.
 fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResult<Page<Subject>> {
     let after = parse_cursor(&paginator.after)?;
-    let (mut items, mut budget) = (Vec::new(), paginator.budget());
+    let mut items = Vec::new();
+    let mut budget = paginator.budget();
     let mut scan = SubjectScan::new(cx, filter, after.as_ref().map(|(name, _)| name), false)?;
     // The previous page may have ended before the last partition of its last subject.
     let mut resumed = match &after {

@@ -220,8 +220,8 @@ async fn collect_all(
         && let Some(seen) = scan.next().await
     {
         for (one, (_, info)) in seen.iter().zip(client_infos(services, &seen)) {
-            let (subscriber, found) =
-                (Subscriber::Connection(one.conn), broker.live_subscriptions(one.conn));
+            let subscriber = Subscriber::Connection(one.conn);
+            let found = broker.live_subscriptions(one.conn);
             let is_spent = budget.spend(1 + found.len());
             let protocol = services.protocols.get(usize::from(one.protocol)).copied();
             let client = Client::new(&info.client, protocol.unwrap_or_default());

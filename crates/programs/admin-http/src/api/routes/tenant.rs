@@ -36,7 +36,8 @@ pub(super) fn unroutable_keys(cx: &ApiContext) -> Vec<UnroutableKey> {
                 model::render::amqp::to_bytes(&subject).unwrap_or_default()
             }
         };
-        let (exchange, routing_key) = (name.unwrap_or("amq.default").to_owned(), text(&key));
+        let exchange = name.unwrap_or("amq.default").to_owned();
+        let routing_key = text(&key);
         UnroutableKey { exchange, routing_key, messages, last_ms }
     };
     cx.with_handle(broker::BrokerHandle::unroutable_keys).into_iter().map(view).collect()
@@ -88,7 +89,8 @@ async fn put_settings(
 #[route(get, "/tenant/traffic", AnsweredBy::Home, tag = "queues")]
 async fn traffic(cx: ApiContext) -> ApiResult<Json<TenantTraffic>> {
     cx.require_describe("metrics")?;
-    let (depths, meters) = (cx.broker().queue_depths(0), cx.broker().meters());
+    let depths = cx.broker().queue_depths(0);
+    let meters = cx.broker().meters();
     Ok(Json(TenantTraffic {
         queues: cx.broker().stats().queues,
         ready: depths.ready + cx.broker().stream_queue_records(),

@@ -39,7 +39,8 @@ fn view(tenants: &Tenants, name: &str) -> Tenant {
 
 /// Returns the home of a tenant that may exist already.
 fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiResult<ShardId> {
-    let (tenants, topology) = (&services.tenants, services.config.node().topology.get());
+    let tenants = &services.tenants;
+    let topology = services.config.node().topology.get();
     let retiring = topology.as_ref().and_then(|it| it.retiring);
     let candidates = topology.iter().flat_map(|it| &it.shards).filter(|it| Some(it.id) != retiring);
     let shards: Vec<_> = candidates.clone().map(|it| it.id).collect();
@@ -75,8 +76,10 @@ async fn change(
     change: impl FnOnce(&Tenants) -> Result<(), TenantError> + Send + 'static,
 ) -> ApiResult<()> {
     let services = cx.require_alter(AREA)?;
-    let (tenants, broker) = (services.tenants.clone(), services.broker.clone());
-    let (actor, now) = (cx.actor(), read_clocks().unix_ms);
+    let tenants = services.tenants.clone();
+    let broker = services.broker.clone();
+    let actor = cx.actor();
+    let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || {
         change(&tenants)?;
         broker.record_audit(broker::AuditEvent::done(&actor, now, action));
@@ -136,7 +139,8 @@ async fn put(
 /// Deletes a tenant that has no users, with all its data, and closes its connections.
 #[route(delete, "/tenants/{name}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let (grantee, removed) = (Grantee::Tenant(name.clone()), name.clone());
+    let grantee = Grantee::Tenant(name.clone());
+    let removed = name.clone();
     let rules = cx.services()?.running.rules.clone();
     change(&cx, format!("remove tenant {name}"), move |tenants| {
         tenants.remove(&name)?;

@@ -43,7 +43,8 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     cx.audit(broker::AuditKind::Read, format!("trace{}", target.collect::<String>()));
     let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
     cx.client().start_trace(trace.clone());
-    let (shard, mut connected) = (services.tenants.shard(), Vec::new());
+    let shard = services.tenants.shard();
+    let mut connected = Vec::new();
     if let Some(client) = &request.client {
         let mut scan = ConnectionScan::from(services, 0, 0);
         while let Some(seen) = scan.next().await {
@@ -70,7 +71,8 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
 
 /// Serializes a trace event as one line.
 fn line(shard: ShardId, event: driver::TraceEvent, dropped: u64) -> Option<Bytes> {
-    let (connection, description) = (id_on(shard, event.conn), event.description);
+    let connection = id_on(shard, event.conn);
+    let description = event.description;
     ndjson::line(&TraceEvent { time_ms: event.time_ms, connection, description, dropped })
 }
 

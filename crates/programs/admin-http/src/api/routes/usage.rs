@@ -14,7 +14,8 @@ define_routes!(list);
 #[route(get, "/usage", AnsweredBy::Meta)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantUsage>>> {
     cx.require_describe("usage")?;
-    let (paginator, all) = (Paginator::of(request.page)?, of_all_tenants(&cx).await?);
+    let paginator = Paginator::of(request.page)?;
+    let all = of_all_tenants(&cx).await?;
     // The prefix keeps the position of the default tenant apart from the start of the list.
     let position = |tenant: &str| format!("/{tenant}");
     let items = all.into_iter().filter(|TenantUsage { tenant, .. }| {

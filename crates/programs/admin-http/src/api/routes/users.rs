@@ -64,7 +64,9 @@ async fn list(
     cx.require_describe(AREA)?;
     let paginator = Paginator::sortable(request.page, request.order)?;
     // The visible policy of a tenant would be a copy of all its users.
-    let (policy, tenant, role) = (cx.broker().policy(), cx.confined_to(), request.filter.role);
+    let policy = cx.broker().policy();
+    let tenant = cx.confined_to();
+    let role = request.filter.role;
     let look = |after: &[u8], limit: usize| {
         let after = String::from_utf8_lossy(after);
         let mut items: Vec<_> = policy.users_after(&after).take(limit).cloned().collect();
@@ -104,7 +106,8 @@ async fn put(
         #[cfg(feature = "standard")]
         super::mailboxes::check_unused_names(&cx, &tenant, vec![name.clone()]).await?;
     }
-    let (enabled, grants) = (to.enabled, grants_of(&cx, &to.grants)?);
+    let enabled = to.enabled;
+    let grants = grants_of(&cx, &to.grants)?;
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
     let nkeys = nkeys
         .transpose()
@@ -156,7 +159,8 @@ async fn create_many(
         let names = users.iter().map(|user| user.name.clone()).collect();
         super::mailboxes::check_unused_names(&cx, &template.tenant, names).await?;
     }
-    let (mut changes, mut results) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut results = Vec::new();
     for NewUser { name, password, password_hash } in users {
         let secret =
             (password.is_none() && password_hash.is_none()).then(new_secret).transpose()?;
@@ -178,7 +182,8 @@ async fn create_many(
     .await?;
     for (result, outcome) in results.iter_mut().zip(outcomes) {
         if let Err(error) = outcome {
-            (result.secret, result.error) = (None, Some(error.to_string()));
+            result.secret = None;
+            result.error = Some(error.to_string());
         }
     }
     Ok(Json(CreatedUsers { users: results }))
@@ -291,7 +296,8 @@ async fn create_access_key(
     cx.require_alter(AREA)?;
     let mut random = [0; 42];
     getrandom::fill(&mut random).map_err(|_| HttpError::internal())?;
-    let (key, secret) = (format!("ak{}", hex::encode(&random[..10])), hex::encode(&random[10..]));
+    let key = format!("ak{}", hex::encode(&random[..10]));
+    let secret = hex::encode(&random[10..]);
     let created = CreatedAccessKey { access_key: key.clone(), secret_key: secret.clone() };
     let keys = &cx.status().state.secrets;
     let secret = keys.encrypt(&key, secret).map_err(|_| HttpError::internal())?;

@@ -80,7 +80,8 @@ pub(crate) fn run(verb: &CertCommand) -> CliResult<String> {
 
 /// Loads the CA in a directory or creates one. The flag is `true` if the CA already existed.
 fn load_or_create_ca(directory: &Path) -> CliResult<(Issuer<'static, KeyPair>, bool)> {
-    let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
+    let certificate = directory.join("ca.pem");
+    let key = directory.join("ca.key");
     if certificate.exists() && key.exists() {
         let damaged = || failed::<rcgen::Error>(format!("the CA in {}", directory.display()));
         let pair = fs::read_to_string(&key).map_err(file(&key))?;
@@ -145,8 +146,11 @@ fn write(path: &Path, text: &str, mode: u32) -> CliResult {
 
 fn report(directory: &Path, ca_existed: bool) -> String {
     let path = |name: &str| directory.join(name).display().to_string();
-    let (certificate, key, ca) = (path("server.pem"), path("server.key"), path("ca.pem"));
-    let (client, client_key) = (path("client.pem"), path("client.key"));
+    let certificate = path("server.pem");
+    let key = path("server.key");
+    let ca = path("ca.pem");
+    let client = path("client.pem");
+    let client_key = path("client.key");
     let authority = if ca_existed { "the existing CA" } else { "a new CA" };
     format!(
         "\
@@ -186,7 +190,8 @@ mod tests {
         };
         let first = make(&["broker.example", "10.0.0.7"]).unwrap();
         assert!(first.contains("a new CA"), "{first}");
-        let (ca, server) = (read("ca.pem"), read("server.pem"));
+        let ca = read("ca.pem");
+        let server = read("server.pem");
         let second = make(&[]).unwrap();
         assert!(second.contains("the existing CA"), "{second}");
         assert_eq!(read("ca.pem"), ca);

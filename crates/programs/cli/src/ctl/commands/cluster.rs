@@ -121,7 +121,8 @@ impl ClusterCommand {
             Self::AddShard => post(&["shards"], json!({}), "added a data shard"),
             Self::RemoveShard { shard } => {
                 cx.confirm(&format!("remove shard {shard}"))?;
-                let (id, done) = (shard.to_string(), format!("removed shard {shard}"));
+                let id = shard.to_string();
+                let done = format!("removed shard {shard}");
                 let resource = Resource::new(["cluster", "shards", &id]);
                 wait(cx, || cx.change(Method::DELETE, &resource, None::<&()>, &done))
             }
@@ -169,7 +170,8 @@ impl ClusterCommand {
 
 /// Repeats a step while it is pending, until the timeout. It prints each new reason.
 pub(super) fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResult {
-    let (began, mut reason) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut reason = String::new();
     loop {
         match step() {
             Err(error) if error.is_pending && began.elapsed() >= cx.api.timeout() => {

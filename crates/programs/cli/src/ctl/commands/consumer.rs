@@ -101,12 +101,14 @@ impl ConsumerCommand {
                 super::lag::show_with_members(cx, &consumer.resource(None), &[])
             }
             Self::Create { consumer, permanent, settings } => {
-                let (mut body, at) = (permanent.fields(), consumer.resource(Some("config")));
+                let mut body = permanent.fields();
+                let at = consumer.resource(Some("config"));
                 body.extend(settings.fields());
                 cx.change(Method::PUT, &at, Some(&body), &format!("created {}", consumer.label()))
             }
             Self::Set { consumer, settings } => {
-                let (body, at) = (settings.fields(), consumer.resource(Some("config")));
+                let body = settings.fields();
+                let at = consumer.resource(Some("config"));
                 if body.is_empty() {
                     return Err(CliError::usage("specify a setting to change"));
                 }
@@ -115,7 +117,8 @@ impl ConsumerCommand {
             Self::Config(consumer) => cx.show(&consumer.resource(Some("config"))),
             Self::Pause { consumer, duration } => {
                 let ms = duration.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-                let (body, at) = (json!({ "duration_ms": ms }), consumer.resource(Some("pause")));
+                let body = json!({ "duration_ms": ms });
+                let at = consumer.resource(Some("pause"));
                 cx.change(Method::POST, &at, Some(&body), &format!("paused {}", consumer.label()))
             }
             Self::Resume(consumer) => {

@@ -59,8 +59,8 @@ fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> CliResult<Im
         return Err(CliError::local(context, format!("the section {name} must be a JSON array")));
     }
     sections.sort_by_key(|(name, _)| rank(name).unwrap_or(usize::MAX));
-    let (resource, mut report) =
-        (Resource::page(PATH).with("report", Some(true)), ImportReport::default());
+    let resource = Resource::page(PATH).with("report", Some(true));
+    let mut report = ImportReport::default();
     for (section, items) in sections {
         let Value::Array(mut items) = items else { continue };
         if let Some(vhost) = vhost {

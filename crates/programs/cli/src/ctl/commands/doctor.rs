@@ -54,7 +54,8 @@ pub(crate) fn run(cx: &CommandContext) -> CliResult {
     let mut findings = vec![version(cx)?, readiness(cx)?, address(cx)];
     findings.extend(cx.api.server_time()?.map(clock));
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
-    let (nodes, missing) = (metrics.nodes(), metrics.missing_nodes());
+    let nodes = metrics.nodes();
+    let missing = metrics.missing_nodes();
     if nodes.iter().any(|(name, _)| name.is_some()) {
         findings.push(answers(nodes.len(), &missing));
     }
@@ -153,7 +154,8 @@ fn clock(server: SystemTime) -> Finding {
 }
 
 fn open_files(metrics: &MetricsSnapshot) -> Option<Finding> {
-    let (open, limit) = (metrics.count("process_open_fds"), metrics.count("process_max_fds"));
+    let open = metrics.count("process_open_fds");
+    let limit = metrics.count("process_max_fds");
     // The smallest limit that keeps the current use below the maximum share.
     let required = MIN_OPEN_FILES.max(open.saturating_mul(100) / MAX_OPEN_FILES_PERCENT + 1);
     (limit > 0).then(|| Finding {
@@ -166,7 +168,8 @@ fn open_files(metrics: &MetricsSnapshot) -> Option<Finding> {
 }
 
 fn memory(metrics: &MetricsSnapshot) -> Finding {
-    let (used, budget) = (metrics.count("memory_used_bytes"), metrics.count("memory_budget_bytes"));
+    let used = metrics.count("memory_used_bytes");
+    let budget = metrics.count("memory_budget_bytes");
     Finding {
         check: "memory",
         is_ok: metrics.count("memory_level") == 0,
@@ -211,7 +214,8 @@ fn damage(cx: Option<&CommandContext>, metrics: &MetricsSnapshot) -> Finding {
     let first_loss = || {
         let list = cx?.api.get(&Resource::new(["storage", "damage"])).ok()?;
         list.get("items")?.as_array()?.iter().find_map(|item| {
-            let (first, last) = (item.get("first_offset")?.as_u64()?, item.get("last_offset")?);
+            let first = item.get("first_offset")?.as_u64()?;
+            let last = item.get("last_offset")?;
             Some(format!(
                 ", including offsets {first} to {last} of {}",
                 item.get("owner")?.as_str()?
@@ -231,7 +235,8 @@ fn damage(cx: Option<&CommandContext>, metrics: &MetricsSnapshot) -> Finding {
 }
 
 fn disk(metrics: &MetricsSnapshot) -> Option<Finding> {
-    let (free, total) = (metrics.count("disk_free_bytes"), metrics.count("disk_size_bytes"));
+    let free = metrics.count("disk_free_bytes");
+    let total = metrics.count("disk_size_bytes");
     let required = total / 100 * MIN_FREE_PERCENT;
     (total > 0).then(|| Finding {
         check: "disk",

@@ -97,7 +97,8 @@ impl ResetOffsetsArgs {
     fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["groups", &self.name, "reset-offsets"]);
         let send = |dry_run| {
-            let (stream, partition) = (&self.stream, self.partition);
+            let stream = &self.stream;
+            let partition = self.partition;
             let to = self.offset_spec();
             let mut body =
                 json!({ "to": to, "stream": stream, "partition": partition, "dry_run": dry_run });

@@ -194,7 +194,8 @@ impl KeyArgs {
     }
 
     fn print_history(&self, cx: &CommandContext) -> CliResult {
-        let (mut all, mut from) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut from = None;
         loop {
             let mut page = cx.api.get(&revisions(&self.bucket, Some(&self.key), from))?;
             all.extend(items(&mut page));
@@ -218,7 +219,8 @@ impl WatchArgs {
             from = bucket["revision"].as_u64().map(|last| last + 1);
         }
         // The long poll must return before the request times out.
-        let (wait, mut left) = (WAIT.min(cx.api.timeout() / 2), self.count.unwrap_or(u64::MAX));
+        let wait = WAIT.min(cx.api.timeout() / 2);
+        let mut left = self.count.unwrap_or(u64::MAX);
         loop {
             let next = revisions(&self.bucket, self.key.as_ref(), from);
             let mut page = cx.api.get(&next.with("wait", Some(wait.as_millis())))?;
@@ -235,7 +237,8 @@ impl WatchArgs {
 
     fn line(&self, entry: &Value) -> String {
         let field = |name: &str| escape(entry[name].as_str().unwrap_or_default());
-        let (at, revision) = (instant(entry["time_ms"].as_u64().unwrap_or(0)), &entry["revision"]);
+        let at = instant(entry["time_ms"].as_u64().unwrap_or(0));
+        let revision = &entry["revision"];
         let value = self.format.show(&entry["value"]);
         format!("{at}  {revision}  {}  {}  {value}\n", field("operation"), field("key"))
     }

@@ -176,8 +176,8 @@ impl ConnectorCommand {
                     ))?;
                 }
                 let resource = Resource::new(["connectors", name, "promote"]);
-                let (body, done) =
-                    (json!({ "force": force }), format!("promoted connector {name}"));
+                let body = json!({ "force": force });
+                let done = format!("promoted connector {name}");
                 return wait(cx, || cx.change(Method::POST, &resource, Some(&body), &done));
             }
             Self::CopySchemas(NameArgs { name }) => {

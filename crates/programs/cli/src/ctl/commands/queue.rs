@@ -113,7 +113,8 @@ pub(crate) struct SetArgs {
 impl SetArgs {
     /// Changes a `queue` or an `exchange`.
     fn run(&self, cx: &CommandContext, kind: &str) -> CliResult {
-        let (name, mut body) = (&self.name, object(&self.settings));
+        let name = &self.name;
+        let mut body = object(&self.settings);
         body.extend(self.unset.iter().map(|key| (key.clone(), Value::Null)));
         let resource = Resource::new([format!("{kind}s").as_str(), name, "policy"]);
         cx.change(Method::PATCH, &resource, Some(&body), &format!("changed {kind} {name}"))
@@ -152,7 +153,8 @@ pub(crate) struct NewExchange {
 
 impl NewExchange {
     fn run(&self, cx: &CommandContext) -> CliResult {
-        let (name, at) = (&self.name, Resource::new(["exchanges", &self.name]));
+        let name = &self.name;
+        let at = Resource::new(["exchanges", &self.name]);
         let body = json!({
             "kind": self.kind,
             "durable": !self.transient,
@@ -393,7 +395,8 @@ impl BindingCommand {
             }
             Self::Create { queue, filter, source: Some(source), to_exchange, arguments } => {
                 let kind = if *to_exchange { "exchange" } else { "queue" };
-                let (key, arguments) = (filter.as_deref().unwrap_or_default(), object(arguments));
+                let key = filter.as_deref().unwrap_or_default();
+                let arguments = object(arguments);
                 let body =
                     json!({ "source": source, kind: queue, "key": key, "arguments": arguments });
                 let done = format!("bound {kind} {queue} to exchange {source}");

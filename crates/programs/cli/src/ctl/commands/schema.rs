@@ -104,7 +104,8 @@ impl SchemaCommand {
                 }
                 let lines: String =
                     diff["lines"].as_array().into_iter().flatten().map(marked).collect();
-                let (from, to) = (&diff["from"], &diff["to"]);
+                let from = &diff["from"];
+                let to = &diff["to"];
                 cx.printer.text(&format!("--- version {from}\n+++ version {to}\n{lines}"))
             }
             Self::Register { name, file, kind } => {
@@ -123,13 +124,14 @@ impl SchemaCommand {
                 let schema = schema.map_err(|error| CliError::local(file.display(), error))?;
                 let body = json!({ "format": format, "schema": schema });
                 let stored = cx.api.send(Method::POST, &resource(name, None), Some(&body))?;
-                let (version, id) = (&stored["version"], &stored["id"]);
+                let version = &stored["version"];
+                let id = &stored["id"];
                 let done = format!("registered version {version} of {name} with id {id}");
                 cx.printer.outcome(&stored, &done)
             }
             Self::Set { name, compatibility } => {
-                let (body, done) =
-                    (json!({ "compatibility": compatibility }), format!("changed schema {name}"));
+                let body = json!({ "compatibility": compatibility });
+                let done = format!("changed schema {name}");
                 cx.change(Method::PATCH, &resource(name, None), Some(&body), &done)
             }
             Self::Delete { name, number } => {

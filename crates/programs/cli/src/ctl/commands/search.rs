@@ -96,7 +96,8 @@ impl SearchArgs {
     /// Adds the steps of the search to `totals`. Returns `true` if it is complete.
     fn search(&self, cx: &CommandContext, list: &str, totals: &mut Totals) -> CliResult<bool> {
         let resource = Resource::new([list, &self.name, "search"]);
-        let (mut request, mut wanted) = (self.request(), self.limit);
+        let mut request = self.request();
+        let mut wanted = self.limit;
         while wanted > 0 {
             request.limit = Some(wanted.min(SEARCH_LIMIT_MAX));
             let mut step = cx.api.send(Method::POST, &resource, Some(&request))?;
@@ -113,7 +114,8 @@ impl SearchArgs {
             if request.after.is_none() {
                 return Ok(true);
             }
-            let (scanned, found) = (totals.scanned, totals.matches.len());
+            let scanned = totals.scanned;
+            let found = totals.matches.len();
             let percent = 100 * scanned / scanned.saturating_add(number("remaining")).max(1);
             show_progress(&format!("{percent}%: examined {scanned} records, found {found}"));
         }

@@ -214,7 +214,8 @@ impl StreamCommand {
                 cx.change(Method::PUT, &at(name), Some(&body), &format!("created stream {name}"))
             }
             Self::CreateView { name, filter } => {
-                let (view, body) = (Resource::new(["views", name]), json!({ "filter": filter }));
+                let view = Resource::new(["views", name]);
+                let body = json!({ "filter": filter });
                 cx.change(Method::PUT, &view, Some(&body), &format!("created view {name}"))
             }
             Self::Produce(args) => args.run(cx),

@@ -122,7 +122,8 @@ impl Dashboard {
     fn head(&self, url: &str) -> Vec<Line<'static>> {
         let metrics = &self.metrics;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let (nodes, missing) = (metrics.nodes(), metrics.missing_nodes());
+        let nodes = metrics.nodes();
+        let missing = metrics.missing_nodes();
         let started = nodes.iter().map(|(_, node)| node.count("process_start_time_seconds")).min();
         let up = now.as_secs().saturating_sub(started.unwrap_or_default());
         let count = nodes.len() + missing.len();

@@ -53,7 +53,9 @@ impl ProduceArgs {
             return records.chunks(BATCH_RECORDS).try_for_each(|batch| self.send(cx, batch));
         }
         let mut input = BufReader::with_capacity(BATCH_BYTES, io::stdin().lock());
-        let (mut batch, mut bytes, mut line) = (Vec::new(), 0, Vec::new());
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut line = Vec::new();
         loop {
             line.clear();
             let read = input.read_until(b'\n', &mut line);
@@ -98,7 +100,8 @@ impl ProduceArgs {
         let body = json!({ "records": records });
         let mut response = cx.api.send(Method::POST, &resource, Some(&body))?;
         items(&mut response).iter().try_for_each(|at| {
-            let (partition, offset) = (&at["partition"], &at["offset"]);
+            let partition = &at["partition"];
+            let offset = &at["offset"];
             cx.printer.event(at, || format!("stored in partition {partition} at offset {offset}\n"))
         })
     }
@@ -145,7 +148,8 @@ struct Cursor {
 impl ConsumeArgs {
     /// Prints the records of all partitions, merged by their time. No group position changes.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let (mut cursors, mut left) = (Vec::new(), self.limit.unwrap_or(u64::MAX));
+        let mut cursors = Vec::new();
+        let mut left = self.limit.unwrap_or(u64::MAX);
         loop {
             self.refresh(cx, &mut cursors)?;
             let page = (BUFFERED_RECORDS / cursors.len().max(1) as u64).clamp(1, PAGE_RECORDS);
@@ -178,7 +182,8 @@ impl ConsumeArgs {
             let [partition, start, end] = ["partition", "start_offset", "end_offset"]
                 .map(|field| details[field].as_u64().unwrap_or(0));
             if let Some(cursor) = cursors.get_mut(index) {
-                (cursor.next, cursor.end) = (cursor.next.map(|next| next.max(start)), end);
+                cursor.next = cursor.next.map(|next| next.max(start));
+                cursor.end = end;
                 continue;
             }
             let next = match self.time {
@@ -251,7 +256,9 @@ impl RepublishArgs {
     /// Republishes the range with as many requests as it needs, and prints the totals.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["streams", &self.name, "republish"]);
-        let (mut offset, mut republished, mut skipped) = (self.offset, 0, 0);
+        let mut offset = self.offset;
+        let mut republished = 0;
+        let mut skipped = 0;
         loop {
             let body = json!({
                 "partition": self.partition,

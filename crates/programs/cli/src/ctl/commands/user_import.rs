@@ -76,9 +76,11 @@ impl ImportArgs {
         let mut secrets = secrets.transpose().map_err(unsaved)?;
         let mut passwords = users.iter().filter_map(|user| user.password.as_ref());
         let is_fast = passwords.all(|password| password.starts_with("rmq_"));
-        let (mut new, mut failed) = (0, 0);
+        let mut new = 0;
+        let mut failed = 0;
         for batch in users.chunks(if is_fast { BATCH_USERS } else { SLOW_BATCH_USERS }) {
-            let (tenant, roles) = (self.tenant.clone(), self.roles.clone());
+            let tenant = self.tenant.clone();
+            let roles = self.roles.clone();
             let body = NewUsers { tenant, roles, users: batch.to_vec() };
             let response = cx.api.send(Method::POST, &Resource::new(["users"]), Some(&body))?;
             let created: CreatedUsers = serde_json::from_value(response)

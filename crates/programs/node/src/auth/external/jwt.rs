@@ -120,7 +120,8 @@ impl JwtAuthenticator {
             (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now()));
             Some(file)
         };
-        let (cache, fetch_done) = (Mutex::new(cache), Condvar::new());
+        let cache = Mutex::new(cache);
+        let fetch_done = Condvar::new();
         let verifier = JwtVerifier { config: keys.clone(), secret, source, cache, fetch_done };
         let mapping = ClaimMapping {
             user_claim: keys.user_claim.clone(),
@@ -241,7 +242,8 @@ impl JwtVerifier {
             .attempted_at
             .is_none_or(|attempt| now.duration_since(attempt) >= REFETCH_INTERVAL_MIN)
         {
-            (cache.attempted_at, cache.is_fetching) = (Some(now), true);
+            cache.attempted_at = Some(now);
+            cache.is_fetching = true;
             drop(cache);
             let set =
                 source.get(if found.is_some() { until.min(now + REFRESH_TIMEOUT) } else { until });

@@ -277,7 +277,8 @@ impl OidcClient {
         code: &str,
         until: Instant,
     ) -> Result<TokenResponse, OidcError> {
-        let (client_id, verifier) = (&*self.config.client_id, flow.derive("verifier"));
+        let client_id = &*self.config.client_id;
+        let verifier = flow.derive("verifier");
         let mut form = vec![
             ("grant_type", "authorization_code"),
             ("code", code),

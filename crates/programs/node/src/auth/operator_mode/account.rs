@@ -46,7 +46,10 @@ impl Account {
             disk_storage: NO_LIMIT,
             ..JetStreamClaims::default()
         };
-        let (subs, payload, conn, leaf) = (NO_LIMIT, NO_LIMIT, NO_LIMIT, NO_LIMIT);
+        let subs = NO_LIMIT;
+        let payload = NO_LIMIT;
+        let conn = NO_LIMIT;
+        let leaf = NO_LIMIT;
         let limits =
             AccountLimits { subs, payload, conn, leaf, jetstream, ..AccountLimits::default() };
         let claims = AccountClaims { limits, ..AccountClaims::default() };
@@ -58,7 +61,8 @@ impl Account {
             true => Err("its JWT has version 1; upgrade it with `nsc upgrade-jwt`".to_owned()),
             false => jwt.claims().and_then(|claims| check_supported(&claims).map(|()| claims)),
         };
-        let (refusal, validity) = (claims.as_ref().err().cloned(), jwt.validity());
+        let refusal = claims.as_ref().err().cloned();
+        let validity = jwt.validity();
         let Jwt { subject: key, name, tags, .. } = jwt;
         let claims = claims.unwrap_or_default();
         Self { key, name, tags, validity, claims, refusal, ..Self::default() }

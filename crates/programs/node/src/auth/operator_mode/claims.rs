@@ -251,7 +251,8 @@ pub(super) struct UserClaims {
 
 impl UserClaims {
     pub(super) fn permissions(&self) -> PermissionClaims {
-        let (publish, subscribe) = (self.publish.clone(), self.subscribe.clone());
+        let publish = self.publish.clone();
+        let subscribe = self.subscribe.clone();
         PermissionClaims { publish, subscribe, responses: self.resp }
     }
 

@@ -101,7 +101,8 @@ impl Login<'_> {
         let lower = |own: Option<i64>, of_account| {
             limit(own.unwrap_or(missing)).into_iter().chain(limit(of_account)).min()
         };
-        let (limits, is_leaf_node) = (&account.claims.limits, credentials.connection.is_leaf_node);
+        let limits = &account.claims.limits;
+        let is_leaf_node = credentials.connection.is_leaf_node;
         let mut user = AccountUser {
             account: account.key.clone(),
             issuer: jwt.issuer.clone(),

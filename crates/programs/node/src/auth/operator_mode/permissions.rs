@@ -121,7 +121,8 @@ impl UserPermissions {
         use ResourceKind::{Agent, Group, Mailbox, Stream, Subject};
         let all =
             |kind: ResourceKind| grant(Effect::Allow, kind.actions(), kind, Pattern::everything());
-        let (mut grants, mut queues) = (Vec::from([Stream, Group].map(all)), Vec::new());
+        let mut grants = Vec::from([Stream, Group].map(all));
+        let mut queues = Vec::new();
         // Mailboxes and agents store messages too.
         if has_jetstream {
             grants.extend([Mailbox, Agent].map(all));
@@ -193,7 +194,8 @@ fn is_valid(entry: &str) -> bool {
 
 /// Converts a name with the wildcards of NATS to the pattern of a subject or of a queue group.
 fn pattern(name: &str, kind: ResourceKind) -> Option<Pattern> {
-    let (mut text, mut tokens) = (String::new(), name.split('.').peekable());
+    let mut text = String::new();
+    let mut tokens = name.split('.').peekable();
     while let Some(token) = tokens.next() {
         if !text.is_empty() {
             // With an escaped separator, `**` needs at least one more token.
@@ -226,7 +228,8 @@ fn after_domain<'a>(entry: &'a str, domain: &str) -> Option<&'a str> {
 
 /// Returns one entry for each combination of the values of a template's functions.
 fn expand(template: &str, user: &Jwt, account: &Account) -> Result<Vec<String>, String> {
-    let (mut entries, mut rest) = (vec![String::new()], template);
+    let mut entries = vec![String::new()];
+    let mut rest = template;
     while let Some((before, open)) = rest.split_once("{{")
         && let Some((function, after)) = open.split_once("}}")
     {
@@ -238,7 +241,8 @@ fn expand(template: &str, user: &Jwt, account: &Account) -> Result<Vec<String>, 
         let with_values = |entry: &String| -> Vec<_> {
             values.iter().map(|value| format!("{entry}{before}{value}")).collect()
         };
-        (entries, rest) = (entries.iter().flat_map(with_values).collect(), after);
+        entries = entries.iter().flat_map(with_values).collect();
+        rest = after;
     }
     Ok(entries.into_iter().map(|entry| entry + rest).collect())
 }

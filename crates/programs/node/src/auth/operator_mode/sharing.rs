@@ -12,7 +12,8 @@ use super::trust::Trust;
 /// Declares the rules of the accounts that are valid now. Returns the next time at which an account
 /// or an activation token starts or ends, in Unix milliseconds.
 pub(super) fn declare(registry: &Registry, trust: &Trust, unix_ms: i64) -> Option<i64> {
-    let (mut rules, mut validities) = (Rules::default(), Vec::new());
+    let mut rules = Rules::default();
+    let mut validities = Vec::new();
     for account in trust.accounts.values() {
         let claims = &account.claims;
         if !claims.exports.is_empty() || !claims.imports.is_empty() {
@@ -24,7 +25,8 @@ pub(super) fn declare(registry: &Registry, trust: &Trust, unix_ms: i64) -> Optio
         rules.exports.extend(claims.exports.iter().map(|export| to_export(account, export)));
         for claims in &claims.imports {
             let Some(exporter) = trust.accounts.get(&claims.account) else {
-                let (subject, key) = (&claims.subject, &claims.account);
+                let subject = &claims.subject;
+                let key = &claims.account;
                 tracing::warn!(
                     "{account} cannot import {subject:?}: the account {key:?} is not known"
                 );
@@ -56,7 +58,8 @@ fn to_kind(kind: ExportKind) -> Kind {
 }
 
 fn to_export(account: &Account, claims: &ExportClaims) -> Export {
-    let (position, threshold) = (claims.account_token_position, claims.response_threshold);
+    let position = claims.account_token_position;
+    let threshold = claims.response_threshold;
     Export {
         tenant: account.tenant.clone(),
         kind: to_kind(claims.kind),

@@ -63,7 +63,8 @@ impl Trust {
                 tracing::warn!("the users of {account} cannot log in: {reason}");
             }
         }
-        let (time_zone, domain) = (config.time_zone.clone(), domain.to_owned());
+        let time_zone = config.time_zone.clone();
+        let domain = domain.to_owned();
         Ok(Self { is_enabled, accounts, time_zone, domain })
     }
 }
@@ -97,7 +98,8 @@ fn read_directory(directory: &Path, depth: usize, jwts: &mut Vec<Jwt>) -> Result
     let is_account = directory.parent().is_some_and(|parent| parent.ends_with("accounts"));
     for entry in fs::read_dir(directory).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        let (name, path) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let path = entry.path();
         if name.as_encoded_bytes().starts_with(b".") || (is_account && name == "users") {
             continue;
         }
@@ -165,7 +167,8 @@ fn trusted_accounts(
     let listed = account_keys.iter().map(|key| (key.clone(), Account::without_limits(key)));
     let mut accounts: BTreeMap<_, _> = listed.collect();
     for jwt in jwts {
-        let (operator, issuer) = (issuer_of(&jwt), jwt.issuer.clone());
+        let operator = issuer_of(&jwt);
+        let issuer = jwt.issuer.clone();
         let mut account = Account::from_jwt(jwt);
         if let Some(operator) = operator {
             account.validity = account.validity.and(operator.validity);

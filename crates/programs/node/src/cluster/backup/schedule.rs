@@ -94,7 +94,8 @@ pub fn start_schedule(
     let kind = BackupKind::Scheduled { keep: config.backup.keep as usize };
     context.spawn(FailureAlarm(monitor).follow(backups.clone()));
     context.spawn(async move {
-        let (running, mut delay) = (Arc::new(()), FIRST_DELAY);
+        let running = Arc::new(());
+        let mut delay = FIRST_DELAY;
         loop {
             tokio::time::sleep(delay.min(interval)).await;
             // A closing kernel would wait for a blocking task of its runtime, and so for the store.

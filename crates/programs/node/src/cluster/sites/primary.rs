@@ -102,7 +102,8 @@ impl PrimarySite {
         node: &Node,
         shut_down: Box<dyn Fn() + Send + Sync>,
     ) -> io::Result<Self> {
-        let (directories, runtime) = (ShardDirectories::new(config), new_runtime()?);
+        let directories = ShardDirectories::new(config);
+        let runtime = new_runtime()?;
         let read = |name| String::from_utf8(directories.read(name)?.into()).ok();
         let is_stopped = read(STOPPED_FILE).is_some_and(|id| Some(id) == node.view().borrow().id);
         let local = Arc::new(LocalNode {
@@ -114,7 +115,8 @@ impl PrimarySite {
         });
         runtime.spawn(retain_entries(node.clone()));
         let primary = Arc::new(Primary::new(local.clone(), network(config)?));
-        let (checker, other_site) = (primary.clone(), config.cluster.other_site.clone());
+        let checker = primary.clone();
+        let other_site = config.cluster.other_site.clone();
         runtime.block_on(checker.stop_if_replaced(&other_site));
         if !local.is_stopped.load(Ordering::Relaxed) {
             local.shut_down.get_or_init(|| shut_down);
@@ -125,7 +127,8 @@ impl PrimarySite {
                 }
             });
         }
-        let (server, handle) = (primary.clone(), runtime.handle().clone());
+        let server = primary.clone();
+        let handle = runtime.handle().clone();
         let accept = move |stream: PeerStream| {
             let server = server.clone();
             handle.spawn(async move { server.serve(stream.into_frames()).await });

@@ -53,8 +53,10 @@ fn check_settings(config: &Config) -> io::Result<()> {
 /// Fails if the settings are incomplete, or if the data directory is in use or cannot be written.
 pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
     check_settings(config)?;
-    let (root, directories) = (&config.data_dir, ShardDirectories::new(config));
-    let (files, staged) = (RealFs::open(root)?, root.join("rescued.new"));
+    let root = &config.data_dir;
+    let directories = ShardDirectories::new(config);
+    let files = RealFs::open(root)?;
+    let staged = root.join("rescued.new");
     let in_use = |error| io::Error::other(format!("{error}; stop the server first"));
     let _lock = files.lock(LOCK_FILE).map_err(in_use)?;
     if is_standby(config) {
@@ -207,7 +209,8 @@ impl StandbySite {
     /// Fails if the settings are incomplete, or if the state of the node is unreadable or in use.
     pub fn start(config: &Config, state: Arc<ServerState>, node: &Node) -> io::Result<Self> {
         check_settings(config)?;
-        let (files, runtime) = (Arc::new(RealFs::open(directory(config))?), new_runtime()?);
+        let files = Arc::new(RealFs::open(directory(config))?);
+        let runtime = new_runtime()?;
         let (lock, is_promoted) = (files.lock(LOCK_FILE)?, Arc::<AtomicBool>::default());
         let standby = Arc::new(Standby::open(StandbyOptions {
             name: config.node.name.clone(),
@@ -223,8 +226,9 @@ impl StandbySite {
             }),
             network: network(config)?,
         })?);
-        let (server, follower, handle) =
-            (standby.clone(), standby.clone(), runtime.handle().clone());
+        let server = standby.clone();
+        let follower = standby.clone();
+        let handle = runtime.handle().clone();
         let accept = move |stream: PeerStream| {
             let server = server.clone();
             handle.spawn(async move { server.serve(stream.into_frames()).await });

@@ -78,7 +78,8 @@ impl Window {
     pub(super) fn on_relayed(&self, now: Instant, bytes: usize) -> Option<u32> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if now >= state.since + GROWTH_INTERVAL {
-            (state.since, state.relayed) = (now, 0);
+            state.since = now;
+            state.relayed = 0;
         }
         state.relayed += bytes;
         let size = (state.size * GROWTH_FACTOR).min(WINDOW_MAX);
@@ -86,7 +87,9 @@ impl Window {
         if added == 0 || state.relayed < state.size as usize || !self.pool.has_room(added) {
             return None;
         }
-        (state.size, state.since, state.relayed) = (size, now, 0);
+        state.size = size;
+        state.since = now;
+        state.relayed = 0;
         state.charge.set((size - INITIAL_WINDOW) as usize);
         Some(size)
     }
@@ -100,7 +103,8 @@ mod tests {
 
     #[test]
     fn window_grows_only_while_it_is_in_use() {
-        let (budget, start) = (Arc::new(MemoryBudget::new(1 << 30)), Instant::now());
+        let budget = Arc::new(MemoryBudget::new(1 << 30));
+        let start = Instant::now();
         let window = QuicMemory::new(&budget).window(start);
         let at = |seconds| start + Duration::from_secs(seconds);
         assert!((0..100).all(|second| window.on_relayed(at(second), 10 * KIB).is_none()));
@@ -113,10 +117,12 @@ mod tests {
 
     #[test]
     fn connections_and_windows_use_at_most_half_of_the_budget() {
-        let (budget, now) = (Arc::new(MemoryBudget::new(64 << 20)), Instant::now());
+        let budget = Arc::new(MemoryBudget::new(64 << 20));
+        let now = Instant::now();
         let memory = QuicMemory::new(&budget);
         let open = || {
-            let (charge, window) = (memory.admit()?, memory.window(now));
+            let charge = memory.admit()?;
+            let window = memory.window(now);
             while window.on_relayed(now, 2048 * KIB).is_some() {}
             Some((charge, window))
         };

@@ -148,11 +148,12 @@ impl PemFiles {
         provider: Arc<CryptoProvider>,
         expiries: &mut Vec<Expiry>,
     ) -> Result<ClientVerification, TlsConfigError> {
-        let (mode, mut list_expiries) = (config.client_certificates, Vec::new());
+        let mode = config.client_certificates;
+        let mut list_expiries = Vec::new();
         let Some(text) = self.client_ca.as_ref().filter(|_| mode != ClientCertificates::None)
         else {
-            let (verifier, revoked) =
-                (WebPkiClientVerifier::no_client_auth(), RevocationIndex::default());
+            let verifier = WebPkiClientVerifier::no_client_auth();
+            let revoked = RevocationIndex::default();
             return Ok(ClientVerification { verifier, revoked, list_expiries });
         };
         let path = config.client_ca_file.as_str();

@@ -70,10 +70,12 @@ impl RevocationLists {
             )?;
             check_list(&list, authorities, provider)?;
             let RevocationIndex { hasher, serials, .. } = &mut self.index;
-            let (issuer, entries) = (list.issuer().as_raw(), list.iter_revoked_certificates());
+            let issuer = list.issuer().as_raw();
+            let entries = list.iter_revoked_certificates();
             serials.extend(entries.map(|entry| hasher.hash_one((issuer, entry.serial()))));
             due = list.next_update().map_or(due, |time| due.min(time.timestamp()));
-            let (issued_at, number) = (list.last_update().timestamp(), list.crl_number().cloned());
+            let issued_at = list.last_update().timestamp();
+            let number = list.crl_number().cloned();
             self.lists.push(RevocationList { der, issued_at, number });
         }
         Ok(due)
@@ -118,7 +120,8 @@ fn check_list(
     }
     let has_signed = |issuer: X509Certificate<'_>| {
         let key = &issuer.public_key().subject_public_key.data;
-        let (signed, signature) = (list.tbs_cert_list.as_ref(), &list.signature_value.data);
+        let signed = list.tbs_cert_list.as_ref();
+        let signature = &list.signature_value.data;
         let mut algorithms = provider.signature_verification_algorithms.all.iter();
         algorithms.any(|algorithm| algorithm.verify_signature(key, signed, signature).is_ok())
     };

@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn secret_needs_its_key_and_its_owner() {
-        let (old, new) = ("a".repeat(32), "b".repeat(32));
+        let old = "a".repeat(32);
+        let new = "b".repeat(32);
         let stored =
             from_command(&["echo", &old]).unwrap().seal("ada", "sesame".to_owned()).unwrap();
         let rotated = from_command(&["echo", &new, &old]).unwrap();

@@ -47,7 +47,8 @@ struct Candidate {
 }
 
 fn candidates(store: &Arc<RemoteStore>, ids: &[String]) -> Result<Vec<Candidate>, String> {
-    let (catalogs, mut found) = (list(store)?, Vec::new());
+    let catalogs = list(store)?;
+    let mut found = Vec::new();
     if let Some(id) = ids.iter().find(|id| catalogs.iter().all(|it| it.namespace != **id)) {
         return Err(format!("no catalog has the id {id}; --list shows the ids"));
     }
@@ -89,7 +90,8 @@ pub(super) fn recover(
     let mut all = candidates(store, &args.id)?;
     let meta = choose(&all, 0)?.ok_or("shard 0 has no catalog; restore a backup instead")?;
     let mut destination = Destination::claim(config, Some(&**store)).map_err(one_line)?;
-    let (mut omitted, cluster) = (restore(&mut destination, meta)?, meta.cluster.clone());
+    let mut omitted = restore(&mut destination, meta)?;
+    let cluster = meta.cluster.clone();
     all.retain(|it| it.is_named || it.cluster == cluster);
     for shard in cluster::used_data_shards(&*destination.engines[&0]).map_err(one_line)? {
         match choose(&all, shard)? {

@@ -37,7 +37,8 @@ impl<'a> Destination<'a> {
     /// Excludes other restores, and removes the data of an interrupted one.
     pub(super) fn claim(config: &'a Config, tier: Option<&'a RemoteStore>) -> io::Result<Self> {
         let in_use = "another process is using the data directory; wait until it has ended";
-        let (files, directories) = (RealFs::open(&config.data_dir)?, ShardDirectories::new(config));
+        let files = RealFs::open(&config.data_dir)?;
+        let directories = ShardDirectories::new(config);
         let directory = File::open(&config.data_dir)?;
         directory.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other(in_use),

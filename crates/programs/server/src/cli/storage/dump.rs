@@ -190,7 +190,8 @@ impl<W: Write> Dump<'_, W> {
         let key = record.key.as_ref().map_or("-".to_owned(), |key| text(key));
         let size = record.value.as_ref().map_or("null".to_owned(), |value| value.len().to_string());
         let owner = owner_text(self.owners.get(&log));
-        let (offset, time) = (record.offset, time(record.timestamp_ms));
+        let offset = record.offset;
+        let time = time(record.timestamp_ms);
         let subject = text(subject.as_bytes());
         write!(self.out, "{} {owner} {offset} {time} {subject} {key} {size}", log.0)?;
         match &record.value {

@@ -25,7 +25,8 @@ pub(super) fn run(
 ) -> Result<bool, CommandError> {
     let (loaded, _) =
         config.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
-    let (path, name) = (&loaded.config.data_dir, loaded.config.data_dir.display());
+    let path = &loaded.config.data_dir;
+    let name = loaded.config.data_dir.display();
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
     #[cfg(feature = "standard")]
     node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
@@ -77,7 +78,8 @@ pub(super) fn detach(
 ) -> Result<bool, CommandError> {
     let (loaded, _) =
         config.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
-    let (path, name) = (&loaded.config.data_dir, loaded.config.data_dir.display());
+    let path = &loaded.config.data_dir;
+    let name = loaded.config.data_dir.display();
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
     #[cfg(feature = "standard")]
     node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
@@ -125,7 +127,8 @@ fn detach_data_shards(config: &config::Config) -> Result<Vec<String>, String> {
             directories.path(shard).display()
         ));
     }
-    let (mut engines, mut lines) = (broker::ShardEngines::from([(ShardId::META, meta)]), vec![]);
+    let mut engines = broker::ShardEngines::from([(ShardId::META, meta)]);
+    let mut lines = vec![];
     for shard in present {
         let engine = open(&directories.path(shard));
         engines.insert(ShardId(shard), engine.map_err(|error| format!("shard {shard}: {error}"))?);

@@ -147,7 +147,8 @@ const KEPT: u32 = 7 * 24 * 3600;
 
 #[test]
 fn offsets_expire_seven_days_after_the_group_becomes_empty() {
-    let (nearly, hour) = (KEPT - 3700, 3600);
+    let nearly = KEPT - 3700;
+    let hour = 3600;
     check(&format!(
         "a join range=m session=1800
          < a joined 1 range leads a:m

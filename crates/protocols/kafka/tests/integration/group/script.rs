@@ -248,7 +248,8 @@ pub(crate) fn check(script: &str) -> TestCoordinator {
         clients: Vec::new(),
         names: BTreeMap::new(),
     };
-    let (mut expected, mut seen) = (String::new(), String::new());
+    let mut expected = String::new();
+    let mut seen = String::new();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         writeln!(expected, "{line}").unwrap();
         if line.starts_with('<') {

@@ -97,7 +97,8 @@ impl TestClient {
             {
                 let conn = ConnId { worker: 0, slot: 0, generation: 0 };
                 let from = broker_api::Requester { conn, request_id: id.unwrap() };
-                let (key, command) = (command.key.clone(), command.command.clone());
+                let key = command.key.clone();
+                let command = command.command.clone();
                 self.settings.on_command(self.now, from, key, command, &mut effects);
             } else {
                 self.requests.push((id, request));

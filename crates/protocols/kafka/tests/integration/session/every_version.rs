@@ -191,7 +191,8 @@ fn every_advertised_version_gets_a_well_formed_response() {
                 let request = request(api, version, seed);
                 let silent = matches!(&request, AnyRequest::Produce(produce) if produce.acks == 0);
                 let mut outcome = client.send(request, version);
-                let (mut step, mut lacks_list) = (seed << 8, false);
+                let mut step = seed << 8;
+                let mut lacks_list = false;
                 while outcome.is_ok() && !client.requests.is_empty() {
                     let (token, submitted) = client.requests.remove(0);
                     step += 1;

@@ -180,7 +180,8 @@ fn allow_reads(client: &mut TestClient) {
     let (token, request) = client.requests.remove(0);
     let Request::Read(ReadRequest::Batches(read)) = request else { panic!("{request:?}") };
     let outcome = |ReadItem { stream, partition, .. }| {
-        let (error, batches) = (Some(RequestError::NotFound), Vec::new());
+        let error = Some(RequestError::NotFound);
+        let batches = Vec::new();
         ReadOutcome { stream, partition, error, end: 0, unstable: 0, start: 0, batches }
     };
     let outcomes = read.items.into_iter().map(outcome).collect();
@@ -457,7 +458,8 @@ fn repeated_group_causes_one_command() {
     client.send(DescribeGroupsRequest { groups, ..Default::default() }, 5).unwrap();
     assert_eq!(client.requests.len(), 1);
     for version in [8, 10] {
-        let (mut client, mut request) = (TestClient::new(), offset_fetch(None));
+        let mut client = TestClient::new();
+        let mut request = offset_fetch(None);
         request.groups.extend(offset_fetch(None).groups);
         client.send(request, version).unwrap();
         assert_eq!(client.requests.len(), 1, "version {version}");

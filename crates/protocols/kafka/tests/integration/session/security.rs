@@ -252,8 +252,8 @@ fn alter_client_quotas_changes_only_the_given_rate() {
         let AnyResponse::AlterClientQuotas(response) = client.response() else { panic!() };
         response.entries.iter().map(|entry| entry.error_code).collect::<Vec<_>>()
     };
-    let (invalid, missing) =
-        (ErrorCode::InvalidRequest.number(), ErrorCode::ResourceNotFound.number());
+    let invalid = ErrorCode::InvalidRequest.number();
+    let missing = ErrorCode::ResourceNotFound.number();
     let expected = [0, 0, invalid, invalid, invalid, missing];
 
     let mut client = TestClient::new();

@@ -107,12 +107,13 @@ async fn fetch_offsets(
         ..Default::default()
     };
     let response = coordinator.call(&request, version).await?;
-    let (object, mut positions) = (format!("the offsets of group {group:?}"), Vec::new());
+    let object = format!("the offsets of group {group:?}");
+    let mut positions = Vec::new();
     check(coordinator, &object, response.error_code)?;
     for topic in response.topics {
         for found in topic.partitions {
-            let (stream, partition) =
-                (topic.name.bytes().clone(), found.partition_index.cast_unsigned());
+            let stream = topic.name.bytes().clone();
+            let partition = found.partition_index.cast_unsigned();
             let Some(end) = ends.get(&(stream.clone(), partition)) else { continue };
             check(coordinator, &object, found.error_code)?;
             if let Ok(offset) = u64::try_from(found.committed_offset) {

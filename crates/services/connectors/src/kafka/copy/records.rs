@@ -52,10 +52,11 @@ impl Partition {
         batches: Vec<Bytes>,
         position: Position,
     ) -> Result<(), TaskError> {
-        let (partition, end) = (self.slot.partition().clone(), position.cursor.offset);
+        let partition = self.slot.partition().clone();
+        let end = position.cursor.offset;
         let operation = format!("write to partition {} of topic {topic}", partition.partition);
-        let (target, value) =
-            (WriteTarget::Batches { partition, batches, end }, encode_position(&position)?);
+        let target = WriteTarget::Batches { partition, batches, end };
+        let value = encode_position(&position)?;
         let written = self.slot.write_to(client, target, Vec::new(), Some(value)).await;
         written.map_err(|error| TaskError::failed(operation, error))?;
         self.stored = Some(position);
@@ -79,7 +80,9 @@ impl<'a> TopicCopy<'a> {
         client: &'a LocalClient,
         topic: &LocalTopic<'a>,
     ) -> Result<Self, TaskError> {
-        let (name, remote, mut partitions) = (topic.name, &origin.definition.remote, Vec::new());
+        let name = topic.name;
+        let remote = &origin.definition.remote;
+        let mut partitions = Vec::new();
         for number in 0..topic.status.partitions {
             partitions.push(Partition::read(client, topic, number).await?);
         }
@@ -101,7 +104,9 @@ impl<'a> TopicCopy<'a> {
             true => source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?,
             false => Vec::new(),
         };
-        let (mut batches, mut records, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0, 0);
+        let mut batches = BTreeMap::<_, Vec<_>>::new();
+        let mut records = 0;
+        let mut bytes = 0;
         for (index, batch) in fetched {
             records += u64::from(storage::batch::count(&batch));
             bytes += batch.len();
@@ -113,7 +118,8 @@ impl<'a> TopicCopy<'a> {
         if source.cursors.len() > partitions.len() {
             return Err(TaskError(format!("topic {name} has got more partitions")));
         }
-        let (topic_id, mut writes) = (source.topic_id.map(|id| id.0), Vec::new());
+        let topic_id = source.topic_id.map(|id| id.0);
+        let mut writes = Vec::new();
         for (index, partition) in partitions.iter_mut().enumerate() {
             let position = Position { topic_id, cursor: source.cursors[index] };
             if partition.stored != Some(position) {

@@ -36,7 +36,8 @@ pub(super) async fn find_copies<'a>(
     origin: &'a Origin,
     client: &LocalClient,
 ) -> Result<(Vec<LocalTopic<'a>>, Vec<&'a str>), TaskError> {
-    let (mut copies, mut missing) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut missing = Vec::new();
     for name in &origin.topics {
         let topic = match calls::describe_stream(client, name.clone().into()).await {
             Ok(status) => LocalTopic { name, status },
@@ -74,7 +75,8 @@ pub(super) async fn copy_settings<'a>(
         let (declaration, unknown) = describe(origin, connection, name, &empty).await?;
         let status = change(client, name, Call::declare_stream(declaration)).await?;
         if !unknown.is_empty() {
-            let (label, unknown) = (origin.monitor.label(), unknown.join(", "));
+            let label = origin.monitor.label();
+            let unknown = unknown.join(", ");
             tracing::warn!(
                 "{label} does not copy these unknown configs of topic {name}: {unknown}"
             );
@@ -90,7 +92,8 @@ pub(super) async fn copy_settings<'a>(
             )));
         }
         if wanted.partitions > status.partitions {
-            let (stream, total) = (StreamRef::Id(status.id), wanted.partitions);
+            let stream = StreamRef::Id(status.id);
+            let total = wanted.partitions;
             let add = AddPartitions { stream, total, dry_run: false };
             *status = change(client, name, Call::add_partitions(add)).await?;
         }

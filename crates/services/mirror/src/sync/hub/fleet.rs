@@ -66,7 +66,8 @@ impl Cursor {
         let mut lag = Lag { records: 0, oldest_ms: i64::MAX, measured_at: Instant::now() };
         for &(partition, next) in &self.position.offsets {
             let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(next));
-            let (stream, batch) = (StreamRef::Id(id), Some(1));
+            let stream = StreamRef::Id(id);
+            let batch = Some(1);
             let get =
                 GetRecords { stream, partition, selector, batch, max_bytes: 1, direct: false };
             let found = client.send(Call::get_records(get)).await.ok()?;
@@ -225,7 +226,8 @@ impl Tenant {
     /// Stores a report, and raises the alarm for new losses.
     pub(super) async fn set_health(&self, site: &str, health: Health) {
         self.update(site, |listed| {
-            let (old, new) = (listed.member.health.losses, health.losses);
+            let old = listed.member.health.losses;
+            let new = health.losses;
             if new.records > old.records || new.gaps > old.gaps {
                 listed.dropped_at = Some(Instant::now());
                 if WARNINGS.admit(now_ms()).is_some() {
@@ -265,7 +267,8 @@ impl Directory {
     fn set_cursor(&self, site: &str, cursor: Cursor) {
         let mut sites = lock(&self.sites);
         let Some(listed) = sites.get_mut(site) else { return };
-        let (cursors, id) = (&mut listed.member.cursors, filter_id(&cursor.filter));
+        let cursors = &mut listed.member.cursors;
+        let id = filter_id(&cursor.filter);
         let is_current = match cursors.get(&id) {
             Some(known) => cursor.is_waiting || known.position == cursor.position,
             None => cursor.is_waiting && cursors.len() < 2 * DOWNLOADS_MAX,
@@ -356,7 +359,8 @@ impl Directory {
             directory.measure(&client, 1).await;
             let mut events = Vec::new();
             for (name, listed) in lock(&directory.sites).iter() {
-                let (site, previous) = (describe((name, listed)), listed.member.announced);
+                let site = describe((name, listed));
+                let previous = listed.member.announced;
                 let is_known =
                     listed.member.has_attached || listed.unlinked_at.elapsed() >= RETURN_TIME;
                 if is_known && site.state != previous && events.len() < EVENTS_MAX {

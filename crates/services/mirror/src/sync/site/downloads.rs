@@ -88,7 +88,8 @@ impl Site {
     async fn run_download(self: Arc<Self>, mut uplink: Uplink, filter: Filter) {
         // The download reports the error if its checkpoint cannot be read.
         self.set_losses(&filter, stored_losses(&uplink.client, &filter).await.unwrap_or_default());
-        let (mut backoff, mut was_rejected) = (retries(), false);
+        let mut backoff = retries();
+        let mut was_rejected = false;
         loop {
             connected(&mut uplink).await;
             let on_progress = |losses| {
@@ -149,7 +150,8 @@ impl Site {
 
     /// Sends the [`Health`] once per link, and whenever it has changed. Never returns.
     pub(super) async fn run_reports(self: Arc<Self>, mut uplink: Uplink) {
-        let (mut backoff, mut reported) = (retries(), None);
+        let mut backoff = retries();
+        let mut reported = None;
         loop {
             let generation = connected(&mut uplink).await;
             let is_known = lock(&self.downloads).running.values().all(|own| own.losses.is_some());

@@ -27,14 +27,16 @@ pub(super) struct Span {
 /// Appends the batches of a block.
 pub(super) fn put_entries(out: &mut Vec<u8>, block: &Block, entries: &[BatchEntry]) {
     let mut next = block.base;
-    let (mut timestamp_ms, mut appended_ms) = (block.max_timestamp_ms, block.appended_ms);
+    let mut timestamp_ms = block.max_timestamp_ms;
+    let mut appended_ms = block.appended_ms;
     for batch_entry in entries {
         put_varint(out, batch_entry.base.wrapping_sub(next));
         put_varint(out, batch_entry.last.wrapping_sub(batch_entry.base));
         put_varint(out, zigzag(batch_entry.max_timestamp_ms.wrapping_sub(timestamp_ms)));
         put_varint(out, zigzag(batch_entry.appended_ms.wrapping_sub(appended_ms)));
         next = batch_entry.last.wrapping_add(1);
-        (timestamp_ms, appended_ms) = (batch_entry.max_timestamp_ms, batch_entry.appended_ms);
+        timestamp_ms = batch_entry.max_timestamp_ms;
+        appended_ms = batch_entry.appended_ms;
     }
 }
 
@@ -82,7 +84,8 @@ fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntr
     // Each batch takes at least four bytes, so reject a higher count before allocating.
     let count = usize::try_from(block.batches).ok().filter(|n| *n <= fields.rest.len() / 4)?;
     let mut entries: Vec<BatchEntry> = Vec::with_capacity(count);
-    let (mut timestamp_ms, mut appended_ms) = (block.max_timestamp_ms, block.appended_ms);
+    let mut timestamp_ms = block.max_timestamp_ms;
+    let mut appended_ms = block.appended_ms;
     let mut records = 0_u64;
     for _ in 0..count {
         let next = entries
@@ -112,7 +115,8 @@ fn spans(
     selection: &SubjectSelection,
 ) -> Option<Vec<Span>> {
     let mut spans = Vec::new();
-    let (mut left, mut subject) = (0_u64, 0);
+    let mut left = 0_u64;
+    let mut subject = 0;
     for batch_entry in entries {
         let mut first = batch_entry.base;
         loop {

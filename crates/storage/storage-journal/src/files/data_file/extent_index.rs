@@ -196,8 +196,11 @@ impl ExtentIndex {
 
     fn parse(bytes: &Bytes, id: FileId, section: (u64, u32)) -> Option<Self> {
         let count = |at| usize::try_from(u32_at(bytes, at)?).ok();
-        let (blocks, subjects, names) = (count(4)?, count(8)?, count(12)?);
-        let (position, column_bytes) = (u64_at(bytes, 24)?, u64_at(bytes, 32)?);
+        let blocks = count(4)?;
+        let subjects = count(8)?;
+        let names = count(12)?;
+        let position = u64_at(bytes, 24)?;
+        let column_bytes = u64_at(bytes, 32)?;
         let ends_at = SECTION_HEADER_BYTES.checked_add(blocks.checked_mul(BLOCK_ENTRY_BYTES)?)?;
         let names_at = ends_at.checked_add(subjects.checked_mul(4)?)?;
         let end = names_at.checked_add(names)?;
@@ -355,7 +358,8 @@ mod tests {
 
     fn section(subjects: &[Subject]) -> Vec<u8> {
         let blocks = [block(5, 6), block(9, 9)];
-        let (log, position) = (LogId(3), 64);
+        let log = LogId(3);
+        let position = 64;
         let draft = SectionDraft { log, position, blocks: &blocks, subjects, columns: b"abcdef" };
         let mut bytes = Vec::new();
         assert!(draft.put(&mut bytes, FileId(1)).is_some());
@@ -383,7 +387,8 @@ mod tests {
         blocks[1].max_timestamp_ms = -1;
         blocks[1].appended_ms = 4;
         let subjects = [subject("a")];
-        let (log, position) = (LogId(3), 64);
+        let log = LogId(3);
+        let position = 64;
         let draft = SectionDraft {
             log,
             position,

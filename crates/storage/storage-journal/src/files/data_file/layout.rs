@@ -121,7 +121,8 @@ pub(super) fn check_header(
         return Err(corrupt("header checksum mismatch"));
     }
     let format = u32_at(&bytes, 8).and_then(|both| u16::try_from(both & 0xffff).ok());
-    let (format, features) = (format.unwrap_or_default(), u32_at(&bytes, 20).unwrap_or_default());
+    let format = format.unwrap_or_default();
+    let features = u32_at(&bytes, 20).unwrap_or_default();
     if format != FORMAT || features & !INCOMPAT_KNOWN != 0 {
         return Err(DataFileError::OtherVersion { file: file.name.clone(), format, features });
     }

@@ -53,7 +53,8 @@ impl DataFile {
 
     /// Wraps a pack that is not in the data directory, as [`Self::open_unchecked`] opens one.
     pub(crate) fn from_pack(id: FileId, name: String, file: Arc<dyn VfsFile>) -> Self {
-        let (kind, data) = (DataFileKind::Pack, NamedFile::new(name, file));
+        let kind = DataFileKind::Pack;
+        let data = NamedFile::new(name, file);
         Self { id, kind, data, separate_index: None, footer: Footer::default(), has_footer: false }
     }
 

@@ -118,7 +118,8 @@ impl ExtentReader<'_> {
 
     /// Reads the batches of one block.
     pub(super) fn block(&self, at: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
-        let (columns, data) = (self.columns(at..at + 1)?, self.data(at..at + 1)?);
+        let columns = self.columns(at..at + 1)?;
+        let data = self.data(at..at + 1)?;
         self.batches(at, &columns, &data, &mut Names::new(), 0, usize::MAX)
     }
 

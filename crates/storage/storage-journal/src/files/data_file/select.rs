@@ -101,7 +101,8 @@ impl ExtentIndex {
 
     /// Returns the index of the first subject that is not less than `name`.
     fn lower_bound(&self, name: &[u8]) -> u32 {
-        let (mut low, mut high) = (0, self.subject_count());
+        let mut low = 0;
+        let mut high = self.subject_count();
         while low < high {
             let middle = low + (high - low) / 2;
             if self.bytes_of(middle).is_some_and(|one| one < name) {
@@ -139,8 +140,10 @@ mod tests {
             column_length: 1,
             ..Block::default()
         };
-        let (log, position) = (LogId(3), 64);
-        let (blocks, subjects) = (&[block][..], &names[..]);
+        let log = LogId(3);
+        let position = 64;
+        let blocks = &[block][..];
+        let subjects = &names[..];
         let draft = SectionDraft { log, position, blocks, subjects, columns: b"c" };
         let mut bytes = Vec::new();
         let length = draft.put(&mut bytes, FileId(1)).expect("short");

@@ -373,7 +373,8 @@ impl OpenExtent {
             crc: seed(id),
             ..Block::default()
         };
-        let (entries, subjects) = (self.columns.len(), self.subjects.len());
+        let entries = self.columns.len();
+        let subjects = self.subjects.len();
         self.blocks.push(BlockDraft {
             block,
             entries: entries..entries,

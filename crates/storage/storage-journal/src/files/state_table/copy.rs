@@ -59,7 +59,8 @@ fn duplicate(vfs: &dyn Vfs, id: FileId, from: &str, to: &str) -> io::Result<()> 
     let unfinished = format!("{id}.state.new");
     let write = || {
         vfs::remove_if_there(vfs, &unfinished)?;
-        let (source, target) = (vfs.open(from)?, vfs.create(&unfinished)?);
+        let source = vfs.open(from)?;
+        let target = vfs.create(&unfinished)?;
         let length = source.length()?;
         let mut chunk = vec![0; length.min(CHUNK_BYTES as u64) as usize];
         for position in (0..length).step_by(CHUNK_BYTES) {

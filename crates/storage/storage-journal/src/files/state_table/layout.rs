@@ -224,7 +224,8 @@ impl BlockRef {
 /// Decodes the index, and checks that its blocks are sorted and cover the file without gaps.
 pub(super) fn read_index(bytes: &Bytes, footer: &Footer) -> Option<Vec<BlockRef>> {
     let mut blocks: Vec<BlockRef> = Vec::with_capacity(bytes.len() / INDEX_ENTRY_BYTES);
-    let (mut at, mut position) = (0_usize, HEADER_BYTES as u64);
+    let mut at = 0_usize;
+    let mut position = HEADER_BYTES as u64;
     while at < bytes.len() {
         let length = u32_at(bytes, at + 8)?;
         let fence_length = usize::from(u16_at(bytes, at + 16)?);
@@ -294,7 +295,8 @@ impl Block {
         let value_length = length(self.at + 4).ok_or(TableCorruption::Length)?;
         let key = self.at + ENTRY_HEADER_BYTES;
         let valid = key_length <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX + 1;
-        let (value, end) = (key + key_length, key + key_length + value_length.saturating_sub(1));
+        let value = key + key_length;
+        let end = key + key_length + value_length.saturating_sub(1);
         if !valid || end > self.bytes.len() {
             return Err(TableCorruption::Length);
         }

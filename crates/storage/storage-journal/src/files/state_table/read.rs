@@ -264,7 +264,8 @@ pub struct Entries<'a> {
 
 impl<'a> Entries<'a> {
     fn new(table: &'a Table, next_block: usize, ahead: usize) -> Self {
-        let (block, from) = (None, None);
+        let block = None;
+        let from = None;
         Self { table, next_block, block, buffer: Vec::new(), buffer_at: 0, ahead, from }
     }
 

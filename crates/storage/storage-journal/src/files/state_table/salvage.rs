@@ -77,9 +77,11 @@ fn entries(bytes: Bytes, block: &BlockRef, seed: u32) -> Option<Vec<Entry>> {
 
 /// Reads the blocks by their own headers, up to the first invalid one.
 fn walk(bytes: &Bytes, footer: Option<Footer>, seed: u32) -> Salvaged {
-    let (mut at, mut all) = (HEADER_BYTES, Vec::new());
+    let mut at = HEADER_BYTES;
+    let mut all = Vec::new();
     let read = |at: usize| {
-        let (length, crc) = (u32_at(bytes, at)?, u32_at(bytes, at + 4)?);
+        let length = u32_at(bytes, at)?;
+        let crc = u32_at(bytes, at + 4)?;
         let block = BlockRef { position: at as u64, length, crc, fence: Bytes::new() };
         Some((entries(slice(bytes, block.position, length.into())?, &block, seed)?, length))
     };

@@ -59,7 +59,8 @@ impl Chunks {
         self.grow(end);
         let mut at = position;
         while at < end {
-            let (index, start) = (at / BLOCK, at % BLOCK);
+            let index = at / BLOCK;
+            let start = at % BLOCK;
             let count = (BLOCK - start).min(end - at);
             let from = &bytes[at - position..at - position + count];
             if count == BLOCK
@@ -88,7 +89,8 @@ impl Chunks {
         let end = self.length.min(position.saturating_add(buffer.len()));
         let mut at = position;
         while at < end {
-            let (index, start) = (at / BLOCK, at % BLOCK);
+            let index = at / BLOCK;
+            let start = at % BLOCK;
             let count = (BLOCK - start).min(end - at);
             let into = &mut buffer[at - position..at - position + count];
             match &self.slots[index] {
@@ -185,7 +187,8 @@ mod tests {
     fn chunks_behave_like_byte_vector() {
         for seed in 0..50 {
             let mut random = Random::new(seed);
-            let (mut chunks, mut plain) = (Chunks::default(), Vec::new());
+            let mut chunks = Chunks::default();
+            let mut plain = Vec::new();
             for _ in 0..40 {
                 let position = random.below(20_000) as usize;
                 let end = position + random.below(9_000) as usize;

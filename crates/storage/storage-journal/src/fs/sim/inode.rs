@@ -151,7 +151,8 @@ impl Inode {
             let all = writes.len();
             let kept = loss.random.chance(loss.percent);
             let count = if kept { all } else { loss.random.below(all as u64) as usize };
-            let (start, end) = (index * loss.sector, (index + 1) * loss.sector);
+            let start = index * loss.sector;
+            let end = (index + 1) * loss.sector;
             let written = writes.iter().take(count).any(|write| write.bytes.is_some());
             if let Some(garbage) = loss.garbage.as_mut().filter(|_| start >= synced && !written) {
                 self.durable.write(start, &garbage.sector(start, loss.sector));
@@ -186,8 +187,10 @@ impl PendingWrite {
     fn outside(&self, pages: &BTreeSet<usize>) -> Vec<Self> {
         let mut parts = Vec::new();
         for page in self.position / BLOCK..self.end.div_ceil(BLOCK) {
-            let (start, end) = (page * BLOCK, (page + 1) * BLOCK);
-            let (position, end) = (start.max(self.position), end.min(self.end));
+            let start = page * BLOCK;
+            let end = (page + 1) * BLOCK;
+            let position = start.max(self.position);
+            let end = end.min(self.end);
             if pages.contains(&page) {
                 continue;
             }
@@ -200,7 +203,8 @@ impl PendingWrite {
 
     fn put_within(&self, into: &mut Chunks, start: usize, end: usize) {
         let Some(bytes) = &self.bytes else { return };
-        let (from, to) = (start.max(self.position), end.min(self.end));
+        let from = start.max(self.position);
+        let to = end.min(self.end);
         if from < to {
             into.write(from, &bytes[from - self.position..to - self.position]);
         }

@@ -26,7 +26,9 @@ fn synced_data_survives_any_crash() {
 
 #[test]
 fn unsynced_data_survives_kill_and_partly_survives_power_loss() {
-    let (mut all, mut none, mut torn) = (0, 0, 0);
+    let mut all = 0;
+    let mut none = 0;
+    let mut torn = 0;
     for seed in 0..200 {
         let (sim, file) = disk_with_file(seed);
         file.pwrite(&[1; 9000], 0).expect("writes");
@@ -241,7 +243,9 @@ fn operations_are_counted() {
     file.fdatasync().expect("syncs");
     let counts = sim.counts_since_start();
     let wanted = (1, 100, 1, 1, 2, 1);
-    let (writes, bytes, all) = (counts.writes, counts.bytes_written, counts.all_syncs());
+    let writes = counts.writes;
+    let bytes = counts.bytes_written;
+    let all = counts.all_syncs();
     assert_eq!((writes, bytes, counts.syncs, counts.dir_syncs, all, counts.creates), wanted);
     let next = sim.crash(CrashModel::Kill);
     assert_eq!(next.counts_since_start(), Counts::default());

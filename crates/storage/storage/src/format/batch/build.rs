@@ -149,15 +149,19 @@ pub fn with_codec(batch: Bytes, codec: crate::format::compression::Codec) -> Byt
 /// Returns a copy of a batch in which all records have this timestamp (Kafka's LogAppendTime).
 pub fn with_append_time(batch: &Bytes, unix_ms: i64) -> Bytes {
     let Ok(header) = BatchHeader::decode(batch) else { return batch.clone() };
-    let (mut copy, attributes) = (batch.to_vec(), header.attributes | super::LOG_APPEND_TIME);
+    let mut copy = batch.to_vec();
+    let attributes = header.attributes | super::LOG_APPEND_TIME;
     seal(&mut copy, &BatchHeader { attributes, max_timestamp_ms: unix_ms, ..header });
     copy.into()
 }
 
 /// Returns a copy of a batch without its producer, and with no attribute but its codec.
 pub fn without_producer(batch: &Bytes, header: &BatchHeader) -> Bytes {
-    let (mut copy, attributes) = (batch.to_vec(), header.attributes & super::CODEC_BITS);
-    let (producer_id, producer_epoch, base_sequence) = (-1, -1, -1);
+    let mut copy = batch.to_vec();
+    let attributes = header.attributes & super::CODEC_BITS;
+    let producer_id = -1;
+    let producer_epoch = -1;
+    let base_sequence = -1;
     seal(
         &mut copy,
         &BatchHeader { attributes, producer_id, producer_epoch, base_sequence, ..*header },

@@ -111,7 +111,8 @@ impl IndexedRecords {
     pub fn new(batch: &Bytes) -> Result<Self, BatchError> {
         let header = BatchHeader::decode(batch)?;
         let block = block(batch, &header, DecodeLimits::default())?;
-        let (mut rest, mut index) = (&block[..], Vec::new());
+        let mut rest = &block[..];
+        let mut index = Vec::new();
         for number in 0..header.count as usize {
             let position = block.len() - rest.len();
             let record = RawRecord::read(&mut rest, &header)?;
@@ -248,7 +249,8 @@ impl<'a> RawTail<'a> {
         let slice = |part: &[u8]| block.slice_ref(part);
         let mut headers = Vec::with_capacity(self.header_count);
         self.each_header(|name, value| headers.push((slice(name), value.map(slice))))?;
-        let (key, value) = (self.key.map(slice), self.value.map(slice));
+        let key = self.key.map(slice);
+        let value = self.value.map(slice);
         Ok(RecordView { offset, timestamp_ms, key, value, headers })
     }
 }

@@ -208,8 +208,10 @@ fn without_preserves_offsets_and_producer() {
     });
     let stored = patched(&bytes, 10);
     let left = without(&stored, |offset| offset != 11).expect("valid").expect("one is left");
-    let (before, after) = (BatchHeader::decode(&stored), BatchHeader::decode(&left));
-    let (before, after) = (before.expect("valid"), after.expect("valid"));
+    let before = BatchHeader::decode(&stored);
+    let after = BatchHeader::decode(&left);
+    let before = before.expect("valid");
+    let after = after.expect("valid");
     assert_eq!((after.base, after.last(), after.count), (10, 12, 1));
     assert_eq!((before.producer_id, after.producer_id), (77, 77));
     assert_eq!(crc(&left), Some(after.crc));

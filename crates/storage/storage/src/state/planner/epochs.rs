@@ -24,8 +24,8 @@ impl<P: Location> Planner<'_, P> {
     /// Begins an epoch at the end of a log, unless this engine has begun the last one.
     pub(super) fn enter_epoch(&mut self, log: LogId) {
         let pending = self.pending_log_mut(log);
-        let (was_entered, first) =
-            (std::mem::replace(&mut pending.is_in_epoch, true), pending.row.next);
+        let was_entered = std::mem::replace(&mut pending.is_in_epoch, true);
+        let first = pending.row.next;
         let Some(seed) = self.epoch_seed.filter(|_| !was_entered) else { return };
         if self.state.logs.get(log).is_none_or(|log| log.row.epoch_tag != epochs::tag(seed)) {
             let row = self.stored_epochs(log).unwrap_or_default();
@@ -56,7 +56,8 @@ impl<P: Location> Planner<'_, P> {
         // An expiry in memory must not write to the disk.
         let is_expiry = matches!(reason, RemovalReason::MaxAge | RemovalReason::Ttl)
             && row.mode != WriteMode::Memory;
-        let (is_purge, end) = (reason == RemovalReason::Purge, end.min(row.next));
+        let is_purge = reason == RemovalReason::Purge;
+        let end = end.min(row.next);
         if (is_purge || is_expiry) && end > self.purged_end(log) {
             self.pending_log_mut(log).purged_end = end;
             self.set_row(removals::TABLE, log, Some(Bytes::copy_from_slice(&end.to_be_bytes())));

@@ -70,7 +70,8 @@ impl<P: Location> Log<P> {
         let Some(slots) = self.subjects.few_matching(filter, examined) else {
             return SearchScope::Unknown;
         };
-        let (mut offsets, mut is_complete) = (Vec::new(), true);
+        let mut offsets = Vec::new();
+        let mut is_complete = true;
         for slot in slots {
             let Some(last) = slot.last.filter(|last| *last >= range.start) else { continue };
             let is_short = slot.history.is_none_or(|history| history.len() <= COPIED_OFFSETS_MAX);
@@ -203,7 +204,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let slots = self.state().existing(log).map(|log| log.subjects.unresolved());
         for slots in slots.unwrap_or_default().chunks(PASS_SUBJECTS) {
             let (mut subjects, flushed) = self.resolve_in_wal(log, slots);
-            let (mut before, mut attempts) = (flushed, 0);
+            let mut before = flushed;
+            let mut attempts = 0;
             loop {
                 let open = subjects.iter().filter(|one| one.found.is_none());
                 let ends = open.filter(|one| one.range.start < before).map(|one| one.range.end);
@@ -236,15 +238,18 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let state = self.state();
         let Some(log) = state.existing(log) else { return (Vec::new(), 0) };
         let hidden = log.hidden_from_search();
-        let (mut subjects, mut open) = (Vec::new(), HashMap::new());
-        let (mut start, mut end) = (Offset::MAX, 0);
+        let mut subjects = Vec::new();
+        let mut open = HashMap::new();
+        let mut start = Offset::MAX;
+        let mut end = 0;
         for index in slots {
             if let Some(slot) = log.subjects.get(*index)
                 && let Some(last) =
                     slot.last.filter(|at| hidden.hides(*at) && !hidden.is_unstable(*at))
             {
                 let range = slot.first.max(hidden.first)..last;
-                (start, end) = (start.min(range.start), end.max(last));
+                start = start.min(range.start);
+                end = end.max(last);
                 open.insert(*index, subjects.len());
                 subjects.push(UnresolvedSubject { subject: slot.subject(), range, found: None });
             }

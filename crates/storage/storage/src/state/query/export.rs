@@ -38,7 +38,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             });
             (log.hidden_from_search(), state)
         };
-        let (mut batches, mut appended_ms, mut known_below) = (Vec::new(), 0, 0);
+        let mut batches = Vec::new();
+        let mut appended_ms = 0;
+        let mut known_below = 0;
         for batch in stored.iter().filter(|batch| batch.base < until) {
             if batch.last >= known_below {
                 (appended_ms, known_below) = self.append_time(id, batch.last, clock_ms)?;
@@ -75,11 +77,16 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             extent
         };
         // The index of a file maps times to offsets, so the reverse needs a binary search.
-        let (mut low, mut high, mut below) = (0_i64, extent.appended_ms, extent.last + 1);
+        let mut low = 0_i64;
+        let mut high = extent.appended_ms;
+        let mut below = extent.last + 1;
         while high - low > AGE_ERROR_MS.max((clock_ms - high) / 100) {
             let middle = low.midpoint(high);
             match self.source.appended_since(&extent, middle).map_err(failed)? {
-                newer if newer > offset => (high, below) = (middle, newer),
+                newer if newer > offset => {
+                    high = middle;
+                    below = newer;
+                }
                 _ => low = middle,
             }
         }

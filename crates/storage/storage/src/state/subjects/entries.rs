@@ -61,7 +61,8 @@ impl Chunk {
             entry.name = entry.name & DIRTY | push_name(&mut names, name_of(&self.names, entry));
         }
         names.shrink_to_fit();
-        (self.names, self.unused) = (names, 0);
+        self.names = names;
+        self.unused = 0;
     }
 }
 
@@ -137,7 +138,8 @@ impl Entries {
 
     /// Frees an occupied slot whose subject is idle.
     pub(super) fn remove(&mut self, slot: u32) {
-        let (unused, number) = (1 + self.name(slot).len(), slot as usize / CHUNK_SLOTS);
+        let unused = 1 + self.name(slot).len();
+        let number = slot as usize / CHUNK_SLOTS;
         let chunk = &mut self.chunks[number];
         if chunk.is_full() {
             self.open.push(number);

@@ -192,10 +192,14 @@ mod tests {
 
     #[test]
     fn changed_pages_restore_the_histories() {
-        let (mut histories, mut random) = (Histories::default(), Generator::new(1));
-        let (mut expected, mut rows) = (BTreeMap::new(), BTreeMap::new());
+        let mut histories = Histories::default();
+        let mut random = Generator::new(1);
+        let mut expected = BTreeMap::new();
+        let mut rows = BTreeMap::new();
         for step in 1..4_000 {
-            let (slot, oldest, newest) = (random.below(2) as u32, 4_000 - step, 4_000 + step);
+            let slot = random.below(2) as u32;
+            let oldest = 4_000 - step;
+            let newest = 4_000 + step;
             histories.push_back(slot, newest);
             histories.push_front(slot, oldest);
             expected.extend([(oldest, slot), (newest, slot)]);

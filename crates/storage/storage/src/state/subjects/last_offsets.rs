@@ -74,7 +74,8 @@ impl LastOffsets {
 
     /// Counts a new item, and returns it with the list into which the caller must put it.
     fn add_to_block(&mut self, offset: Offset, slot: u32) -> (&mut Vec<Item>, Item) {
-        let (at, base) = (self.position(offset), offset - offset % BLOCK_OFFSETS);
+        let at = self.position(offset);
+        let base = offset - offset % BLOCK_OFFSETS;
         if self.blocks.get(at).is_none_or(|block| block.base != base) {
             // Most logs never need a second block.
             self.blocks.reserve_exact(usize::from(self.blocks.is_empty()));

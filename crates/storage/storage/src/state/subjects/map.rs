@@ -234,9 +234,11 @@ mod tests {
     #[test]
     fn subject_map_agrees_with_subject_tree() {
         let mut random = Generator::new(3);
-        let (mut map, mut expected) = (SubjectMap::default(), SubjectTree::new());
+        let mut map = SubjectMap::default();
+        let mut expected = SubjectTree::new();
         for step in 0..30_000 {
-            let (line, number) = (random.below(40), random.below(60));
+            let line = random.below(40);
+            let number = random.below(60);
             let name = format!("{line}{}", ["", "/", "-x/"][step % 3]) + &number.to_string();
             let subject = Subject::from_canonical(name.into()).unwrap();
             let slot = map.find(subject.as_bytes());

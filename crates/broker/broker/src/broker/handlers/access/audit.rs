@@ -32,7 +32,8 @@ impl BrokerHandle {
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, batch.events.len() * EVENT_BYTES);
         }
-        let (exchange, subject) = (audit_exchange(), audit_subject());
+        let exchange = audit_exchange();
+        let subject = audit_subject();
         if cx.shared.fresh_route(&exchange, &subject).receivers() == 0 {
             return;
         }

@@ -48,7 +48,8 @@ impl BrokerHandle {
         if cx.shared.shards.shard_channels.data_shards().is_empty() {
             return cx.reply(reply_to, reply);
         }
-        let (events, worker) = (cx.shared.events.clone(), cx.worker);
+        let events = cx.shared.events.clone();
+        let worker = cx.worker;
         let event = BrokerEvent(EventKind::Reply { reply_to, reply });
         owner.after_shards_applied(move |_| events.post(worker, event));
     }
@@ -147,7 +148,8 @@ impl BrokerHandle {
             return cx.reject(reply_to, RequestError::PermissionDenied);
         };
         self.authenticating.insert(conn);
-        let (events, worker) = (cx.shared.events.clone(), cx.worker);
+        let events = cx.shared.events.clone();
+        let worker = cx.worker;
         let client = Bytes::copy_from_slice(&request.client);
         let auth_request = AuthRequest { conn, request, policy: policy.clone() };
         authenticator.authenticate(

@@ -752,7 +752,8 @@ fn check_command(
             check_transactional_id(permissions, &command.key)
         }
         Operation::DescribeTransaction if command.key.is_empty() => {
-            let (action, kind) = (Action::Describe, ResourceKind::TransactionalId);
+            let action = Action::Describe;
+            let kind = ResourceKind::TransactionalId;
             let is_allowed = permissions.allows_all(action, kind);
             is_allowed.then_some(()).ok_or_else(|| describe_permission((action, kind, b"**")))
         }
@@ -764,7 +765,8 @@ fn check_command(
 
 /// Checks the use of a transactional id. The empty id stands for all of them.
 fn check_transactional_id(permissions: &Permissions, id: &[u8]) -> Result<(), String> {
-    let (action, kind) = (Action::Publish, ResourceKind::TransactionalId);
+    let action = Action::Publish;
+    let kind = ResourceKind::TransactionalId;
     match id {
         [] if permissions.allows_all(action, kind) => Ok(()),
         [] => Err(describe_permission((action, kind, b"**"))),

@@ -87,7 +87,8 @@ pub(crate) fn reset_broker_properties(
     author: Option<ConnId>,
 ) {
     let Some(properties) = &mut record.properties else { return };
-    (properties.published_subject, properties.sender) = (None, None);
+    properties.published_subject = None;
+    properties.sender = None;
     properties.schedule_author = author.map(|conn| {
         let principal = cx.shared.authorizer.principal(conn);
         principal.map(|principal| principal.encode_with_client()).unwrap_or_default()

@@ -44,7 +44,8 @@ impl SessionHandler<'_> {
             return Ok(());
         }
         let creator = session.user.as_ref().map(|creator| format!(" of user {creator}"));
-        let (required, creator) = (describe_permission(required), creator.unwrap_or_default());
+        let required = describe_permission(required);
+        let creator = creator.unwrap_or_default();
         Err(format!("{required}{creator}; robust-ctl session delete {} ends it", id.0))
     }
 }

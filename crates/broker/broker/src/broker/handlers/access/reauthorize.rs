@@ -312,7 +312,8 @@ impl BrokerState {
             self.queue_handler().set_effective_exchange(cx, &declared);
         }
         for stream in without_denied_rules(&self.catalog, &self.creators, cx) {
-            let (old, mut ops) = (self.catalog.stream(&stream.name).cloned(), Vec::new());
+            let old = self.catalog.stream(&stream.name).cloned();
+            let mut ops = Vec::new();
             let old = old.map(|old| old.options).unwrap_or_default();
             self.stream_handler().record_rule_creators(
                 cx,

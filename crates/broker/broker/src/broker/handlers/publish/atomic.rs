@@ -130,7 +130,8 @@ impl BrokerHandle {
         AtomicPublish { publishes, queues, settlements }: AtomicPublish,
     ) -> Result<(), RequestError> {
         check_request(&publishes)?;
-        let (conn, mut plan) = (reply_to.conn, AtomicPlan::new());
+        let conn = reply_to.conn;
+        let mut plan = AtomicPlan::new();
         // The copies for stream queues must fit the memory budget too.
         let copies = STORED_BYTES_MAX.min(cx.shared.node.get().limits.max_transaction_bytes);
         let own: usize = publishes.iter().map(|it| it.record.memory()).sum();
@@ -143,7 +144,8 @@ impl BrokerHandle {
         {
             return Err(RequestError::OutOfRange);
         }
-        let (mut result, mut delayed) = (AtomicPublished::default(), Vec::new());
+        let mut result = AtomicPublished::default();
+        let mut delayed = Vec::new();
         for (index, mut publish) in publishes.into_iter().enumerate() {
             if let Some(target) = cx.shared.aliases.resolve(&publish.to) {
                 target.redirect(&mut publish);
@@ -276,7 +278,8 @@ impl BrokerHandle {
         if let Err(error) = self.plan_with_copies(cx, reply_to.conn, routed, &mut plan) {
             return reject_publish(cx, Some(reply_to), &to, error);
         }
-        let (mut pending, records) = (PendingAtomic::new(reply_to), plan.write.records.len());
+        let mut pending = PendingAtomic::new(reply_to);
+        let records = plan.write.records.len();
         if let Some(original) = plan.write.publishes().next_back() {
             original.reply_to = Some(reply_to);
             original.ack = options.ack_kind(false);
@@ -404,7 +407,8 @@ impl BrokerHandle {
                 state.delivery_handler().complete_reorder_slot(cx, slot, Vec::new());
             }
         }
-        let (reply_to, rejection) = (Some(write.reply_to), write_error(error));
+        let reply_to = Some(write.reply_to);
+        let rejection = write_error(error);
         match write.retry {
             Some((message, options)) => {
                 self.block_or_reject(cx, reply_to, &message, options, rejection)

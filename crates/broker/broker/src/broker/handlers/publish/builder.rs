@@ -80,7 +80,8 @@ pub(super) struct BatchPlacement {
 impl WriteBuilder {
     /// Starts a write. Without a `kind`, it must have one scope (ADR 47).
     pub(crate) fn new(kind: Option<CrossScopeWrite>, mode: WriteMode) -> Self {
-        let (ops, records) = (Vec::new(), Vec::new());
+        let ops = Vec::new();
+        let records = Vec::new();
         Self { ops, effect: WriteEffect::None, records, kind, mode, references: 0, stored: 0 }
     }
 
@@ -106,7 +107,8 @@ impl WriteBuilder {
         let is_persistent = routed.is_persistent();
         self.references += routed.targets.accepted.len();
         let mut publish = pending_publish(routed, placement.is_captured);
-        let (message, durable) = (&publish.message, publish.durable_queues());
+        let message = &publish.message;
+        let durable = publish.durable_queues();
         if is_persistent && !durable.is_empty() {
             self.mode = WriteMode::Durable;
         }
@@ -159,7 +161,8 @@ impl WriteBuilder {
         batch: PendingBatch,
         records: Vec<StoredRecord>,
     ) {
-        let (first, mut targets) = (&batch.publishes[0], Vec::new());
+        let first = &batch.publishes[0];
+        let mut targets = Vec::new();
         if first.queues.is_some() {
             self.mode = WriteMode::Durable;
             targets.reserve(records.len());
@@ -270,7 +273,8 @@ fn disable_unauthorized_schedule(
         && parse_schedule(&cx.shared.protocols.0, address, record).is_some()
     {
         let properties = record.to_mut().properties_mut();
-        (properties.raw, properties.schedule_author) = (None, None);
+        properties.raw = None;
+        properties.schedule_author = None;
     }
 }
 

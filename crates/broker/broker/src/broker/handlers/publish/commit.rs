@@ -253,7 +253,8 @@ impl BrokerHandle {
                 self.deliver(cx, &message, &route, stored);
             }
             if let Some(stream) = republishing(&route) {
-                let (log, offset) = (pending.log, view.offset);
+                let log = pending.log;
+                let offset = view.offset;
                 let previous = match index {
                     0 => pending.appended().and_then(|appended| appended.previous),
                     _ => offset.checked_sub(1),
@@ -313,7 +314,8 @@ impl BrokerHandle {
         }
         for (message, appended) in stored {
             let Some(subject) = message.subject() else { continue };
-            let (offset, previous) = (appended.base, appended.previous);
+            let offset = appended.base;
+            let previous = appended.previous;
             if appended.has_superseded {
                 self.continue_purge(cx, PendingPurge::of_subject(log, subject, offset));
             }

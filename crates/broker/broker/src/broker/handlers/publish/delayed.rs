@@ -139,7 +139,8 @@ impl BrokerHandle {
                 scheduler::submit(cx, ops);
             }
             DueSource::Will(row) => {
-                let (principal, client) = (options.principal.take(), options.will_client);
+                let principal = options.principal.take();
+                let client = options.will_client;
                 let publish = options.into_publish(message);
                 let mut will = DueWill { publish, principal, row: Some(row), client };
                 if is_full {
@@ -173,7 +174,8 @@ pub(super) fn accept_delayed(
     let mut ops = delay_ops(scheduler, cx, &message, Some(publisher))?;
     if let Some((key, value)) = receipt {
         let session = connections.session_of(conn).ok_or(RequestError::NotFound)?;
-        let (table, key) = (table::SESSION_STATE, session_key(session, &key));
+        let table = table::SESSION_STATE;
+        let key = session_key(session, &key);
         ops.push(Op::Put { table, key, value });
     }
     Ok((ops, message.at_ms))

@@ -212,7 +212,8 @@ fn choose_weighted(
 ) -> Option<&GroupMember> {
     let eligible = || members.iter().filter(|member| is_eligible(member));
     let total = eligible().map(|member| u64::from(member.remote_weight)).sum();
-    let (point, mut end) = (random.checked_rem(total)?, 0);
+    let point = random.checked_rem(total)?;
+    let mut end = 0;
     eligible().find(|member| {
         end += u64::from(member.remote_weight);
         point < end

@@ -161,7 +161,8 @@ impl BrokerHandle {
     fn reserve_queues(&self, routed: &mut RoutedPublish) -> Option<RequestError> {
         let queues = &mut self.broker.lock().queues;
         let mut reservation = Box::<Reservation>::default();
-        let (mut fitting, mut shortage) = (Vec::new(), None);
+        let mut fitting = Vec::new();
+        let mut shortage = None;
         for (target, added) in routed.targets.accepted.iter().zip(routed.growth()) {
             if let Err(error) = queues.check_growth(&[added], true) {
                 shortage = Some(error);
@@ -171,7 +172,8 @@ impl BrokerHandle {
             }
         }
         let targets = &mut routed.targets;
-        (targets.accepted, targets.reservation) = (fitting, Some(reservation));
+        targets.accepted = fitting;
+        targets.reservation = Some(reservation);
         targets.rejected |= shortage.is_some();
         targets.can_fit_later |= shortage.is_some();
         shortage

@@ -240,7 +240,8 @@ impl BrokerHandle {
         // Consecutive deliveries to sessions share the lock. All other steps can take it themselves.
         let mut state = None;
         for pending in publishes {
-            let (message, stored) = (&pending.message, pending.record.position());
+            let message = &pending.message;
+            let stored = pending.record.position();
             let route =
                 if pending.retained().is_none() && cx.shared.router.is_current(&pending.route) {
                     &pending.route

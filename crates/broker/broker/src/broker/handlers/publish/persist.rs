@@ -169,7 +169,8 @@ impl BrokerHandle {
         stream: &TargetStream,
     ) -> Result<(), StreamViolation> {
         // A publish that is submitted again has no permissions in its context.
-        let (permissions, name) = (cx.shared.authorizer.permissions(conn), &stream.name[..]);
+        let permissions = cx.shared.authorizer.permissions(conn);
+        let name = &stream.name[..];
         if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
             cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
             return Err(StreamViolation::RollupDenied);
@@ -315,7 +316,8 @@ impl BrokerHandle {
         log: Option<LogId>,
         options: &PublishOptions,
     ) -> Result<PendingPublish, RequestError> {
-        let (conn, message) = (routed.reply_to.map(|to| to.conn), &routed.message);
+        let conn = routed.reply_to.map(|to| to.conn);
+        let message = &routed.message;
         let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
         let conditions = options.extras.stream_write.as_deref();
         let rules = WriteRules::new(stream, log, conditions).map_err(RequestError::Stream)?;

@@ -73,7 +73,8 @@ enum Resolved {
 impl PartitionTarget {
     /// Creates a target in a log of a stream.
     fn new(log: LogId, subject: Subject, stream: &Stream) -> Result<Self, RequestError> {
-        let (retention, options) = (&stream.retention, &stream.options);
+        let retention = &stream.retention;
+        let options = &stream.options;
         if options.counter {
             return Err(RequestError::InvalidRecord("the stream only holds counters"));
         }
@@ -375,7 +376,8 @@ pub(super) fn check_copied_batch(
 /// Returns the limits for a client's batch. They also bound the memory that every later reader of
 /// the batch needs. `stream_limit` is the stream's own limit on the size of a batch.
 fn check_limits(cx: &RequestContext<'_>, sent: &Bytes, stream_limit: Option<usize>) -> CheckLimits {
-    let (limits, defaults) = (cx.shared.node.get().limits, CheckLimits::default());
+    let limits = cx.shared.node.get().limits;
+    let defaults = CheckLimits::default();
     let own = stream_limit.unwrap_or(0).min(limits.max_message_bytes);
     let record_bytes = limits.record_limit().bytes;
     // The limits of the stream and of the protocol count the bytes as they were sent.

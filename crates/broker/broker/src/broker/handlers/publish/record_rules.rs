@@ -136,7 +136,9 @@ impl PermissionHandler<'_> {
         let Some(schema) = schema_of(retention) else { return Ok(()) };
         let catalog = &self.broker.lock().catalog;
         let old = stream_name(catalog, stream).and_then(|name| catalog.stream(name));
-        let (action, kind, name) = (Action::Describe, ResourceKind::Schema, schema.as_bytes());
+        let action = Action::Describe;
+        let kind = ResourceKind::Schema;
+        let name = schema.as_bytes();
         let is_allowed = permissions.allows(action, kind, name)
             || (permissions.allows(Action::Alter, kind, name)
                 && !permissions.denies(action, kind, name));

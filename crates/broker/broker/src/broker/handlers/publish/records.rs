@@ -163,7 +163,10 @@ fn plan_batches(
         ));
     }
     let subject = subject_of_stream(&to.stream.name, None).ok_or(RequestError::InvalidName)?;
-    let (log, mut next, mut bytes, mut first_record) = (to.log, 0, 0, end);
+    let log = to.log;
+    let mut next = 0;
+    let mut bytes = 0;
+    let mut first_record = end;
     for sent in batches {
         let (header, batch) = check_copied_batch(cx, sent)?;
         if header.base < next || header.last() >= end {
@@ -181,7 +184,9 @@ fn plan_batches(
     let empty = cx.engine().bounds(log).filter(|bounds| bounds.records == 0 && !is_first);
     let skipped = empty.map(|bounds| bounds.end..first_record).filter(|range| !range.is_empty());
     write.ops.extend(skipped.map(|range| Op::NoteSkipped { log, ranges: vec![range] }));
-    let (stream, messages, result) = (to.stream.clone(), Vec::new(), Ok(Committed::default()));
+    let stream = to.stream.clone();
+    let messages = Vec::new();
+    let result = Ok(Committed::default());
     write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, batches.len());
     Ok(())
 }
@@ -405,7 +410,9 @@ impl BrokerHandle {
             WriteTarget::Copy { end, .. } => {
                 let messages = self.plan_copies(cx, conn, &to, records, &mut write)?;
                 write.ops.extend(end.map(|end| Op::Advance { log: to.log, end, is_exact: false }));
-                let (log, stream, result) = (to.log, to.stream.clone(), Ok(Committed::default()));
+                let log = to.log;
+                let stream = to.stream.clone();
+                let result = Ok(Committed::default());
                 write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, count);
                 cx.sink.count_routed(conn, count, 0);
             }
@@ -464,7 +471,8 @@ impl BrokerHandle {
         if route.stores_sender {
             self.add_sender(cx, &mut message);
         }
-        let (reply_to, message) = (Some(ReplyTo::silent(conn)), Arc::new(message));
+        let reply_to = Some(ReplyTo::silent(conn));
+        let message = Arc::new(message);
         let routed =
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None };
         let options = PublishOptions {
@@ -595,7 +603,8 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         return Err(RequestError::Limit(Limit::BytesPerCheckpoint));
     }
     let limits = cx.shared.node.get().limits;
-    let (mut bytes, mut ids) = (batches.iter().map(Bytes::len).sum::<usize>(), HashSet::new());
+    let mut bytes = batches.iter().map(Bytes::len).sum::<usize>();
+    let mut ids = HashSet::new();
     for NewRecord { record, write, .. } in &write.records {
         if record.value.as_ref().map_or(0, Bytes::len) > limits.max_message_bytes {
             return Err(too_large(cx, limits.message_limit()));
@@ -630,7 +639,8 @@ fn retry_or_reject(
     else {
         return reject_write(cx, reply_to, write_error(error));
     };
-    let (events, worker) = (cx.shared.events.clone(), reply_to.conn.worker);
+    let events = cx.shared.events.clone();
+    let worker = reply_to.conn.worker;
     cx.load(0, move |engine, _| {
         let conditions = write.records.iter().filter_map(|new| new.write.as_deref());
         for (filter, _) in

@@ -75,7 +75,8 @@ impl BrokerHandle {
             let Some(subject) = batch.subjects.of(0).cloned() else { continue };
             let route = self.release_route(cx, log, &subject, batch.base);
             let durable = self.broker.lock().queues.durable_targets(&route.queues);
-            let (base, queues) = (batch.base.max(first), durable.len() as u64);
+            let base = batch.base.max(first);
+            let queues = durable.len() as u64;
             let fitting =
                 (write.remaining_references(cx) as u64).checked_div(queues).unwrap_or(u64::MAX);
             if fitting <= batch.last - base && !write.ops.is_empty() {

@@ -64,7 +64,8 @@ impl BrokerHandle {
             return publishes.iter().for_each(|pending| reply_to_publisher(cx, pending));
         }
         let mut state = self.broker.lock();
-        let (mut handler, mut rest) = (state.delivery_handler(), publishes.into_iter());
+        let mut handler = state.delivery_handler();
+        let mut rest = publishes.into_iter();
         while let Some(first) = rest.as_mut_slice().first_mut() {
             if let Some(slot) = first.reorder_slot() {
                 let sharing =
@@ -136,9 +137,13 @@ impl DeliveryHandler<'_> {
         let waiting = pending.queues.as_deref_mut().filter(|to| to.order != QueueOrder::Entered);
         let Some(queues) = waiting else { return };
         queues.order = QueueOrder::Entered;
-        let (message, is_admitted) = (&pending.message, queues.reservation.take().is_some());
+        let message = &pending.message;
+        let is_admitted = queues.reservation.take().is_some();
         let stored = queues.copy.position().or(pending.record.position());
-        let (mut taken, mut rejected, mut full, mut deleted) = (false, false, false, false);
+        let mut taken = false;
+        let mut rejected = false;
+        let mut full = false;
+        let mut deleted = false;
         // A queue counts the messages that it dead-letters.
         let was_full = queues.rejected;
         let mut rejecting = None;

@@ -43,8 +43,8 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
 #[inline]
 pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
     let (log, offset) = pending.record.position().filter(|_| pending.ack == AckKind::Position)?;
-    let (message, route) =
-        (&pending.message, shared_route(&pending.route, pending.chained_routes()));
+    let message = &pending.message;
+    let route = shared_route(&pending.route, pending.chained_routes());
     let stream = route.stream.as_ref()?;
     let partition = stream.logs.iter().position(|partition_log| *partition_log == log)?;
     let has_id = || message.record.properties.as_ref().is_some_and(|own| own.message_id.is_some());

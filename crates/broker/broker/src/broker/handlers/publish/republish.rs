@@ -92,7 +92,8 @@ impl BrokerHandle {
         if let Some(properties) = &mut record.properties {
             properties.reply_to = None;
         }
-        (record.retain, record.timestamp_ms) = (false, cx.now.unix_ms);
+        record.retain = false;
+        record.timestamp_ms = cx.now.unix_ms;
         let options = PublishOptions::of(PublishOrigin::Republished(position.republished + 1));
         self.publish_admitted(cx, None, options, Publish::new(stream.address_of(to), record));
     }

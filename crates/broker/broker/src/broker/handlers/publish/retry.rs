@@ -78,7 +78,8 @@ impl BrokerHandle {
             let mut state = self.broker.lock();
             return state.delivery_handler().on_dead_letter_failed(cx, pending, *dead, error);
         }
-        let (options, rejection) = (pending.retry_options(), write_error(error));
+        let options = pending.retry_options();
+        let rejection = write_error(error);
         // A delayed message has been acknowledged, so it waits for room in the buffer of a site.
         if matches!(error, SubmitError::Limit(_))
             && options.scheduled().is_none()

@@ -137,7 +137,8 @@ impl BrokerHandle {
             self.create_reply_alias(cx, &message, &options.principal);
         }
         if options.is_counted() && queues.is_empty() {
-            let (to, mut unroutable) = (&message.address, publish.unroutable);
+            let to = &message.address;
+            let mut unroutable = publish.unroutable;
             let has_meter = !is_for_subscribers(to);
             if has_meter && options.due.is_some() {
                 // The publisher of a delayed message cannot be told any more.

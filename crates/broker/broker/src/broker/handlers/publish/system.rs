@@ -25,7 +25,8 @@ use crate::request_context::RequestContext;
 impl Broker {
     /// Submits the events that are still waiting at shutdown, such as those of the last disconnects.
     pub(crate) fn flush_client_events(self: &Arc<Self>, now: Now) {
-        let (mut handle, mut sink) = (self.new_handle(0), NullSink);
+        let mut handle = self.new_handle(0);
+        let mut sink = NullSink;
         let mut cx = RequestContext::new(now, &mut sink, &self.shared, 0);
         while handle.write_client_events(&mut cx, true) {}
     }
@@ -79,7 +80,8 @@ impl BrokerHandle {
             select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
         });
         // A queue that cannot take the event must not keep it out of the stream.
-        let (message, targets) = (Arc::new(message), targets.unwrap_or_default());
+        let message = Arc::new(message);
+        let targets = targets.unwrap_or_default();
         let routed = RoutedPublish {
             reply_to: None,
             message,
@@ -126,7 +128,8 @@ impl BrokerHandle {
 
     /// Returns the certificate for the subject of a Sparkplug birth. The caller must authorize the read.
     pub fn birth_certificate(&self, birth: &Subject) -> Option<Record> {
-        let (protocols, retained) = (&self.broker.shared.protocols.0, &self.broker.shared.retained);
+        let protocols = &self.broker.shared.protocols.0;
+        let retained = &self.broker.shared.retained;
         let birth = Message::new(Address::shared(birth.clone()), Record::default(), None);
         let address = protocols.iter().find_map(|it| it.birth_certificate(&birth))?.to;
         let Address::Subject(exchange, subject) = address else { return None };

@@ -197,7 +197,8 @@ impl TransactionHandler<'_> {
             );
             return self.coordinators.on_transaction_ended(cx, self.timers, &end);
         };
-        let (id, epoch) = (end.producer_id, end.epoch);
+        let id = end.producer_id;
+        let epoch = end.epoch;
         let kind = if end.is_commit { BatchKind::Commit } else { BatchKind::Abort };
         let producer = Producer { id, epoch, first_sequence: -1, count: 1, kind };
         let marker = batch::marker(id, epoch, end.is_commit, cx.now.unix_ms);
@@ -205,7 +206,8 @@ impl TransactionHandler<'_> {
         let writes = logs.len();
         for (log, subject) in logs.clone() {
             if self.relays.ends.contains_key(&log) {
-                let (reply_to, batch) = (ReplyTo::NOBODY, marker.clone());
+                let reply_to = ReplyTo::NOBODY;
+                let batch = marker.clone();
                 self.append_remotely(cx, RemoteAppend { reply_to, log, subject, batch, producer });
                 continue;
             }
@@ -292,8 +294,8 @@ impl TransactionHandler<'_> {
     fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
         let withheld = self.transactions.logs.get_mut(&log);
         let Some(withheld) = withheld.filter(|withheld| !withheld.is_releasing) else { return };
-        let (first, stable) =
-            (withheld.offsets.start, cx.engine().bounds(log).map(|bounds| bounds.end));
+        let first = withheld.offsets.start;
+        let stable = cx.engine().bounds(log).map(|bounds| bounds.end);
         if !withheld.offsets.is_empty()
             && let Some(stable) = stable
         {

@@ -84,7 +84,9 @@ impl BrokerHandle {
     ) {
         let Some(conn) = publisher else { return write.submit(cx.shared, worker) };
         let mut records = std::mem::take(&mut write.records);
-        let (mut earlier, mut has_ticket, mut changes_worker) = (Vec::new(), false, false);
+        let mut earlier = Vec::new();
+        let mut has_ticket = false;
+        let mut changes_worker = false;
         // Adjacent records of one log are delivered in order, so the last one has their ticket.
         for run in records.chunk_by_mut(|one, next| one.commit.log() == next.commit.log()) {
             let mut batches = run.iter_mut().filter_map(|record| record.commit.as_publishes());

@@ -48,7 +48,8 @@ impl QueueHandler<'_> {
         cx: &RequestContext<'_>,
         declared: &ExchangeDeclaration,
     ) {
-        let (protocols, id) = (&cx.shared.protocols.0, exchange_named(&declared.name));
+        let protocols = &cx.shared.protocols.0;
+        let id = exchange_named(&declared.name);
         let mut options = self.policies.exchange(protocols, declared).options().clone();
         let is_denied = |is_declared: bool, route: ExchangeOptions| {
             let author = || {

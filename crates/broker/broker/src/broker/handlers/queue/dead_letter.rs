@@ -112,8 +112,8 @@ impl BrokerHandle {
         let routing_headers = routing_headers_of(cx, &route, &copy);
         let (mut queues, chained_routes) =
             resolve_header_bindings(&route, &routing_headers, Some(&copy.record));
-        let (stream, options) =
-            (&shared_route(&route, &chained_routes).stream, PublishOptions::stored());
+        let stream = &shared_route(&route, &chained_routes).stream;
+        let options = PublishOptions::stored();
         let is_over_quota = stream.as_ref().is_some_and(|stream| {
             self.count_unmeasured(cx, copy.record.size());
             self.is_over_quota(cx, stream, &options)
@@ -189,7 +189,8 @@ impl BrokerHandle {
         if stream_refuses {
             // The queues still get their copies.
             count_lost_dead_letter(cx, &dead, cause);
-            (routed.route, routed.chained_routes) = (Arc::default(), Vec::new());
+            routed.route = Arc::default();
+            routed.chained_routes = Vec::new();
         }
         routed.dead_letter = Some(Box::new(dead));
         self.persist(cx, routed, options);
@@ -378,8 +379,8 @@ mod tests {
         let subject = render::queue_name::parse(b"a.b").expect("valid subject");
         let shared = Address::shared(subject);
         assert_eq!(by_name(shared.clone()), Some(name("a.b")));
-        let (exchange, private) =
-            (model::record::Exchange::SHARED, model::record::Exchange::named("p"));
+        let exchange = model::record::Exchange::SHARED;
+        let private = model::record::Exchange::named("p");
         let within = DeadLetter::Within { exchange, private: private.clone() };
         assert_eq!(dead_letter_address(&within, &name("a.b")), Some(shared));
         let hidden = render::queue_name::parse(b"$a").expect("valid subject");

@@ -39,7 +39,8 @@ impl DeliveryHandler<'_> {
                 !self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut touched);
         }
         if !session_tags.is_empty() {
-            let (session, outcome) = (self.connections.session_of(conn), settle.outcome);
+            let session = self.connections.session_of(conn);
+            let outcome = settle.outcome;
             let Self { sessions, timers, connections, commits, .. } = self;
             unknown |= !session.is_some_and(|id| {
                 let all = sessions.settle(cx, timers, commits, id, &session_tags, outcome);
@@ -92,7 +93,8 @@ impl DeliveryHandler<'_> {
         conn: ConnId,
         deliveries: impl Iterator<Item = (UnackedDelivery, Settlement)>,
     ) {
-        let (mut touched, mut has_requeued) = (Vec::new(), false);
+        let mut touched = Vec::new();
+        let mut has_requeued = false;
         for (delivery, outcome) in deliveries {
             touched.push(delivery.queue);
             has_requeued |= outcome != Settlement::Ack;

@@ -50,7 +50,8 @@ impl StreamHandler<'_> {
         if !queue.durable || queue.exclusive || queue.auto_delete {
             return Err(RequestError::InvalidNumber);
         }
-        let (name, options) = (&queue.name, queue.options());
+        let name = &queue.name;
+        let options = queue.options();
         let existing = self.catalog.stream(name);
         let is_writable = |stream: &Stream| {
             !stream.internal
@@ -73,7 +74,8 @@ impl StreamHandler<'_> {
             ops.extend(self.set_stream_limits(cx, name, max_age_ms, max_bytes));
             return Ok(());
         }
-        let (max_age_ms, max_bytes) = (effective.max_age_ms, effective.max_bytes);
+        let max_age_ms = effective.max_age_ms;
+        let max_bytes = effective.max_bytes;
         let declaration = StreamDeclaration {
             name: name.clone(),
             filters: Vec::new(),
@@ -108,7 +110,8 @@ impl StreamHandler<'_> {
     fn remember_inputs(&mut self, cx: &RequestContext<'_>, name: &[u8], message: &Message) {
         let sources = origins::with_inputs_of(self.catalog, name, message);
         let Some((sources, old)) = sources.zip(self.catalog.stream(name)) else { return };
-        let (mut stream, mut ops) = (old.clone(), Vec::new());
+        let mut stream = old.clone();
+        let mut ops = Vec::new();
         Arc::make_mut(&mut stream.options).sources = Some(Box::new(sources));
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
         // The record is written later, so it is never stored or read without this change.
@@ -303,7 +306,8 @@ fn stream_record(message: &Message, unix_ms: i64) -> Record {
     let mut record =
         Record { guarantee, retain: false, timestamp_ms: unix_ms, ..message.record.clone() };
     if let Some(properties) = &mut record.properties {
-        (properties.expires_at_ms, properties.queue_ttl) = (None, None);
+        properties.expires_at_ms = None;
+        properties.queue_ttl = None;
     }
     let (exchange, key) = match &message.address {
         Address::Queue(name) => (Some(Bytes::new()), name.clone()),

@@ -125,7 +125,8 @@ impl QueueHandler<'_> {
         let mut ops = Vec::new();
         if is_new && self.policies.exchange(&cx.shared.protocols.0, &exchange).options.is_some() {
             if exchange.options.is_some() {
-                let (key, conn) = (RouteKey::exchange(&exchange.name), reply_to.conn);
+                let key = RouteKey::exchange(&exchange.name);
+                let conn = reply_to.conn;
                 self.creators.record(&cx.shared.authorizer, conn, key, exchange.durable, &mut ops);
             }
             self.set_effective_exchange(cx, &exchange);
@@ -191,8 +192,10 @@ impl QueueHandler<'_> {
         }
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();
-        let (key, durable) = (RouteKey::binding(&binding), binding.durable);
-        let (source, filter) = (binding.source.clone(), binding.filter.clone());
+        let key = RouteKey::binding(&binding);
+        let durable = binding.durable;
+        let source = binding.source.clone();
+        let filter = binding.filter.clone();
         let is_new = self.add_binding(cx, binding, &mut changes);
         self.relay_handler().start_relays(cx, reply_to.conn, &source, &filter);
         let mut ops = missing_rows(cx, is_new, changes);
@@ -324,7 +327,8 @@ impl QueueHandler<'_> {
         ops.extend(catalog_ops(changes));
         self.creators.remove(RouteKey::exchange(name), ops);
         // This also invalidates the cached routes, which record that the exchange exists.
-        let (id, options) = (exchange_named(name), ExchangeOptions::default());
+        let id = exchange_named(name);
+        let options = ExchangeOptions::default();
         self.queues.traffic.remove_exchange(&id);
         cx.shared.router.update(|router| router.set_exchange_options(&id, &options));
         self.bindings_of(&BindTarget::Exchange(Bytes::copy_from_slice(name))).cloned().collect()

@@ -67,7 +67,8 @@ impl TopologyHandler<'_> {
             (&binding.source, &binding.target) == (&first.source, &first.target)
                 && binding.identity.starts_with(&first.identity)
         });
-        let (mut identities, mut bytes) = (Vec::new(), 0);
+        let mut identities = Vec::new();
+        let mut bytes = 0;
         for binding in self.catalog.binding(first).into_iter().chain(later) {
             bytes += catalog::memory::binding_memory(binding);
             if bytes > LISTED_BYTES_MAX {

@@ -61,7 +61,8 @@ impl SessionHandler<'_> {
         conn: ConnId,
         open: &OpenLeafLink,
     ) -> Result<Reply, RequestError> {
-        let (router, authorizer) = (&cx.shared.router, &cx.shared.authorizer);
+        let router = &cx.shared.router;
+        let authorizer = &cx.shared.authorizer;
         if !authorizer.is_authenticated(conn) {
             cx.deny(conn, "open a leaf link without a login".to_owned());
             return Err(RequestError::PermissionDenied);

@@ -80,7 +80,8 @@ fn read_messages(
     reread: &Reread,
     inverse: Option<InverseTransform>,
 ) -> Result<Vec<Arc<Message>>, ReadError> {
-    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut bytes = 0;
     while bytes < READ_BYTES {
         let before = messages.len();
         let rest = reread.offsets.get(before..).unwrap_or_default();

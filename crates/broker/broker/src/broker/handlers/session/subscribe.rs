@@ -288,7 +288,8 @@ impl SessionHandler<'_> {
         });
         self.consumers.on_subscription_changed(cx, filter);
         // Copy the filter: a shared `Bytes` clone would cost more memory than these few bytes.
-        let (exchange, filter) = (subscribe.exchange.clone(), filter.detached());
+        let exchange = subscribe.exchange.clone();
+        let filter = filter.detached();
         self.connections.entry(conn).add_subscription(ActiveSubscription {
             number,
             exchange,

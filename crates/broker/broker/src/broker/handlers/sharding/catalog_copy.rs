@@ -116,7 +116,9 @@ impl BrokerHandle {
         keys: Vec<Bytes>,
         replies: Vec<(Requester, Bytes)>,
     ) {
-        let (shards, events, worker) = (&cx.shared.shards, cx.shared.events.clone(), cx.worker);
+        let shards = &cx.shared.shards;
+        let events = cx.shared.events.clone();
+        let worker = cx.worker;
         let reply = move |_: bool| {
             for (to, body) in replies {
                 let reply_to = ReplyTo { conn: to.conn, request_id: Some(to.request_id) };
@@ -131,7 +133,8 @@ impl BrokerHandle {
 
     /// Removes tombstones after all data shards have confirmed them once more.
     pub(super) fn sweep_tombstones(&self, cx: &RequestContext<'_>) {
-        let (shards, engine) = (&cx.shared.shards, cx.shared.engine.clone());
+        let shards = &cx.shared.shards;
+        let engine = cx.shared.engine.clone();
         let rows = engine.scan(table::REMOVED_STREAMS, b"", TOMBSTONES_PER_SWEEP);
         let all = shards.shard_channels.data_shards();
         let is_connected = |shard| shard == shards.own() || shards.channel(shard).is_some();
@@ -257,7 +260,8 @@ impl StreamHandler<'_> {
     fn create_hosted_logs(&mut self, cx: &RequestContext<'_>, stream: &Stream, ops: &mut Vec<Op>) {
         cx.shared.shards.add_stream(stream);
         cx.shared.scopes.add_partitions(&stream.logs);
-        let (mode, policy) = (durability_of(stream.durability), log_policy(stream));
+        let mode = durability_of(stream.durability);
+        let policy = log_policy(stream);
         for log in stream.logs.iter().map(|log| LogId(*log)) {
             if cx.shared.shards.is_hosted(log) {
                 ops.extend(catalog_ops(self.catalog.reserve_log_id(log.0)));

@@ -232,7 +232,8 @@ impl Broker {
             Query::Move(..) => Err(RequestError::NotFound),
             Query::Statuses(lookup) => Ok(Answer::Statuses(self.consumer_statuses(&lookup))),
             Query::Subject { log, subject, span: (first, last), max_bytes, read } => {
-                let (engine, span) = (shared.engine.clone(), SubjectSpan { first, last });
+                let engine = shared.engine.clone();
+                let span = SubjectSpan { first, last };
                 let reader = SubjectReader::new(engine, LogId(log), &subject, span);
                 reader.with_max_bytes(max_bytes).answer(read)
             }
@@ -257,7 +258,8 @@ impl Broker {
 
     /// Sends the home the figures that have changed since the last report.
     fn send_report(&self) {
-        let (shared, shards) = (&self.shared, &self.shared.shards);
+        let shared = &self.shared;
+        let shards = &self.shared.shards;
         let Some(channel) = shards.channel(shards.home()) else { return };
         let _in_order = shards.report_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (logs, views): (Vec<_>, Vec<_>) = {

@@ -31,7 +31,8 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         request: Request,
     ) -> Option<Request> {
-        let (ReplyTo { conn, request_id }, shards) = (reply_to, &cx.shared.shards);
+        let ReplyTo { conn, request_id } = reply_to;
+        let shards = &cx.shared.shards;
         let mut shard = self.shard_of(cx, conn, &request);
         if self.must_park(cx, conn, &request) {
             self.park(cx, reply_to, request);
@@ -138,7 +139,8 @@ impl BrokerHandle {
 
     /// Returns the shard that must execute a request.
     fn shard_of(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) -> ShardId {
-        let (own, home) = (cx.shared.shards.own(), cx.shared.shards.home());
+        let own = cx.shared.shards.own();
+        let home = cx.shared.shards.home();
         // Shard 0 stores no partitions, and has no copy of the catalogs.
         if own == ShardId::META {
             let is_own =
@@ -216,7 +218,8 @@ impl BrokerHandle {
         key: Option<&bytes::Bytes>,
         publisher: Option<ConnId>,
     ) -> ShardId {
-        let (route, shards) = (self.route(cx, to), &cx.shared.shards);
+        let route = self.route(cx, to);
+        let shards = &cx.shared.shards;
         let (Address::Subject(_, subject), Some(target)) = (to, &route.stream) else {
             return shards.home();
         };
@@ -262,7 +265,8 @@ fn shard_of_tail(
     conn: ConnId,
     tail: &Tail,
 ) -> ShardId {
-    let (own, stream) = (cx.shared.shards.own(), &tail.stream);
+    let own = cx.shared.shards.own();
+    let stream = &tail.stream;
     match &tail.from {
         StartPosition::Offsets(all) => first_other(
             all.iter().map(|at| shard_of_partition(catalog, cx, stream, at.partition)),

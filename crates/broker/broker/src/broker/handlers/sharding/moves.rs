@@ -80,7 +80,8 @@ impl BrokerHandle {
 impl BrokerState {
     /// Activates a changed stream on a host, whose partitions can have been sealed or moved.
     pub(crate) fn follow_moves(&mut self, cx: &mut RequestContext<'_>, stream: &Stream) {
-        let (shards, mut arrived) = (&cx.shared.shards, Vec::new());
+        let shards = &cx.shared.shards;
+        let mut arrived = Vec::new();
         for log in stream.logs.iter().map(|log| LogId(*log)) {
             // A host has a relay for each partition that it has served so far.
             let was_hosted = self.relays.ends.contains_key(&log);

@@ -52,7 +52,9 @@ impl BrokerHandle {
             if end.sends_on.is_some() {
                 end.interrupt(cx.now.instant);
             }
-            (end.sends_on, end.sending, end.parked) = (None, None, None);
+            end.sends_on = None;
+            end.sending = None;
+            end.parked = None;
             end.abandon_drains();
             send::report_progress(cx, log, end, false);
         }

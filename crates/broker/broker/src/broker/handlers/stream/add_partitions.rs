@@ -38,7 +38,8 @@ impl StreamHandler<'_> {
             Ok(stream) => stream,
             Err(error) => return cx.reject(reply_to, error),
         };
-        let (before, mut ops) = (stream.logs.len(), Vec::new());
+        let before = stream.logs.len();
+        let mut ops = Vec::new();
         let details = || format!("partitions: {before} -> {}", add.total);
         cx.record_change(reply_to.conn, "alter stream", &stream.name, details);
         for _ in before..add.total as usize {

@@ -124,7 +124,8 @@ pub(crate) fn full_streams(catalog: &Catalog, cx: &RequestContext<'_>) -> HashSe
 
 /// Returns the calls and limits of the tenant.
 pub(super) fn api_account(cx: &RequestContext<'_>) -> ApiAccount {
-    let (node, quota) = (cx.shared.node.get(), cx.shared.authorizer.tenant_quota());
+    let node = cx.shared.node.get();
+    let quota = cx.shared.authorizer.tenant_quota();
     let limits = node.stream_limits.of_tenant(&cx.shared.tenant);
     let lower = |limit: Option<u64>, quota| limit.into_iter().chain(quota).min();
     ApiAccount {

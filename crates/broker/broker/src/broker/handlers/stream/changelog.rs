@@ -113,7 +113,8 @@ impl TransactionHandler<'_> {
             let bytes = encoded.len();
             let body = Body::Batch { bytes: encoded, subject: subject.clone(), producer: None };
             let append = Append { log, body, targets: Vec::new(), dedup_id: None, rules: None };
-            let (ops, worker) = (vec![Op::Append(append)], cx.shared.worker_of(log));
+            let ops = vec![Op::Append(append)];
+            let worker = cx.shared.worker_of(log);
             cx.shared.submit(ops, WriteMode::Async, worker, move |result| {
                 match result.ok().and_then(|done| done.appended.first().map(|at| at.last)) {
                     Some(last) => StreamEvent::ChangelogAppended { log, last, bytes }.into(),

@@ -31,7 +31,8 @@ impl StreamHandler<'_> {
         let stream = stream.filter(|_| cx.shared.shards.is_local(log));
         let pass = stream.and_then(|stream| self.expiry.start(cx, self.timers, stream, log));
         let Some(mut pass) = pass else { return };
-        let (unix_ms, protocols) = (cx.now.unix_ms, cx.shared.protocols.0.clone());
+        let unix_ms = cx.now.unix_ms;
+        let protocols = cx.shared.protocols.0.clone();
         cx.load(PASS_BYTES, move |engine, cache| {
             pass.run(engine, cache, &protocols, unix_ms);
             StreamEvent::ExpirySelected(Box::new(pass))

@@ -136,7 +136,8 @@ impl ReadHandler<'_> {
             if !first.is_incomplete() {
                 return cx.reply(reply_to, read_reply(self.broker, first));
             }
-            let (broker, bytes) = (self.broker.clone(), reply_bytes(&items, max_bytes));
+            let broker = self.broker.clone();
+            let bytes = reply_bytes(&items, max_bytes);
             return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
                 let reply = read_reply(&broker, load_partitions(&broker, &items, max_bytes, true));
                 EventKind::Reply { reply_to, reply }
@@ -228,7 +229,8 @@ impl ReadHandler<'_> {
             let is_due = fetches.end_attempt(id, result.bytes);
             drop(state);
             if let Some(downloads) = result.downloads {
-                let (events, worker) = (cx.shared.events.clone(), cx.worker);
+                let events = cx.shared.events.clone();
+                let worker = cx.worker;
                 downloads.on_complete(move || {
                     events.post(worker, BrokerEvent(StreamEvent::FetchDownloaded(id).into()));
                 });
@@ -472,7 +474,8 @@ fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> Fet
         // The log can have become a relay log, whose newest records get other offsets.
         if source.as_ref().is_ok_and(|source| !broker.shared.shards.serves(source.log())) {
             outcome.batches.clear();
-            (outcome.error, is_resident) = (Some(RequestError::ShardUnavailable), true);
+            outcome.error = Some(RequestError::ShardUnavailable);
+            is_resident = true;
         }
         if is_resident {
             result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
@@ -591,7 +594,8 @@ fn read_item(
             if let Some(downloads) = Downloads::current() {
                 downloads.spend(batches.iter().map(Bytes::len).sum());
             }
-            let (mut bytes, mut count) = (0, 0);
+            let mut bytes = 0;
+            let mut count = 0;
             for batch in &mut batches {
                 if (bytes > 0 || !first) && bytes + batch.len() > max_len {
                     break;

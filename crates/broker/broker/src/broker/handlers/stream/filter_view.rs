@@ -118,7 +118,8 @@ impl StreamHandler<'_> {
         reply_to: ReplyTo,
         name: &Bytes,
     ) {
-        let (mut ops, names) = (self.take_filter_view(cx, name), std::slice::from_ref(name));
+        let mut ops = self.take_filter_view(cx, name);
+        let names = std::slice::from_ref(name);
         self.coordinators.on_streams_deleted(cx, self.timers, names, &mut ops);
         cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
     }

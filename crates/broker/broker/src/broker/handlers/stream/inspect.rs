@@ -246,7 +246,8 @@ fn fill_history(engine: &dyn Engine, log: LogId, contents: &mut PartitionContent
 fn reported_contents(cx: &RequestContext<'_>, log: LogId) -> PartitionContents {
     let report = cx.shared.shards.reports().log(log);
     let storage::Bounds { first, end, records, bytes, .. } = report.bounds();
-    let (bytes, consumers) = (if records == 0 { 0 } else { bytes }, report.consumers);
+    let bytes = if records == 0 { 0 } else { bytes };
+    let consumers = report.consumers;
     PartitionContents { first, end, records, bytes, consumers, ..PartitionContents::default() }
 }
 
@@ -302,7 +303,8 @@ fn select_page(
 
     let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
     let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
-    let (mut selection, mut bytes) = (Selection::default(), 0);
+    let mut selection = Selection::default();
+    let mut bytes = 0;
     if has_usage {
         selection.page.usage.account = super::api::api_account(cx);
     }

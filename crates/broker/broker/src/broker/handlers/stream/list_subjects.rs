@@ -52,8 +52,9 @@ impl StreamHandler<'_> {
         let logs = cx.shared.default_stream.logs.iter().copied();
         let logs = logs.chain(captured.map(|log| LogId(*log))).take(LOGS_MAX);
         let (logs, remote): (Vec<LogId>, Vec<LogId>) = logs.partition(|log| cx.is_local(*log));
-        let (shards, events, worker) =
-            (cx.shared.shards.clone(), cx.shared.events.clone(), cx.worker);
+        let shards = cx.shared.shards.clone();
+        let events = cx.shared.events.clone();
+        let worker = cx.worker;
         cx.load(limit * SUBJECT_BYTES, move |engine, _| {
             let mut found = stored_subjects(engine, &logs, &all, limit);
             if !HAS_SHARDS || remote.is_empty() || found.len() >= limit {
@@ -108,11 +109,14 @@ impl StreamHandler<'_> {
             return false;
         }
         let query = |(subject, log): &(Subject, LogId)| {
-            let (logs, filter) = (vec![log.0], Filter::literal(subject));
+            let logs = vec![log.0];
+            let filter = Filter::literal(subject);
             (shards.shard_of(*log), Query::Subjects { logs, filter, after: None, limit: 1 })
         };
         let queries = wanted.iter().take(LOOKUPS_MAX).map(query).collect();
-        let (events, worker, streams) = (cx.shared.events.clone(), cx.worker, streams.to_vec());
+        let events = cx.shared.events.clone();
+        let worker = cx.worker;
+        let streams = streams.to_vec();
         shards.query_all(queries, move |answers| {
             // A subject counts as stored unless its shard has said otherwise, as with a cold index.
             let is_empty =
@@ -139,7 +143,8 @@ impl StreamHandler<'_> {
         cx.requester = Some(reply_to.conn);
         cx.permissions = Some(cx.shared.authorizer.permissions(reply_to.conn));
         self.describe_found(cx, reply_to, Some(streams), create, &with_records);
-        (cx.requester, cx.permissions) = (None, None);
+        cx.requester = None;
+        cx.permissions = None;
     }
 
     /// Makes views of the subjects, and replies with everything that the client can describe.

@@ -50,8 +50,8 @@ pub(crate) fn without_denied_rules(
     for stream in streams {
         let mut options = StreamOptions::clone(&stream.options);
         let is_denied = |key, to: &Filter| is_rule_denied(creators, cx, &stream, &key, to);
-        let (republish, transform) =
-            (RouteKey::republish(&stream.name), RouteKey::transform(&stream.name));
+        let republish = RouteKey::republish(&stream.name);
+        let transform = RouteKey::transform(&stream.name);
         options.republish.take_if(|rule| is_denied(republish, rule.transform.destination()));
         options.transform.take_if(|rule| is_denied(transform, rule.destination()));
         if options != *stream.options {

@@ -226,8 +226,8 @@ impl ReadHandler<'_> {
             }
             Ok(batch) => {
                 // The reader's own worker may not yet know of a new origin or a changed grant.
-                let (permissions, access) =
-                    (cx.shared.authorizer.permissions(key.0), Access::Replay(&reader.filter));
+                let permissions = cx.shared.authorizer.permissions(key.0);
+                let access = Access::Replay(&reader.filter);
                 if let Err(denied) =
                     gate::authorize(&state.catalog, &permissions, &reader.stream, access)
                 {

@@ -21,7 +21,8 @@ fn key_of(connection: &Connection) -> ConnectionKey {
 /// Describes the connections with these keys, as far as this kernel knows them.
 pub(crate) async fn find(services: &Services, keys: Vec<ConnectionKey>) -> Vec<Connection> {
     let mut wanted: HashSet<_> = keys.into_iter().filter(|key| key.address.is_some()).collect();
-    let (mut found, mut scan) = (Vec::new(), ConnectionScan::from(services, 0, 0));
+    let mut found = Vec::new();
+    let mut scan = ConnectionScan::from(services, 0, 0);
     while !wanted.is_empty()
         && let Some(seen) = scan.next().await
     {

@@ -36,8 +36,8 @@ impl BrokerState {
     }
 
     pub(super) fn balance_partitions(&mut self, cx: &RequestContext<'_>) {
-        let (shards, topology) =
-            (&cx.shared.shards, cx.shared.node.get().topology.get().unwrap_or_default());
+        let shards = &cx.shared.shards;
+        let topology = cx.shared.node.get().topology.get().unwrap_or_default();
         let others =
             || topology.shards.iter().map(|shard| shard.id).filter(|id| *id != shards.home());
         let mut targets: BTreeMap<_, _> = others()
@@ -74,7 +74,8 @@ impl BrokerState {
             let is_manual = stream.moves.all().iter().any(|moved| moved.is_manual);
             let can_move = topology.retiring.is_none() && !is_manual && moves_unnoticed(cx, stream);
             for log in stream.logs.iter().map(|log| LogId(*log)) {
-                let (shard, bounds) = (shards.shard_of(log), bounds(log));
+                let shard = shards.shard_of(log);
+                let bounds = bounds(log);
                 let weight =
                     weight(&bounds, ends.get(&log).copied().unwrap_or(bounds.end), seconds);
                 partitions.push(PartitionLoad {

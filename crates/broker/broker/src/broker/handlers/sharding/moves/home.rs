@@ -86,8 +86,8 @@ impl BrokerState {
 
     pub(crate) fn list_moves(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo) {
         let status = |(&log, run): (&LogId, &MoveRun)| {
-            let (stream, from) =
-                (stream_by_id(&self.catalog, &run.stream)?, cx.shared.shards.shard_of(log));
+            let stream = stream_by_id(&self.catalog, &run.stream)?;
+            let from = cx.shared.shards.shard_of(log);
             let bounds = cx.partition_bounds(log).unwrap_or_default();
             Some(MoveStatus {
                 stream: stream.name.clone(),
@@ -146,8 +146,9 @@ impl BrokerState {
         let Some(partition) = stream.logs.iter().position(|own| *own == log.0) else { return };
         let shards = &cx.shared.shards;
         stream.shards.resize(stream.logs.len(), shards.home());
-        let (tenant, name, from) =
-            (&*cx.shared.tenant, stream.name.escape_ascii(), stream.shards[partition]);
+        let tenant = &*cx.shared.tenant;
+        let name = stream.name.escape_ascii();
+        let from = stream.shards[partition];
         match moving {
             Some(PartitionMove { to, phase, .. }) => {
                 tracing::info!(tenant, stream = %name, partition, %from, %to, ?phase, "moving a partition")
@@ -212,7 +213,8 @@ impl BrokerState {
             return;
         }
 
-        let (log, shards) = (ticket.log, &cx.shared.shards);
+        let log = ticket.log;
+        let shards = &cx.shared.shards;
         if let Some(stream) = self.stream_of_run(log).cloned()
             && shards.seals.is_paused(log)
             && !shards.is_sealed(&stream, log)
@@ -277,7 +279,8 @@ impl BrokerState {
         shard: ShardId,
         step: MoveStep,
     ) {
-        let (log, shards) = (LogId(moving.log), &cx.shared.shards);
+        let log = LogId(moving.log);
+        let shards = &cx.shared.shards;
         let Some(run) = self.moves.runs.get_mut(&log) else { return };
         let is_down = |shard: &ShardId| *shard != shards.own() && shards.channel(*shard).is_none();
         if let Some(down) = [shard, moving.to].into_iter().find(is_down) {
@@ -289,7 +292,8 @@ impl BrokerState {
         if shard == shards.own() {
             return self.run_step(cx, caller, id, step);
         }
-        let (events, worker) = (cx.shared.events.clone(), cx.worker_of(log));
+        let events = cx.shared.events.clone();
+        let worker = cx.worker_of(log);
         shards.query(shard, Query::Move(id, step), move |answer| {
             let result = answer.and_then(|answer| {
                 let Answer::Move(result) = answer else { return Err(RequestError::Corrupt) };
@@ -305,7 +309,8 @@ impl BrokerState {
         ticket: Ticket,
         result: Result<StepResult, RequestError>,
     ) {
-        let (log, moving) = (ticket.log, self.current_move(ticket.log));
+        let log = ticket.log;
+        let moving = self.current_move(ticket.log);
         let Some((run, moving)) = self.moves.end_step(ticket).zip(moving) else { return };
         match result {
             // The next sweep tries again.
@@ -343,7 +348,8 @@ impl BrokerState {
     /// Makes the copy, which ends at `end`, the partition. An original at the home becomes its relay
     /// log, which forwards the records from `end` on.
     fn complete_move(&mut self, cx: &RequestContext<'_>, moving: PartitionMove, end: u64) {
-        let (log, mut ops) = (LogId(moving.log), Vec::new());
+        let log = LogId(moving.log);
+        let mut ops = Vec::new();
         let was_local = cx.is_local(log);
         if was_local {
             self.remove_partition_rows(cx, log, &mut ops);
@@ -359,7 +365,8 @@ impl BrokerState {
         let done = PartitionMove { phase: MovePhase::Done, ..moving };
         self.set_move(cx, log, Some(done), ops, ReplyTo::NOBODY);
         if let Some(relay) = self.relays.ends.get_mut(&log).filter(|_| was_local) {
-            (relay.position, relay.received) = (end, end);
+            relay.position = end;
+            relay.received = end;
         }
     }
 
@@ -389,7 +396,8 @@ impl BrokerState {
     /// Returns the stream of a stalled move, with the reason.
     pub(crate) fn stalled_move(&self) -> Option<String> {
         self.moves.runs.values().find_map(|run| {
-            let (reason, name) = (run.stall()?, self.catalog.name_of(&run.stream)?);
+            let reason = run.stall()?;
+            let name = self.catalog.name_of(&run.stream)?;
             Some(format!("a move of stream {} makes no progress: {reason}", name.escape_ascii()))
         })
     }

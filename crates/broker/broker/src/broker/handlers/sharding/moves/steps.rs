@@ -96,7 +96,8 @@ impl BrokerState {
         shares_objects: bool,
     ) -> Result<(), RequestError> {
         self.find_move(id)?;
-        let (log, shards) = (LogId(id.log), &cx.shared.shards);
+        let log = LogId(id.log);
+        let shards = &cx.shared.shards;
         // Only the log at the home grows while it is frozen.
         let is_frozen = shards.seals.get(log) == Some(Seal::Frozen)
             && (shards.is_home() || end_of(cx.engine(), id.log) == until);
@@ -113,7 +114,8 @@ impl BrokerState {
 
     /// Stops all changes of a sealed original. The step ends when the earlier ones have committed.
     pub(super) fn freeze(&mut self, cx: &mut RequestContext<'_>, caller: StepCaller, id: MoveId) {
-        let (log, shards) = (LogId(id.log), &cx.shared.shards);
+        let log = LogId(id.log);
+        let shards = &cx.shared.shards;
         // A relay log never gets a marker, so a transaction that is open in it would block it.
         let can_freeze = !self.transactions.logs.contains_key(&log);
         let sealed = self
@@ -142,7 +144,9 @@ impl BrokerState {
         from: u64,
         part: PartitionPart,
     ) -> Result<(), RequestError> {
-        let ((stream, _), log, copy) = (self.find_move(id)?, LogId(id.log), LogId(id.copy));
+        let (stream, _) = self.find_move(id)?;
+        let log = LogId(id.log);
+        let copy = LogId(id.copy);
         // The remains of an earlier move must be dropped first, because their rows have the same keys.
         let earlier =
             cx.engine().get(table::MOVES, &id.log.to_be_bytes()).and_then(|row| watched(&row));
@@ -159,7 +163,8 @@ impl BrokerState {
             return adopt_objects(cx, caller, copy, part);
         }
         let PartitionPart { records, floor, rows, .. } = part;
-        let (end, is_complete) = (records.offsets.end, records.is_last());
+        let end = records.offsets.end;
+        let is_complete = records.is_last();
         // The home has the records of its own original, and relays only the later ones.
         let is_from_home = cx.shared.shards.shard_of(log) == cx.shared.shards.home();
         let [cursor, _] = floor_ops(copy, if is_from_home { Some(end) } else { floor });

@@ -233,7 +233,9 @@ impl RelayHandler<'_> {
         }
         end.position = end.position.max(position).max(skipped);
         // A deposed leader must not confirm the start, so there is a write in any case.
-        (end.is_kept, end.sends_on, end.stored_floor) = (true, None, None);
+        end.is_kept = true;
+        end.sends_on = None;
+        end.stored_floor = None;
         store_floor(cx, log, end, Some(channel));
     }
 
@@ -248,7 +250,8 @@ impl RelayHandler<'_> {
             {
                 end.interrupt(cx.now.instant);
             }
-            (end.is_kept, end.sends_on) = (false, None);
+            end.is_kept = false;
+            end.sends_on = None;
             store_floor(cx, log, end, None);
         }
     }

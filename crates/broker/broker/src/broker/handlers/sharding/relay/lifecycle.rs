@@ -45,7 +45,8 @@ impl RelayHandler<'_> {
 
     /// Updates the ends that a stream has in this shard, and returns the logs of the new ones.
     fn configure_relays(&mut self, cx: &RequestContext<'_>, stream: &Stream) -> Vec<LogId> {
-        let (own, home) = (cx.shared.shards.own(), cx.shared.shards.home());
+        let own = cx.shared.shards.own();
+        let home = cx.shared.shards.home();
         let partitions = stream.logs.iter().zip(&stream.shards);
         let relayed =
             partitions.filter(|(_, shard)| **shard != home && [home, **shard].contains(&own));
@@ -53,7 +54,8 @@ impl RelayHandler<'_> {
         let mut logs: Vec<_> = relayed.iter().map(|(log, _)| *log).collect();
         let mut demand = Demand::None;
         if own == home && !logs.is_empty() {
-            let (id, subjects) = (stream.logs[0], subjects_of(stream));
+            let id = stream.logs[0];
+            let subjects = subjects_of(stream);
             demand = cx.shared.router.update(|router| router.count_demand(id, subjects));
             self.relays.streams.insert(id, logs.clone());
         }
@@ -63,7 +65,10 @@ impl RelayHandler<'_> {
             let end = self.relays.ends.entry(log).or_insert_with(new);
             if own == home && end.peer != shard {
                 // The partition has moved. Its new shard reports when it is ready.
-                (end.peer, end.sends_on, end.sending, end.parked) = (shard, None, None, None);
+                end.peer = shard;
+                end.sends_on = None;
+                end.sending = None;
+                end.parked = None;
             }
             (end.rules, end.subject) = (append_rules(stream), stream.single_subject());
         }
@@ -102,7 +107,8 @@ impl RelayHandler<'_> {
         for stream in spread.cloned().collect::<Vec<_>>() {
             self.configure_relays(cx, &stream);
         }
-        let (ends, mut transactions) = (&mut self.relays.ends, Vec::new());
+        let ends = &mut self.relays.ends;
+        let mut transactions = Vec::new();
         each_row(cx.engine(), table::RELAY, |key, value| {
             let Some((log, row)) = rows::decode(&key, &value) else { return false };
             match (ends.get_mut(&log), row) {
@@ -116,7 +122,8 @@ impl RelayHandler<'_> {
         })?;
         for (log, floor) in rows::stored_floors(cx.engine()) {
             let Some(end) = ends.get_mut(&log) else { continue };
-            (end.position, end.stored_floor) = (floor, Some(KeptRecords::From(floor)));
+            end.position = floor;
+            end.stored_floor = Some(KeptRecords::From(floor));
         }
         Ok(transactions)
     }
@@ -142,7 +149,9 @@ impl RelayHandler<'_> {
         }
         self.confirm_started(cx);
         self.relays.origins.sweep();
-        let (is_home, mut backlog, mut stalled) = (cx.shared.shards.is_home(), 0, 0);
+        let is_home = cx.shared.shards.is_home();
+        let mut backlog = 0;
+        let mut stalled = 0;
         for (&log, end) in &mut self.relays.ends {
             let Some(bounds) = cx.engine().bounds(log) else { continue };
             end.sending.take_if(|(_, sending)| *sending == Sending::Failed);

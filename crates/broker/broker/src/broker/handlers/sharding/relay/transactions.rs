@@ -40,7 +40,8 @@ impl TransactionHandler<'_> {
 
     /// Sends an admitted batch or a marker to its partition. Its result arrives in a later event.
     pub(crate) fn append_remotely(&mut self, cx: &RequestContext<'_>, append: RemoteAppend) {
-        let (log, Producer { id, epoch, .. }) = (append.log, append.producer);
+        let log = append.log;
+        let Producer { id, epoch, .. } = append.producer;
         match self.relays.transactions.push(append) {
             NextAction::Send(append) => self.send_append(cx, append),
             NextAction::Wait => {}
@@ -73,7 +74,8 @@ impl TransactionHandler<'_> {
     }
 
     fn send_append(&mut self, cx: &RequestContext<'_>, append: RemoteAppend) {
-        let (log, shards) = (append.log, &cx.shared.shards);
+        let log = append.log;
+        let shards = &cx.shared.shards;
         let peer = self.relays.ends.get(&log).map(|end| end.peer).ok_or(RequestError::NotFound);
         // The old shard of a partition must not be asked, because it would report a deleted stream.
         let open = |peer| shards.channel(peer).filter(|_| !shards.seals.is_paused(log));
@@ -82,7 +84,8 @@ impl TransactionHandler<'_> {
             Ok(channel) => channel,
             Err(error) => return cx.post(cx.worker, RelayEvent::NotSent(Box::new(append), error)),
         };
-        let (subject, batch) = (append.subject.clone(), append.batch.clone());
+        let subject = append.subject.clone();
+        let batch = append.batch.clone();
         let is_commit = append.producer.kind == BatchKind::Commit;
         let id = self.relays.transactions.begin_send(channel, append);
         if !shards.send(channel, RelayMessage::Append { id, log: log.0, subject, batch, is_commit })
@@ -122,7 +125,8 @@ impl TransactionHandler<'_> {
         append: &RemoteAppend,
         reply: Reply,
     ) {
-        let (log, id) = (append.log, append.producer.id);
+        let log = append.log;
+        let id = append.producer.id;
         if !append.producer.kind.is_marker() {
             add(&cx.counters().publishes_rejected, usize::from(matches!(reply, Reply::Error(_))));
             return cx.reply(append.reply_to, reply);
