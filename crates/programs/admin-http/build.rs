@@ -32,6 +32,7 @@ mod console {
         let root =
             PathBuf::from(var_os(DIRECTORY).unwrap_or_else(|| "../../../console/dist".into()));
         watch(&root);
+
         let mut files = Vec::new();
         if root.join("index.html").is_file() {
             list(&root, "", &mut files)?;
@@ -39,6 +40,7 @@ mod console {
         } else {
             files.push(("/index.html".to_owned(), PLACEHOLDER.into()));
         }
+
         let out = PathBuf::from(var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?);
         let mut table = String::from("&[\n");
         for (number, (name, source)) in files.iter().enumerate() {

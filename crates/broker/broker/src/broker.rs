@@ -35,7 +35,7 @@ use crate::context::loader::Loader;
 use crate::context::metrics::{BrokerStats, Counters, set};
 use crate::context::reserved_logs::DELAYED;
 use crate::context::sink::NullSink;
-use crate::context::tables::{OpenError, SPOOL, table};
+use crate::context::tables::{OpenError, SPOOL, table, write_blocking};
 use crate::context::write_scope::ScopeChecker;
 use crate::coordinators::Coordinators;
 use crate::event::EventSender;
@@ -50,6 +50,7 @@ use crate::publish::broadcast::Broadcasts;
 use crate::publish::fan_out::FanOuts;
 use crate::publish::order::PublishOrder;
 use crate::queues::Queues;
+use crate::queues::shutdown::CleanShutdown;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
 use crate::routing::bindings::transiently_bound_queues;
@@ -60,6 +61,7 @@ use crate::routing::member_limits::MemberLimits;
 use crate::routing::reply_alias::ReplyAliases;
 use crate::routing::shared_router::SharedRouter;
 use crate::routing::target::{TargetStream, target_stream_of};
+use crate::sessions::shutdown::store_unacknowledged;
 use crate::sharding::relay::progress::ForwardProgress;
 use crate::sharding::shards::Shards;
 use crate::sharding::shards::shard_channels::ShardChannels;
@@ -134,16 +136,17 @@ impl Broker {
         if !shards.is_home() {
             engine = Self::prepare_host(engine, &mut options, &shards);
         }
+
         let mut catalog = load_catalog(&*engine)?;
         shards.restore(&catalog);
         let policy = restore_policy(&*engine)?;
         let bans = restore_bans(&*engine)?;
-        let mut random = options.seed.short_value(0);
-        let budget = Arc::new(MemoryAccount::new(options.budget.clone()));
+
         let is_damaged = !engine.damage().is_empty();
         if is_damaged {
             recovery::replace_lost_logs(&*engine, &catalog)?;
         }
+        let mut random = options.seed.short_value(0);
         let default_row =
             recovery::default_stream(&engine, &mut catalog, &mut random, options.default_stream)?;
         let spool = SystemStream {
@@ -157,6 +160,8 @@ impl Broker {
         if is_damaged {
             recovery::skip_orphaned_logs(&*engine, &mut catalog)?;
         }
+
+        let budget = Arc::new(MemoryAccount::new(options.budget.clone()));
         let default_stream =
             Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
         let batches = Arc::new(BatchCache::new(budget.clone()));
@@ -181,7 +186,6 @@ impl Broker {
             handles: AtomicU16::new(1),
             broadcast_bytes: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
-
             default_stream,
             default_discards_new: default_row.retention.discard_new.into(),
             sync_rejections: 0.into(),
@@ -200,9 +204,11 @@ impl Broker {
             services: options.services,
             engine,
         });
+
         let captures = Captures::restore(&*shared.engine);
         shared.presence.set_rules(&captures);
         shared.router.update(|router| router.captures = captures);
+
         let owners = ResourceOwners::restore(&*shared.engine)?;
         let coordinators = Coordinators::new(options.coordinators);
         let queues = Queues::new(budget, options.seed.short_value(2));
@@ -219,6 +225,7 @@ impl Broker {
         state.scheduler.set_bytes_max(options.max_delayed_bytes);
         state.restore(&shared, options.builtins, options.now)?;
         state.finish_recovery(&shared, &options.streams, options.now)?;
+
         Ok(Arc::new(Self {
             shared,
             state: Mutex::new(state),
@@ -319,29 +326,32 @@ impl Broker {
         brokers: &[Arc<Self>],
         is_handover: bool,
     ) {
-        let mut of_sessions = Vec::new();
-        let mut rows = Vec::new();
+        let mut session_writes = Vec::new();
+        let mut shutdown_rows = Vec::new();
         for broker in brokers {
-            let own = &*broker.shared.engine;
+            let tenant_engine = &*broker.shared.engine;
             let unacknowledged = broker.lock().sessions.unacknowledged_row();
-            of_sessions.push(crate::sessions::shutdown::store_unacknowledged(own, unacknowledged));
-            let row = broker.lock().queues.clean_shutdown_row(own, is_handover);
-            let row = row.or_else(|| {
-                recovery::delays_writes(&broker.lock().catalog).then(bytes::Bytes::new)
-            });
-            rows.extend(row.map(|row| (broker, row)));
+            session_writes.push(store_unacknowledged(tenant_engine, unacknowledged));
+
+            let queues_row = broker.lock().queues.clean_shutdown_row(tenant_engine, is_handover);
+            if let Some(row) = queues_row {
+                shutdown_rows.push((broker, row));
+            } else if recovery::delays_writes(&broker.lock().catalog) {
+                // Without a row, the next start would assume that delayed writes were lost.
+                shutdown_rows.push((broker, bytes::Bytes::new()));
+            }
         }
+
         // The empty write completes after the flushes.
-        let is_written =
-            !rows.is_empty() && crate::context::tables::write_blocking(engine, Vec::new()).is_ok();
-        let mut of_queues = Vec::new();
-        for (broker, row) in rows {
+        let is_written = !shutdown_rows.is_empty() && write_blocking(engine, Vec::new()).is_ok();
+        let mut queue_writes = Vec::new();
+        for (broker, row) in shutdown_rows {
             let is_flushed = is_written && broker.lock().queues.is_flushed();
-            let own = &*broker.shared.engine;
-            of_queues.push(crate::queues::shutdown::CleanShutdown::store(own, row, is_flushed));
+            queue_writes.push(CleanShutdown::store(&*broker.shared.engine, row, is_flushed));
         }
-        of_sessions.into_iter().for_each(|wait| wait());
-        of_queues.into_iter().for_each(|wait| wait());
+
+        session_writes.into_iter().for_each(|wait| wait());
+        queue_writes.into_iter().for_each(|wait| wait());
     }
 
     /// Returns the tenant name, which is empty for the default tenant.
@@ -363,6 +373,7 @@ impl Broker {
         counters.delayed_messages.store(delayed.records, Ordering::Relaxed);
         counters.delayed_bytes.store(delayed.bytes, Ordering::Relaxed);
         set(&counters.direct_routes, self.shared.router.read().direct.len());
+
         let state = self.lock();
         set(&counters.streams, state.catalog.stream_count());
         set(&counters.queues, state.queues.len());
@@ -390,7 +401,9 @@ impl Broker {
         max_bytes: Option<u64>,
         announce: &mut dyn FnMut(String),
     ) {
-        let max_bytes = max_bytes.filter(|_| self.shared.node.get().limits.drops_offline_backlogs);
+        let drops_backlogs = self.shared.node.get().limits.drops_offline_backlogs;
+        let max_bytes = if drops_backlogs { max_bytes } else { None };
+
         let mut announce = |kind: &str, name: &[u8]| announce(self.describe(kind, name));
         let state = &mut *self.lock();
         state.pins.limit_offline_sessions(
@@ -404,7 +417,8 @@ impl Broker {
 
     /// Returns the delays of the background jobs.
     pub(crate) fn job_delays(&self) -> [storage::JobDelay; 4] {
-        let (state, now_ms) = (self.lock(), self.shared.engine.clock_ms());
+        let state = self.lock();
+        let now_ms = self.shared.engine.clock_ms();
         let jobs = [
             ("compaction", state.compactor.oldest_waiting().unzip()),
             ("expiry", state.expiry.oldest_waiting().unzip()),

@@ -40,12 +40,12 @@ impl ConnectionState {
 
     /// Returns the attached session.
     pub(crate) fn session(&self) -> Option<SessionId> {
-        self.session.filter(|_| !self.attaching).map(|id| SessionId(id.get()))
+        if self.attaching { None } else { self.session.map(|id| SessionId(id.get())) }
     }
 
     /// Returns the session that the connection is waiting to take over.
     pub(crate) fn pending_session(&self) -> Option<SessionId> {
-        self.session.filter(|_| self.attaching).map(|id| SessionId(id.get()))
+        if self.attaching { self.session.map(|id| SessionId(id.get())) } else { None }
     }
 
     /// Records that the connection is attached to a session, or is waiting for it.
@@ -125,8 +125,9 @@ impl ConnectionState {
         for active in &mut self.subscriptions {
             let mut target = active.target.clone();
             if let RouteTarget::Live { mode, .. } = &mut target
-                && !std::mem::replace(&mut mode.follows_session, true)
+                && !mode.follows_session
             {
+                mode.follows_session = true;
                 active.remove_from(router);
                 router.insert(&active.exchange, &active.filter, target.clone());
                 active.target = target;
@@ -268,6 +269,7 @@ impl ConnectionStates {
     /// Updates the bound on a connection's matching subscriptions, if it is tracked.
     pub(crate) fn update_overlap(&mut self, conn: ConnId, change: impl FnOnce(&mut MatchCost)) {
         if let Some(cost) = self.overlaps.get_mut(&conn) {
+            debug_assert!(self.overlaps_bytes >= cost.memory(), "the total includes every bound");
             self.overlaps_bytes -= cost.memory();
             change(cost);
             self.overlaps_bytes += cost.memory();

@@ -85,6 +85,14 @@ pub(crate) struct SharedConsumers {
     memory: usize,
 }
 
+/// A consumer in the list of its partition.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConsumerEntry<'a> {
+    pub(crate) id: ConsumerId,
+    pub(crate) name: &'a ConsumerName,
+    pub(crate) config: &'a ConsumerConfig,
+}
+
 impl SharedConsumers {
     pub(crate) fn new(partitions: Arc<Partitions>) -> Self {
         Self { partitions, ..Self::default() }
@@ -137,8 +145,11 @@ impl SharedConsumers {
 
     /// Remembers that a client has asked a consumer for records.
     pub(crate) fn add_requester(&mut self, id: ConsumerId, requester: Requester, peers: &Peers) {
-        if self.map.get_mut(&id).is_some_and(|it| it.requesters.add(requester, peers)) {
-            self.account(id);
+        if let Some(consumer) = self.map.get_mut(&id) {
+            let can_change_memory = consumer.requesters.add(requester, peers);
+            if can_change_memory {
+                self.account(id);
+            }
         }
     }
 
@@ -157,13 +168,15 @@ impl SharedConsumers {
     pub(crate) fn of_partition<'a>(
         &'a self,
         name: &'a ConsumerName,
-    ) -> impl Iterator<Item = (ConsumerId, &'a ConsumerName, &'a ConsumerConfig)> {
+    ) -> impl Iterator<Item = ConsumerEntry<'a>> {
         let first = ConsumerName { name: bytes::Bytes::new(), ..name.clone() };
         let is_same = |other: &ConsumerName| {
             (&other.stream, other.partition) == (&name.stream, name.partition)
         };
         let names = self.by_name.range(first..).take_while(move |(other, _)| is_same(other));
-        names.filter_map(|(name, id)| Some((*id, name, &*self.map.get(id)?.config)))
+        names.filter_map(|(name, id)| {
+            Some(ConsumerEntry { id: *id, name, config: &self.map.get(id)?.config })
+        })
     }
 
     /// Returns `true` if a client has the same user as the creator of a consumer.
@@ -197,6 +210,7 @@ impl SharedConsumers {
         let limited = partition
             .filter(|partition| partition.has_limited_interest() && !partition.rules.keeps_unread);
         let interest = limited.map(|partition| partition.interested.clone());
+
         if partition.is_some_and(|partition| partition.is_unused()) {
             self.by_log.remove(&log);
         }

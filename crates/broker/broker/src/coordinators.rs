@@ -16,7 +16,7 @@ use storage::{Op, Table, WriteMode, batch};
 
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::write_error;
+use crate::context::tables::{TableScanner, write_error};
 use crate::context::timers::{TimerId, Timers};
 use crate::context::{Context, EventContext};
 
@@ -96,9 +96,11 @@ impl Coordinators {
     /// Returns the keys of the schemas that a write has stored.
     pub(crate) fn schema_keys(&self, event: &CompletedWrite) -> Vec<Bytes> {
         let HostedCoordinator { coordinator, writes, .. } = &self.0[event.index];
-        let is_stored = event.error.is_none() && coordinator.schemas().is_some();
-        let write = is_stored.then(|| writes.iter().find(|write| write.number == event.number));
-        write.flatten().map(|write| write.keys.clone()).unwrap_or_default()
+        if event.error.is_some() || coordinator.schemas().is_none() {
+            return Vec::new();
+        }
+        let write = writes.iter().find(|write| write.number == event.number);
+        write.map(|write| write.keys.clone()).unwrap_or_default()
     }
 
     /// Returns `true` if the name is reserved for the changelog of a coordinator, or for the audit stream.
@@ -126,16 +128,19 @@ impl Coordinators {
         if let Some(write) = writes.iter_mut().find(|write| write.number == event.number) {
             write.result = Some(event.error.clone().map_or(Ok(()), Err));
         }
+
         let mut refused = Vec::new();
         let mut error = None;
         // A row is reverted only after all earlier writes, which can still change its stored value.
         while let Some(mut write) = writes.pop_front_if(|write| write.result.is_some()) {
-            if let Some(Err(own)) = write.result.take() {
+            if let Some(Err(failure)) = write.result.take() {
                 refused.append(&mut write.keys);
                 if write.is_best_effort {
-                    report_refused_write(cx, coordinator.name(), &own);
+                    report_refused_write(cx, coordinator.name(), &failure);
                 }
-                error = reply_error(own, write.is_best_effort).or(error);
+                if let Some(failure) = reply_error(failure, write.is_best_effort) {
+                    error = Some(failure);
+                }
             }
             write.fail_replies(error.as_ref());
             event.released.extend(write.later_replies);
@@ -143,13 +148,17 @@ impl Coordinators {
         if refused.is_empty() {
             return;
         }
+
+        // The replies behind the writes in flight can also show the refused rows.
         writes.iter_mut().for_each(|write| write.fail_replies(error.as_ref()));
+
+        // A row that a write in flight changes again keeps its newer value.
         let rewritten: HashSet<_> = writes.iter().flat_map(|write| &write.keys).collect();
         for key in refused.iter().filter(|key| !rewritten.contains(key)) {
             let stored = cx.engine().get(coordinator.name(), key);
             coordinator.revert(cx.now(), key, stored.as_deref());
         }
-        self.apply_effects(cx, timers, event.index, Effects::default());
+        self.update_timer(cx, timers, event.index);
     }
 
     /// Estimates the memory of all coordinators in bytes.
@@ -162,6 +171,7 @@ impl Coordinators {
         self.0.iter_mut().for_each(|hosted| hosted.coordinator.set_available_memory(bytes));
     }
 
+    /// Passes a command to the coordinator that it names, and audits an administrative change.
     pub(crate) fn on_command(
         &mut self,
         cx: &mut impl EventContext<CoordinatorEvent>,
@@ -170,17 +180,25 @@ impl Coordinators {
         command: CoordinatorCommand,
     ) {
         let ReplyTo { conn, request_id } = reply_to;
+        // A coordinator needs a request id for its reply, so it gets no command without one.
         let Some(request_id) = request_id else { return };
-        let Some(index) = self.0.iter().position(|m| command.coordinator == m.coordinator.name())
+        let Some(index) =
+            self.0.iter().position(|hosted| command.coordinator == hosted.coordinator.name())
         else {
-            return cx.reject(reply_to, RequestError::NotFound);
+            cx.reject(reply_to, RequestError::NotFound);
+            return;
         };
+
         let mut effects = Effects::default();
         let from = Requester { conn, request_id };
         let coordinator = &mut self.0[index].coordinator;
         let implied = implied_change(&command);
         coordinator.on_command(cx.now(), from, command.key, command.command, &mut effects);
-        if let Some(change) = effects.change.take().or(implied.filter(|_| !effects.rows.is_empty()))
+
+        if let Some(change) = effects.change.take() {
+            cx.audit(conn, change);
+        } else if let Some(change) = implied
+            && !effects.rows.is_empty()
         {
             cx.audit(conn, change);
         }
@@ -230,6 +248,7 @@ impl Coordinators {
         self.apply_effects(cx, timers, index, effects);
     }
 
+    /// Ends the transactions, writes the rows and sends the replies that a coordinator asks for.
     fn apply_effects(
         &mut self,
         cx: &mut impl EventContext<CoordinatorEvent>,
@@ -237,55 +256,43 @@ impl Coordinators {
         index: usize,
         mut effects: Effects,
     ) {
-        let is_best_effort = effects.rows.is_empty();
-        effects.rows.append(&mut effects.best_effort_rows);
-        let table = self.0[index].coordinator.name();
-        for TransactionEnd { producer_id, epoch, is_commit, timed_out, rows } in effects.ends {
+        let hosted = &mut self.0[index];
+        let table = hosted.coordinator.name();
+        for decided in std::mem::take(&mut effects.ends) {
+            let TransactionEnd { producer_id, epoch, is_commit, timed_out, rows } = decided;
             if let Some(id) = timed_out {
                 report_timeout(cx, &id);
             }
-            let records = self.0[index].changelog_records(&rows);
+            let records = hosted.changelog_records(&rows);
             let ops = row_ops(table, rows).collect();
             let end =
                 PendingEnd { coordinator: index, producer_id, epoch, is_commit, ops, records };
-            cx.post(cx.worker(), CoordinatorEvent::End(Box::new(end), true));
+            cx.post(cx.worker(), CoordinatorEvent::End { end: Box::new(end), is_ready: true });
         }
-        let hosted = &mut self.0[index];
-        if let Some(write) = hosted.writes.back_mut().filter(|_| effects.rows.is_empty()) {
+
+        if !effects.rows.is_empty() || !effects.best_effort_rows.is_empty() {
+            hosted.write_rows(cx, index, effects);
+        } else if let Some(write) = hosted.writes.back_mut() {
             // The replies can reveal a change that a crash or a failover would still undo.
             let reads_rows = effects.reads_rows;
             let later = |(to, body)| LaterReply { to, reply: Reply::Coordinator(body), reads_rows };
             write.later_replies.extend(effects.replies.into_iter().map(later));
-        } else if effects.rows.is_empty() {
+        } else {
             for (to, answer) in effects.replies {
                 cx.sink().reply(to.conn, to.request_id, Reply::Coordinator(answer));
             }
-        } else {
-            hosted.last_write += 1;
-            let number = hosted.last_write;
-            hosted.writes.push_back(Write {
-                number,
-                keys: effects.rows.iter().map(|(key, _)| key.clone()).collect(),
-                is_best_effort,
-                result: None,
-                later_replies: Vec::new(),
-            });
-            let records = hosted.changelog_records(&effects.rows);
-            let ops = row_ops(table, effects.rows).collect();
-            // Replies are sent only after the rows are durable. If the write fails, the requests
-            // fail.
-            cx.submit(ops, WriteMode::Durable, cx.worker(), move |result| {
-                CoordinatorEvent::Written(CompletedWrite {
-                    index,
-                    number,
-                    is_best_effort,
-                    replies: effects.replies,
-                    released: Vec::new(),
-                    records,
-                    error: result.err().map(|error| write_error(&error)),
-                })
-            });
         }
+
+        self.update_timer(cx, timers, index);
+    }
+
+    /// Moves the timer of a coordinator to its current deadline.
+    fn update_timer(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<CoordinatorTimer>>,
+        index: usize,
+    ) {
         let deadline = self.0[index].coordinator.deadline();
         let old = self.0[index].timer;
         if old.map(|(at, _)| at) != deadline {
@@ -315,7 +322,8 @@ impl Coordinators {
             if let Some(ids) = self.0[index].coordinator.transactional_ids() {
                 let mut effects = Effects::default();
                 change(ids, &mut effects);
-                return self.apply_effects(cx, timers, index, effects);
+                self.apply_effects(cx, timers, index, effects);
+                return;
             }
         }
     }
@@ -375,15 +383,8 @@ impl Coordinators {
     /// Loads the rows of all coordinators at startup.
     pub(crate) fn restore(&mut self, engine: &dyn storage::Engine) {
         for hosted in &mut self.0 {
-            let mut from: Vec<u8> = Vec::new();
-            loop {
-                let page = engine.scan(hosted.coordinator.name(), &from, 10_000);
-                let Some((last, _)) = page.last() else { break };
-                from = last.to_vec();
-                from.push(0);
-                for (key, value) in &page {
-                    hosted.coordinator.restore(key, value);
-                }
+            for (key, value) in TableScanner::new(engine, hosted.coordinator.name()).flatten() {
+                hosted.coordinator.restore(&key, &value);
             }
         }
     }
@@ -398,6 +399,42 @@ struct HostedCoordinator {
 }
 
 impl HostedCoordinator {
+    /// Writes the rows of `effects`. Its replies are sent only after the rows are durable.
+    fn write_rows(
+        &mut self,
+        cx: &impl EventContext<CoordinatorEvent>,
+        index: usize,
+        effects: Effects,
+    ) {
+        let Effects { mut rows, mut best_effort_rows, replies, .. } = effects;
+        let is_best_effort = rows.is_empty();
+        rows.append(&mut best_effort_rows);
+
+        self.last_write += 1;
+        let number = self.last_write;
+        self.writes.push_back(Write {
+            number,
+            keys: rows.iter().map(|(key, _)| key.clone()).collect(),
+            is_best_effort,
+            result: None,
+            later_replies: Vec::new(),
+        });
+
+        let records = self.changelog_records(&rows);
+        let ops = row_ops(self.coordinator.name(), rows).collect();
+        cx.submit(ops, WriteMode::Durable, cx.worker(), move |result| {
+            CoordinatorEvent::Written(CompletedWrite {
+                index,
+                number,
+                is_best_effort,
+                replies,
+                released: Vec::new(),
+                records,
+                error: result.err().map(|error| write_error(&error)),
+            })
+        });
+    }
+
     /// Converts changed rows to the records of the coordinator's changelog.
     fn changelog_records(&self, rows: &[(Bytes, Option<Bytes>)]) -> Vec<(Bytes, Option<Bytes>)> {
         let record = |(key, row): &(Bytes, Option<Bytes>)| {
@@ -425,8 +462,8 @@ pub(crate) struct PendingEnd {
 pub(crate) enum CoordinatorEvent {
     /// A write of rows has completed.
     Written(CompletedWrite),
-    /// The end of a transaction can continue (`true`), or its last write has failed.
-    End(Box<PendingEnd>, bool),
+    /// The end of a transaction can continue if `is_ready`. Otherwise its last write has failed.
+    End { end: Box<PendingEnd>, is_ready: bool },
 }
 
 /// A write of a coordinator.

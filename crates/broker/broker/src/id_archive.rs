@@ -125,6 +125,7 @@ impl IdArchive {
     pub(crate) fn take_waiting(&mut self, conn: ConnId, id: Bytes) -> Vec<(ReplyTo, Request)> {
         let requests = self.waiting.remove(&(conn, id)).unwrap_or_default();
         self.memory -= requests.len() * WAITING_BYTES;
+        debug_assert!(!self.waiting.is_empty() || self.memory == 0, "only waiting requests count");
         requests
     }
 
@@ -146,21 +147,33 @@ impl IdArchive {
         if self.is_busy {
             return;
         }
+
         let now = cx.now();
         let mut pages = Vec::new();
         if self.expiry_at.is_none_or(|at| at <= now.instant) {
+            // One more page is listed, because its key is the start of the next step.
             pages = Page::list(cx.engine(), &self.expiry_key, STEP_PAGES + 1);
             let next = pages.split_off(pages.len().min(STEP_PAGES)).pop();
-            self.expiry_at = next.is_none().then(|| now.instant + EXPIRY_INTERVAL);
-            self.expiry_key = next.map(|page| page.key).unwrap_or_default();
+            if let Some(next) = next {
+                self.expiry_at = None;
+                self.expiry_key = next.key;
+            } else {
+                self.expiry_at = Some(now.instant + EXPIRY_INTERVAL);
+                self.expiry_key = Bytes::new();
+            }
         }
+
+        // Idle ids are archived only by a step that has no pages to check for expired ones.
         let mut idle = Vec::new();
         if pages.is_empty() {
             idle = ids.idle(now, &self.last_archived, STEP_IDS);
             if idle.is_empty() {
-                return self.last_archived = Bytes::new();
+                // The next step starts again at the first id.
+                self.last_archived = Bytes::new();
+                return;
             }
         }
+
         self.is_busy = true;
         let expired_until_ms = ids.expired_until_ms(now);
         cx.load(STEP_PAGES * PAGE_BYTES, move |engine, _| {

@@ -160,18 +160,15 @@ impl LagCounter {
         shards: Arc<Shards>,
         counts: Arc<LagCounts>,
     ) -> Self {
-        let (offsets, bytes, queries) = match storage::may_block() {
-            true => (SEARCHED_OFFSETS_MAX, READ_BYTES_MAX, QUERIES_MAX),
-            false => (INLINE_OFFSETS, 0, 0),
-        };
+        let may_block = storage::may_block();
         Self {
             engine,
             batches,
             shards,
             counts,
-            offsets,
-            bytes,
-            queries,
+            offsets: if may_block { SEARCHED_OFFSETS_MAX } else { INLINE_OFFSETS },
+            bytes: if may_block { READ_BYTES_MAX } else { 0 },
+            queries: if may_block { QUERIES_MAX } else { 0 },
             remote_wait: OPTIONAL_READ_WAIT,
         }
     }
@@ -192,9 +189,11 @@ impl LagCounter {
         let unread = session.unread.iter().map(|unread| {
             let reader = Reader::Session { has_transform: unread.has_transform };
             let search = Search { log: unread.log, filters: &unread.filters, reader };
-            match self.engine.bounds(unread.log).filter(|_| skips_others(search)) {
-                Some(bounds) => self.bound(search, &bounds, unread.offsets.clone()),
-                None => unread.offsets.end - unread.offsets.start,
+            match self.engine.bounds(unread.log) {
+                Some(bounds) if skips_others(search) => {
+                    self.bound(search, &bounds, unread.offsets.clone())
+                }
+                Some(_) | None => unread.offsets.end - unread.offsets.start,
             }
         });
         unread.sum::<u64>() + session.taken
@@ -202,8 +201,8 @@ impl LagCounter {
 
     /// Returns the number of records of a partition from an offset on.
     pub(crate) fn partition(&mut self, source: &PartitionSource, from: u64) -> Lag {
-        let older = source.older().map(|(log, until, subject)| {
-            self.matching(log, &[Filter::literal(subject)], from..until)
+        let older = source.older().map(|part| {
+            self.matching(part.log, &[Filter::literal(part.subject)], from..part.until)
         });
         let filter = match source {
             PartitionSource::Log(_) | PartitionSource::Promoted { .. } => None,
@@ -234,6 +233,7 @@ impl LagCounter {
         Storage { engine: &*self.engine, batches: &self.batches, is_inline: false }
     }
 
+    /// Counts a range exactly as far as the budget allows, and adds an upper bound for the rest.
     fn count(&mut self, search: Search<'_>, mut offsets: Range<u64>) -> Lag {
         // A session reads the home's own log, also if that only relays to another shard.
         let bounds = match search.reader {
@@ -241,19 +241,25 @@ impl LagCounter {
             Reader::Session { .. } => self.engine.bounds(search.log),
         };
         let Some(bounds) = bounds else { return Lag::default() };
+
+        // A session also gets the pinned records below the start of the log.
         let first = if search.reader == Reader::Plain { bounds.first } else { 0 };
         offsets = offsets.start.max(first)..offsets.end.min(bounds.end);
         let is_dense = bounds.contiguous_from <= offsets.start;
         if offsets.is_empty() || (search.filters.is_empty() && is_dense) {
             return Lag::exact(offsets.end.saturating_sub(offsets.start));
         }
+
+        // Continue after an earlier count, unless some of its records can have been removed.
         let key = self.counts.hasher.hash_one((search, offsets.start));
         let is_valid = |known: &Counted| {
             known.end <= offsets.end
                 && (is_dense || known.records == 0 || known.removals == removals(&bounds))
         };
         let known = self.counts.lock().get(&key).copied().filter(is_valid);
-        let (mut end, mut records) = known.map_or((offsets.start, 0), |it| (it.end, it.records));
+        let mut end = known.map_or(offsets.start, |known| known.end);
+        let mut records = known.map_or(0, |known| known.records);
+
         while end < offsets.end
             && let Some((next, found)) = self.step(search, &bounds, end..offsets.end)
         {
@@ -263,6 +269,7 @@ impl LagCounter {
         if end > offsets.start {
             self.counts.store(key, Counted { end, records, removals: removals(&bounds) });
         }
+
         Lag::exact(records) + Lag::at_most(self.bound(search, &bounds, end..offsets.end))
     }
 
@@ -280,6 +287,9 @@ impl LagCounter {
                 false => self.ask_host(search, offsets),
             };
         };
+
+        // Only a read shows whether a session gets a record, but the index can skip to the next
+        // record with a matching subject.
         if is_indexed(search, bounds, offsets.start) {
             let part = self.affordable(search, offsets.clone())?;
             let selection = Selection::new(search.log, search.filters);
@@ -290,6 +300,7 @@ impl LagCounter {
                 return Some((next, 0));
             }
         }
+
         self.read(search, has_transform, offsets)
     }
 
@@ -298,12 +309,15 @@ impl LagCounter {
         if offsets.is_empty() || search.reader == Reader::Plain {
             return offsets.end.saturating_sub(offsets.start).min(bounds.records);
         }
-        let indexed = is_indexed(search, bounds, offsets.start)
-            .then(|| self.count_indexed(search, offsets.clone()));
-        let (end, records) = indexed.flatten().unwrap_or((offsets.start, 0));
-        records + (offsets.end - end)
+        if is_indexed(search, bounds, offsets.start)
+            && let Some((counted_end, records)) = self.count_indexed(search, offsets.clone())
+        {
+            return records + (offsets.end - counted_end);
+        }
+        offsets.end - offsets.start
     }
 
+    /// Like [`Self::step`], with the subject index alone.
     fn count_indexed(&mut self, search: Search<'_>, offsets: Range<u64>) -> Option<(u64, u64)> {
         if search.filters.is_empty() {
             let end = offsets.end;
@@ -316,6 +330,7 @@ impl LagCounter {
         Some((part.end, records))
     }
 
+    /// Like [`Self::step`], for a log on another shard.
     fn ask_host(&mut self, search: Search<'_>, offsets: Range<u64>) -> Option<(u64, u64)> {
         self.queries = self.queries.checked_sub(1)?;
         let log = search.log.0;
@@ -329,7 +344,7 @@ impl LagCounter {
         Some((offsets.end, records))
     }
 
-    /// Counts the messages for a session in the next batches of a range.
+    /// Like [`Self::step`], but reads the next batches and counts the messages for a session.
     fn read(
         &mut self,
         search: Search<'_>,
@@ -339,8 +354,11 @@ impl LagCounter {
         if self.bytes == 0 {
             return None;
         }
+
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
         let batches = self.run(|storage| storage.engine.read(search.log, offsets.start, limits))?;
+
+        // Each comparison of a record with a filter costs one byte of the budget.
         let limits = StepLimits {
             records: self.bytes.div_ceil(search.filters.len().max(1)),
             bytes: self.bytes,
@@ -348,16 +366,26 @@ impl LagCounter {
         let step = self.batches.decode(&batches, offsets.start, limits);
         let work = step.bytes + step.messages.len() * search.filters.len();
         self.bytes = self.bytes.saturating_sub(work.max(1));
+
         let matches = |message: &Message| {
-            message.subject().is_some_and(|it| search.filters.iter().any(|one| one.matches(it)))
+            let Some(subject) = message.subject() else { return false };
+            search.filters.iter().any(|filter| filter.matches(subject))
         };
-        let is_delivered = |(offset, message): &&(u64, Arc<Message>)| {
-            offsets.contains(offset)
-                && message.record.guarantee != DeliveryGuarantee::AtMostOnce
-                && (matches(message)
-                    || (has_transform && as_published(message).is_some_and(|it| matches(&it))))
-        };
-        let records = step.messages.iter().filter(is_delivered).count() as u64;
+        let mut records = 0;
+        for (offset, message) in &step.messages {
+            if !offsets.contains(offset)
+                || message.record.guarantee == DeliveryGuarantee::AtMostOnce
+            {
+                continue;
+            }
+            if matches(message)
+                || (has_transform
+                    && as_published(message).is_some_and(|original| matches(&original)))
+            {
+                records += 1;
+            }
+        }
+
         Some((step.next.map_or(offsets.end, |next| next.min(offsets.end)), records))
     }
 

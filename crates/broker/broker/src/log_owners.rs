@@ -43,8 +43,10 @@ pub(crate) fn next_log(engine: &dyn Engine) -> Result<u64, OpenError> {
 pub fn log_owners(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> BTreeMap<LogId, LogOwner> {
     let mut catalog = Catalog::new();
     for (key, value) in rows {
+        // A tool must also work on a damaged catalog. The log of such a row has no owner.
         let _ = catalog.restore(&key, value);
     }
+
     let streams = catalog.streams().flat_map(|stream| {
         stream.logs.iter().enumerate().flat_map(move |(index, log)| {
             let ids = [*log, stream.moves.stored_log(*log)];

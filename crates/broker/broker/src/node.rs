@@ -15,11 +15,14 @@ pub fn cluster_id(engine: &dyn Engine, fresh: [u8; 16]) -> Result<String, OpenEr
     if let Some(id) = engine.get(table::NODE, KEY) {
         return String::from_utf8(id.to_vec()).map_err(|_| OpenError::Row(table::NODE));
     }
+
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    // The 128 bits become 22 characters of 6 bits each.
     let number = u128::from_be_bytes(fresh);
     let id: String = (0..22)
         .map(|i| char::from(ALPHABET[usize::try_from((number >> (6 * i)) & 63).unwrap_or(0)]))
         .collect();
+
     let key = Bytes::from_static(KEY);
     let op = Op::Put { table: table::NODE, key, value: Bytes::from(id.clone()) };
     write_blocking(engine, vec![op])?;
@@ -70,9 +73,12 @@ pub fn rewrite_rows(
     let mut ops = Vec::new();
     for table in [name, storage::TENANT_ROWS_TABLE] {
         each_row(engine, table, |key, value| {
-            let (own_table, own_key) = storage::row_in_tenant(table, &key);
-            let value = (own_table == name).then(|| change(own_key, &value)).flatten();
-            ops.extend(value.map(|value| Op::Put { table, key, value }));
+            let (tenant_table, tenant_key) = storage::row_in_tenant(table, &key);
+            if tenant_table == name
+                && let Some(value) = change(tenant_key, &value)
+            {
+                ops.push(Op::Put { table, key, value });
+            }
             true
         })?;
     }

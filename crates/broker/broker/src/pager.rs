@@ -115,10 +115,13 @@ impl<'a, T> Pager<'a, T> {
         let has_filter = self.spec.glob.is_some() || self.spec.regex.is_some();
         let is_match = !has_filter || self.spec.matches(&(self.fields.name)(item));
         self.total += 1;
-        self.matched += usize::from(is_match);
+        if is_match {
+            self.matched += 1;
+        }
         is_match
     }
 
+    /// Returns the sort key of an item: its figure, and its position in the scan to break ties.
     fn rank(&self, item: &T) -> Result<(u64, usize), UnknownField> {
         let Some(order) = &self.spec.order else { return Ok((0, self.added)) };
         let figure = match &order.field {
@@ -170,33 +173,36 @@ impl<'a, T> Pager<'a, T> {
 /// Matches a glob in which `*` is any sequence of bytes and `\` escapes the next byte. The time is
 /// at most the product of both lengths.
 pub fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
-    let mut at = 0;
-    let mut pos = 0;
-    // The position from which to retry if the last star must match one more byte.
-    let mut star = None;
-    while pos < name.len() {
-        let (literal, width) = match pattern.get(at..) {
+    let mut pattern_pos = 0;
+    let mut name_pos = 0;
+    // The position after the last star, and the end of the bytes that it matches in the name.
+    let mut last_star = None;
+    while name_pos < name.len() {
+        let (literal, width) = match pattern.get(pattern_pos..) {
             Some([b'*', ..]) => {
-                star = Some((at + 1, pos));
-                at += 1;
+                pattern_pos += 1;
+                last_star = Some((pattern_pos, name_pos));
                 continue;
             }
             Some([b'\\', byte, ..]) => (Some(byte), 2),
             Some([byte, ..]) => (Some(byte), 1),
             Some([]) | None => (None, 0),
         };
-        if literal == Some(&name[pos]) {
-            at += width;
-            pos += 1;
-        } else if let Some((after, from)) = star {
-            star = Some((after, from + 1));
-            at = after;
-            pos = from + 1;
+
+        if literal == Some(&name[name_pos]) {
+            pattern_pos += width;
+            name_pos += 1;
+        } else if let Some((after_star, matched_end)) = last_star {
+            // Backtrack, and let the last star match one more byte.
+            pattern_pos = after_star;
+            name_pos = matched_end + 1;
+            last_star = Some((pattern_pos, name_pos));
         } else {
             return false;
         }
     }
-    pattern[at..].iter().all(|byte| *byte == b'*')
+
+    pattern[pattern_pos..].iter().all(|byte| *byte == b'*')
 }
 
 #[cfg(test)]

@@ -31,10 +31,9 @@ enum Group {
 }
 
 impl Peer {
-    fn groups(self) -> impl Iterator<Item = Group> {
-        let Self { tenant, node, address, .. } = self;
-        let groups = [Group::Tenant(tenant), Group::Node(node), Group::TenantOnNode(tenant, node)];
-        groups.into_iter().filter(move |_| address.is_some())
+    fn groups(self) -> [Group; 3] {
+        let Self { tenant, node, .. } = self;
+        [Group::Tenant(tenant), Group::Node(node), Group::TenantOnNode(tenant, node)]
     }
 }
 
@@ -50,12 +49,34 @@ struct WorkerPeers {
 impl WorkerPeers {
     fn replace(&mut self, slot: usize, peer: Option<Peer>) {
         let before = std::mem::replace(&mut self.slots[slot], peer);
-        self.count = self.count + usize::from(peer.is_some()) - usize::from(before.is_some());
-        for group in peer.into_iter().flat_map(Peer::groups) {
-            *self.clients.entry(group).or_default() += 1;
+        if let Some(peer) = peer {
+            self.add_to_counts(peer);
         }
-        for group in before.into_iter().flat_map(Peer::groups) {
-            let Some(count) = self.clients.get_mut(&group) else { continue };
+        if let Some(before) = before {
+            self.remove_from_counts(before);
+        }
+    }
+
+    fn add_to_counts(&mut self, peer: Peer) {
+        self.count += 1;
+        if peer.address.is_some() {
+            for group in peer.groups() {
+                *self.clients.entry(group).or_default() += 1;
+            }
+        }
+    }
+
+    fn remove_from_counts(&mut self, peer: Peer) {
+        self.count -= 1;
+        if peer.address.is_none() {
+            return;
+        }
+
+        for group in peer.groups() {
+            let Some(count) = self.clients.get_mut(&group) else {
+                debug_assert!(false, "a peer with an address is counted in each of its groups");
+                continue;
+            };
             *count -= 1;
             if *count == 0 {
                 self.clients.remove(&group);
@@ -101,6 +122,7 @@ impl Peers {
     }
 
     fn update(&self, conn: ConnId, change: impl FnOnce(Peer) -> Peer) {
+        // A table that was created with `default` has no workers, and tracks nothing.
         let Some(mut peers) = self.of(conn.worker) else { return };
         let slot = conn.slot as usize;
         if peers.slots.len() <= slot {
@@ -141,6 +163,7 @@ impl Peers {
             let peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
             peers.clients.get(&group).copied().unwrap_or(0)
         };
+        // The last entry is that of the in-process clients.
         self.workers.iter().rev().skip(1).map(of_worker).sum()
     }
 

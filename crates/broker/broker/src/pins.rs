@@ -121,56 +121,78 @@ impl PinLimiter {
         let limits = self.due_limits(cx, catalog, home);
         let total: u64 = self.pinned_bytes.values().sum();
         set(&cx.counters().pinned_bytes, usize::try_from(total).unwrap_or(usize::MAX));
+
         self.unpin_aged_for_sessions(cx, commits, sessions, &limits);
         if limits.values().any(|limit| limit.is_exceeded() || limit.is_urgent) {
             self.unpin_for_queues(cx, catalog, queues, &limits);
         }
+
         self.unscanned = limits;
         self.start_scan(cx, timers, commits, sessions);
     }
 
+    /// Measures the logs of the next streams, and returns those that can need a drop or a scan.
     fn due_limits(
         &mut self,
         cx: &impl Context,
         catalog: &Catalog,
         home: ShardId,
     ) -> BTreeMap<LogId, PinLimit> {
-        let from = self.last_stream.take();
-        let mut upto = None;
+        let resume_after = self.last_stream.take();
+        let mut last_checked = None;
         let mut limits = BTreeMap::new();
-        let mut looked_at = 0;
-        for stream in catalog.streams_after(from.as_deref()) {
-            if looked_at >= LOGS_PER_TICK {
+        let mut checks = 0;
+        for stream in catalog.streams_after(resume_after.as_deref()) {
+            if checks >= LOGS_PER_TICK {
                 break;
             }
-            looked_at += 1;
-            upto = Some(stream.name.clone());
+            checks += 1 + stream.logs.len();
+            last_checked = Some(stream.name.clone());
+
             for (partition, log) in stream.logs.iter().map(|log| LogId(*log)).enumerate() {
-                looked_at += 1;
-                let history = self.history.entry(log).or_default();
                 let is_relay_log = stream.shards.get(partition).is_some_and(|shard| *shard != home);
-                let relayed = is_relay_log.then(|| relay_log_retention(&stream.retention));
-                let retention = relayed.as_ref().unwrap_or(&stream.retention);
-                let scan_age_ms = scan_age_ms(retention, self.scanner.needed_bytes(log));
-                let Some(mut limit) = PinLimit::of(cx, log, retention, scan_age_ms, history) else {
-                    self.forget_log(log);
-                    continue;
+                let limit = if is_relay_log {
+                    self.measure_log(cx, log, &relay_log_retention(&stream.retention))
+                } else {
+                    self.measure_log(cx, log, &stream.retention)
                 };
-                let SessionLimits { max_bytes, offline_max_bytes, .. } = self.session_limits;
-                for max_bytes in max_bytes.into_iter().chain(offline_max_bytes) {
-                    limit.scan_bytes = limit.scan_bytes.min(max_bytes / SCANS_PER_LIMIT);
-                }
-                limit.is_urgent = offline_max_bytes.is_some();
-                self.pinned_bytes.insert(log, limit.pinned_bytes);
-                if limit.is_due() && stream.name != SPOOL {
+                if let Some(limit) = limit
+                    && limit.is_due()
+                    && stream.name != SPOOL
+                {
                     limits.insert(log, limit);
                 }
             }
         }
-        if looked_at >= LOGS_PER_TICK {
-            self.last_stream = upto;
+
+        // The next tick continues after this stream, or starts again if all were checked.
+        if checks >= LOGS_PER_TICK {
+            self.last_stream = last_checked;
         }
         limits
+    }
+
+    /// Records the pinned bytes of a log and returns its limits, or `None` if it pins nothing.
+    fn measure_log(
+        &mut self,
+        cx: &impl Context,
+        log: LogId,
+        retention: &Retention,
+    ) -> Option<PinLimit> {
+        let history = self.history.entry(log).or_default();
+        let scan_age_ms = scan_age_ms(retention, self.scanner.needed_bytes(log));
+        let Some(mut limit) = PinLimit::of(cx, log, retention, scan_age_ms, history) else {
+            self.forget_log(log);
+            return None;
+        };
+        self.pinned_bytes.insert(log, limit.pinned_bytes);
+
+        // Only scans measure the backlogs of sessions, so a limit for sessions needs frequent ones.
+        if let Some(max_bytes) = self.session_limits.lowest() {
+            limit.scan_bytes = limit.scan_bytes.min(max_bytes / SCANS_PER_LIMIT);
+        }
+        limit.is_urgent = self.session_limits.offline_max_bytes.is_some();
+        Some(limit)
     }
 
     /// Advances sessions past the records that have exceeded the maximum pinned age.
@@ -184,13 +206,16 @@ impl PinLimiter {
         if limits.values().all(|limit| limit.aged == 0) {
             return;
         }
+
         let mut lagging: Vec<(SessionId, LogId, u64)> = Vec::new();
         sessions.for_each_cursor(|id, log, cursor| {
-            let Some(limit) = limits.get(&log) else { return };
-            if cursor.floor(commits.get(log)) < limit.aged {
+            if let Some(limit) = limits.get(&log)
+                && cursor.floor(commits.get(log)) < limit.aged
+            {
                 lagging.push((id, log, limit.aged));
             }
         });
+
         for (id, log, upto) in lagging {
             if let Some((name, lost)) = self.unpin_for_session(cx, commits, sessions, id, log, upto)
             {
@@ -219,6 +244,7 @@ impl PinLimiter {
         Some((name, lost.iter().map(|range| range.end - range.start).sum()))
     }
 
+    /// Checks the oldest references of the next durable queues against the limits.
     fn unpin_for_queues(
         &mut self,
         cx: &impl Context,
@@ -226,58 +252,73 @@ impl PinLimiter {
         queues: &mut Queues,
         limits: &BTreeMap<LogId, PinLimit>,
     ) {
-        let engine = cx.engine();
-        let from = self.last_queue.take();
-        let durable: Vec<(QueueId, Bytes)> = catalog
-            .queues()
-            .filter(|queue| {
-                QueueId(queue.log).is_durable() && Some(&queue.declaration.name) > from.as_ref()
-            })
-            .map(|queue| (QueueId(queue.log), queue.declaration.name.clone()))
-            .collect();
-        let mut left = REFS_PER_TICK;
-        for (id, name) in durable {
-            if left == 0 {
-                break;
-            }
-            let refs = engine.refs(id.log(), 0, left);
-            left -= refs.len();
-            self.last_queue = (left == 0).then(|| name.clone());
-            let waiting = queues.get(id).map_or(0, Queue::len);
-            let others = waiting.saturating_sub(refs.len()) as u64;
-            let lagging = pinned_ranges(&refs, others, limits);
-            let mut upto: BTreeMap<LogId, u64> = BTreeMap::new();
-            for (log, (lowest, count)) in lagging {
-                let Some(limit) = limits.get(&log) else { continue };
-                if let Some(to) = limit.floor(lowest, count.saturating_mul(limit.record_bytes)) {
-                    upto.insert(log, to);
-                }
-            }
-            let mut reason = STREAM_LIMIT_EXCEEDED;
-            if let Some(queue) = queues.get(id).filter(|_| upto.is_empty()) {
-                upto = self.session_limits.group_floors(queue, &refs, limits);
-                reason = DISK_NEARLY_FULL;
-            }
-            let is_lost =
-                |log: LogId, offset: u64| upto.get(&log).is_some_and(|upto| offset < *upto);
-            let queue_offsets: Vec<u64> = refs
-                .iter()
-                .filter(|reference| is_lost(reference.log, reference.offset))
-                .map(|reference| reference.queue_offset)
-                .collect();
-            if queue_offsets.is_empty() {
+        let resume_after = self.last_queue.take();
+        let mut refs_left = REFS_PER_TICK;
+        for queue in catalog.queues() {
+            let id = QueueId(queue.log);
+            let name = &queue.declaration.name;
+            let was_checked = resume_after.as_ref().is_some_and(|last| name <= last);
+            if was_checked || !id.is_durable() {
                 continue;
             }
-            let lost = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
-            self.count_dropped(
-                cx,
-                format!("queue {}", queue_label(&name).escape_ascii()),
-                lost as u64,
-                reason,
-            );
-            let ops = vec![Op::Settle { queue: id.log(), queue_offsets }];
-            cx.submit_detached(ops, WriteMode::Async);
+
+            let refs = cx.engine().refs(id.log(), 0, refs_left);
+            refs_left -= refs.len();
+            self.unpin_for_queue(cx, queues, id, name, &refs, limits);
+            if refs_left == 0 {
+                self.last_queue = Some(name.clone());
+                break;
+            }
         }
+    }
+
+    /// Drops the messages that a queue pins beyond a limit. `refs` are its oldest references.
+    fn unpin_for_queue(
+        &mut self,
+        cx: &impl Context,
+        queues: &mut Queues,
+        id: QueueId,
+        name: &Bytes,
+        refs: &[Reference],
+        limits: &BTreeMap<LogId, PinLimit>,
+    ) {
+        // In each log, the queue loses the records below the floor.
+        let mut floors: BTreeMap<LogId, u64> = BTreeMap::new();
+        let later_refs = queues.get(id).map_or(0, Queue::len).saturating_sub(refs.len()) as u64;
+        for (log, (lowest, count)) in pinned_ranges(refs, later_refs, limits) {
+            let Some(limit) = limits.get(&log) else {
+                debug_assert!(false, "only logs with a limit have a pinned range");
+                continue;
+            };
+            if let Some(floor) = limit.floor(lowest, count.saturating_mul(limit.record_bytes)) {
+                floors.insert(log, floor);
+            }
+        }
+
+        // Within the limits of its streams, the limit for offline sessions can still apply.
+        let mut reason = STREAM_LIMIT_EXCEEDED;
+        if floors.is_empty()
+            && let Some(queue) = queues.get(id)
+        {
+            floors = self.session_limits.group_floors(queue, refs, limits);
+            reason = DISK_NEARLY_FULL;
+        }
+
+        let is_lost =
+            |log: LogId, offset: u64| floors.get(&log).is_some_and(|floor| offset < *floor);
+        let queue_offsets: Vec<u64> = refs
+            .iter()
+            .filter(|reference| is_lost(reference.log, reference.offset))
+            .map(|reference| reference.queue_offset)
+            .collect();
+        if queue_offsets.is_empty() {
+            return;
+        }
+
+        let lost = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
+        let label = format!("queue {}", queue_label(name).escape_ascii());
+        self.count_dropped(cx, label, lost as u64, reason);
+        cx.submit_detached(vec![Op::Settle { queue: id.log(), queue_offsets }], WriteMode::Async);
     }
 
     /// Counts dropped records and logs a rate-limited warning.
@@ -286,6 +327,7 @@ impl PinLimiter {
             return;
         }
         add(&cx.counters().pinned_records_dropped, usize::try_from(records).unwrap_or(usize::MAX));
+
         let dropped = &mut self.dropped;
         let holder = if dropped.len() < NAMED_MAX || dropped.contains_key(&holder) {
             holder
@@ -295,6 +337,7 @@ impl PinLimiter {
         let lost = dropped.entry(holder.clone()).or_default();
         lost.records += records;
         lost.unlogged += records;
+
         let quiet =
             lost.logged_at.is_some_and(|logged_at| cx.now().instant < logged_at + LOG_INTERVAL);
         if !quiet {
@@ -337,14 +380,17 @@ impl PinLimiter {
         let of_sessions = self.scanner.largest_sessions().into_iter().filter_map(|(id, needed)| {
             Some((needed.bytes, needed.records, "session", sessions.name_of(id)?))
         });
-        let mut all: Vec<_> = of_queues.chain(of_sessions).filter(|one| one.0 > 0).collect();
-        all.sort_unstable_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
+
+        let mut backlogs: Vec<_> =
+            of_queues.chain(of_sessions).filter(|(bytes, ..)| *bytes > 0).collect();
+        backlogs.sort_unstable_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
+
         let backlog = |(bytes, messages, kind, name): (u64, u64, &str, &[u8])| ConsumerBacklog {
             consumer: format!("{kind} {}", name.escape_ascii()),
             messages,
             bytes,
         };
-        all.into_iter().take(limit).map(backlog).collect()
+        backlogs.into_iter().take(limit).map(backlog).collect()
     }
 }
 
@@ -420,6 +466,7 @@ struct PinLimit {
 }
 
 impl PinLimit {
+    /// Samples a log and returns its limits, or `None` if it has no pinned records.
     fn of(
         cx: &impl Context,
         log: LogId,
@@ -430,6 +477,7 @@ impl PinLimit {
         let engine = cx.engine();
         let bounds = engine.bounds(log).filter(|bounds| bounds.pinned_bytes > 0)?;
         let Bounds { first, pinned_bytes, .. } = bounds;
+
         let now_ms = engine.clock_ms();
         let age_ms = retention.max_pinned_age_ms.unwrap_or(scan_age_ms);
         let mut aged = history.record(now_ms, first, age_ms);
@@ -439,17 +487,18 @@ impl PinLimit {
             let old = cx.loader().older_than(log, max_age.saturating_add(age_ms));
             aged = aged.max(old.min(first));
         }
-        let (aged, scan_below) =
-            if retention.max_pinned_age_ms.is_some() { (aged, 0) } else { (0, aged) };
-        let tenth = retention.max_bytes.map_or(u64::MAX, |bytes| bytes / 10);
-        let scan_bytes = retention.max_pinned_bytes.unwrap_or(tenth.min(SCAN_BYTES_MAX));
+
+        // Without an age limit, the aged records are scanned instead of dropped.
+        let has_age_limit = retention.max_pinned_age_ms.is_some();
+        let tenth_of_log = retention.max_bytes.map_or(u64::MAX, |bytes| bytes / 10);
+        let scan_bytes = retention.max_pinned_bytes.unwrap_or(tenth_of_log.min(SCAN_BYTES_MAX));
         let max_bytes = retention.max_pinned_bytes.unwrap_or(u64::MAX);
         let record_bytes = bounds.bytes.checked_div(bounds.records).unwrap_or(RECORD_BYTES);
         Some(Self {
             first,
-            aged,
+            aged: if has_age_limit { aged } else { 0 },
             max_bytes,
-            scan_below,
+            scan_below: if has_age_limit { 0 } else { aged },
             scan_bytes,
             pinned_bytes,
             record_bytes,
@@ -502,8 +551,11 @@ fn pinned_ranges(
         if let Some(limit) = limits.get(log).filter(|limit| *offset < limit.first) {
             let (lowest, count) = lagging.entry(*log).or_insert((*offset, 0));
             *lowest = (*lowest).min(*offset);
-            let is_last = index + 1 == refs.len();
-            *count += 1 + if is_last { others.min(limit.first - 1 - offset) } else { 0 };
+            *count += 1;
+            // The references that follow the last one can have expired too.
+            if index + 1 == refs.len() {
+                *count += others.min(limit.first - 1 - offset);
+            }
         }
     }
     lagging

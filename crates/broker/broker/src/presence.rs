@@ -84,15 +84,13 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(client: KnownClient, is_restored: bool) -> Self {
-        let is_announced = is_restored;
-        let has_row = is_restored;
+    fn new(client: KnownClient) -> Self {
         Self {
             client: client.into(),
             conn: None,
             reason: None,
-            is_announced,
-            has_row,
+            is_announced: false,
+            has_row: false,
             groups: Vec::new(),
         }
     }
@@ -160,10 +158,13 @@ impl State {
         row: Option<Op>,
     ) {
         let mut bytes = client_bytes(&client);
-        if let Some(ClientChange::Subscribed(own) | ClientChange::Unsubscribed(own)) = &change {
-            let texts = [&own.topic, &own.queue, &own.group].into_iter().flatten();
+        if let Some(ClientChange::Subscribed(details) | ClientChange::Unsubscribed(details)) =
+            &change
+        {
+            let texts = [&details.topic, &details.queue, &details.group].into_iter().flatten();
             bytes += texts.map(String::len).sum::<usize>();
         }
+
         let event = change.map(|change| ClientEvent { client, at_ms: cx.now().unix_ms, change });
         self.waiting_bytes += bytes;
         self.waiting.push_back(WaitingEvent { event, row, bytes });
@@ -174,6 +175,7 @@ impl State {
 
     /// Removes a client. `reason` applies unless its connection has reported another one.
     fn end(&mut self, cx: &impl EventContext<PresenceEvent>, id: u64, reason: DisconnectReason) {
+        // A client that has already ended gets no second event.
         let Some(entry) = self.entries.remove(&id) else { return };
         if let Some(conn) = entry.conn {
             self.by_conn.remove(&conn);
@@ -182,8 +184,11 @@ impl State {
             self.by_session.remove(&entry.client.name);
         }
         self.entry_bytes -= client_bytes(&entry.client);
+
         if entry.has_row {
-            let reason = entry.conn.map_or(DisconnectReason::ServerFailure, |_| reason);
+            // A client without a connection was lost together with the earlier broker.
+            let reason =
+                if entry.conn.is_some() { reason } else { DisconnectReason::ServerFailure };
             let change = ClientChange::Disconnected(entry.reason.unwrap_or(reason));
             let row = row::remove_op(&entry.client);
             self.push(cx, entry.client, Some(change), Some(row));
@@ -211,7 +216,7 @@ impl Presence {
         let rows = TableScanner::new(engine, table::PRESENCE).flatten();
         for client in rows.filter_map(|(_, row)| catalog::row::decode::<KnownClient>(row).ok()) {
             state.restored.push(client.connection);
-            state.insert(Entry::new(client, true));
+            state.insert(Entry { is_announced: true, has_row: true, ..Entry::new(client) });
         }
         let clients = AtomicUsize::new(state.entries.len());
         Self { state: state.into(), of_rules: 0.into(), wanted: 0.into(), clients }
@@ -268,8 +273,11 @@ impl Presence {
             |kind: &ClientEventKind| node.clients.events.iter().any(|it| it == kind.name());
         let configured: u8 = ClientEventKind::ALL.into_iter().filter(is_set).map(bit).sum();
         let wanted = configured | self.of_rules.load(Ordering::Relaxed);
-        wanted != self.wanted.load(Ordering::Relaxed)
-            && wanted & !self.wanted.swap(wanted, Ordering::Relaxed) != 0
+        if wanted == self.wanted.load(Ordering::Relaxed) {
+            return false;
+        }
+        let before = self.wanted.swap(wanted, Ordering::Relaxed);
+        wanted & !before != 0
     }
 
     /// Registers the client of a connection. A repeated report causes only the events that are missing.
@@ -280,30 +288,42 @@ impl Presence {
         client: KnownClient,
         options: Option<SessionOptions>,
     ) {
-        let (state, id) = (&mut *self.lock(), client.connection);
+        let state = &mut *self.lock();
+        let id = client.connection;
         if !state.entries.contains_key(&id) {
             // The previous connection of the session can be on a worker that has yet to close it.
-            if let Some(&old) = state.by_session.get(&client.name).filter(|_| client.is_unique) {
+            if client.is_unique
+                && let Some(&old) = state.by_session.get(&client.name)
+            {
                 state.end(cx, old, DisconnectReason::TakenOver);
             }
             if self.wanted.load(Ordering::Relaxed) & EVENTS != 0 {
                 match state.admit(cx, WAITING_BYTES_MAX) {
-                    true => state.insert(Entry::new(client, false)),
+                    true => state.insert(Entry::new(client)),
                     false => state.has_missed_clients = true,
                 }
             }
             self.clients.store(state.entries.len(), Ordering::Relaxed);
         }
+
+        // The client has no entry if no events are wanted, or if too many are waiting.
         let Some(entry) = state.entries.get_mut(&id) else { return };
         if let Some(earlier) = entry.conn.replace(conn) {
             state.by_conn.remove(&earlier);
         }
         state.by_conn.insert(conn, id);
-        let is_first = |kind, done: &mut bool| self.wants(kind) && !std::mem::replace(done, true);
-        let change = is_first(ClientEventKind::Connected, &mut entry.is_announced)
-            .then_some(ClientChange::Connected(options));
-        let row = is_first(ClientEventKind::Disconnected, &mut entry.has_row)
-            .then(|| row::put_op(&entry.client));
+
+        let mut change = None;
+        if self.wants(ClientEventKind::Connected) && !entry.is_announced {
+            entry.is_announced = true;
+            change = Some(ClientChange::Connected(options));
+        }
+        // The row lets the next broker report the end of the connection after a crash.
+        let mut row = None;
+        if self.wants(ClientEventKind::Disconnected) && !entry.has_row {
+            entry.has_row = true;
+            row = Some(row::put_op(&entry.client));
+        }
         if change.is_some() || row.is_some() {
             let client = entry.client.clone();
             state.push(cx, client, change, row);
@@ -358,6 +378,7 @@ impl Presence {
             Some(entry) => entry.groups.push(Bytes::copy_from_slice(group)),
             None => return,
         }
+
         let group = Some(String::from_utf8_lossy(group).into_owned());
         let details = SubscriptionDetails { group, ..SubscriptionDetails::default() };
         self.report_subscription(cx, conn, ClientChange::Subscribed(details));
@@ -379,7 +400,9 @@ impl Presence {
     /// all connections must report their clients again.
     pub(crate) fn sweep(&self, cx: &impl EventContext<PresenceEvent>, is_restoring: bool) -> bool {
         let mut state = self.lock();
-        if state.restored_until.is_none_or(|until| until <= cx.now().instant && !is_restoring) {
+        let is_grace_over =
+            state.restored_until.is_none_or(|until| until <= cx.now().instant && !is_restoring);
+        if is_grace_over {
             let rest = state.restored.len().saturating_sub(LOST_PER_SWEEP);
             for id in state.restored.split_off(rest) {
                 if state.entries.get(&id).is_some_and(|entry| entry.conn.is_none()) {
@@ -389,6 +412,7 @@ impl Presence {
             state.restored.shrink_to_fit();
             self.clients.store(state.entries.len(), Ordering::Relaxed);
         }
+
         if !state.waiting.is_empty() {
             cx.post(0, PresenceEvent::Write);
             return false;
@@ -401,17 +425,23 @@ impl Presence {
     /// is one of the last writes before the broker ends.
     pub(crate) fn begin_write(&self, is_last: bool) -> Vec<WaitingEvent> {
         let state = &mut *self.lock();
+        if state.is_writing && !is_last {
+            return Vec::new();
+        }
+
         let mut events = Vec::new();
         let mut bytes = 0;
-        if state.is_writing && !is_last {
-            return events;
-        }
-        while let Some(event) = state.waiting.pop_front_if(|_| bytes < EVENT_WRITE_BYTES) {
+        while bytes < EVENT_WRITE_BYTES
+            && let Some(event) = state.waiting.pop_front()
+        {
             bytes += event.bytes;
             events.push(event);
         }
+
+        debug_assert!(bytes <= state.waiting_bytes, "every waiting event is counted");
         state.waiting_bytes -= bytes;
-        (state.is_writing, state.is_scheduled) = (!events.is_empty(), !events.is_empty());
+        state.is_writing = !events.is_empty();
+        state.is_scheduled = state.is_writing;
         events
     }
 

@@ -138,6 +138,7 @@ impl Queue {
         if is_shared {
             declaration.options = Some(Box::new(config.options(&declaration.name)));
         }
+
         Self {
             strategy: if is_shared { config.strategy } else { BalanceStrategy::RoundRobin },
             timed: declaration.options().message_ttl_ms.is_some(),
@@ -316,10 +317,15 @@ impl Queues {
         self.saved_bytes = self.iter().map(|queue| queue.backlog.saved_bytes()).sum();
         self.assigned_memory = self.assigned_bytes();
         self.cache.update_limit(&self.budget);
-        if !self.cache.admits(true) {
-            let users = self.iter().filter(|queue| queue.backlog.cached.bytes() > 0).count();
-            let share = self.cache.limit() / users.max(1);
-            self.map.values_mut().for_each(|queue| queue.backlog.evict_if_idle_or_above(share));
+
+        let has_consumers = true;
+        if !self.cache.admits(has_consumers) {
+            let caching_queues =
+                self.iter().filter(|queue| queue.backlog.cached.bytes() > 0).count();
+            let fair_share = self.cache.limit() / caching_queues.max(1);
+            for queue in self.map.values_mut() {
+                queue.backlog.evict_if_idle_or_above(fair_share);
+            }
         }
         self.account();
     }
@@ -395,6 +401,7 @@ impl Queues {
         self.by_name.remove(&queue.declaration.name);
         self.settled.remove(&id);
         self.released.remove(&id);
+
         for entry in queue.backlog.take_all() {
             self.release(id, &entry);
         }
@@ -413,6 +420,7 @@ impl Queues {
         let mut ops = Vec::new();
         // The references of a deleted queue were deleted with it.
         for (queue, states) in self.released.drain().filter(|(id, _)| self.map.contains_key(id)) {
+            // A reference that is settled in the same write needs no update.
             let settled = self.settled.get_mut(&queue).map(Vec::as_mut_slice).unwrap_or_default();
             settled.sort_unstable();
             let mut states = latest_states(states);
@@ -421,6 +429,7 @@ impl Queues {
                 ops.push(Op::UpdateRefs { queue: queue.log(), states: states.to_vec() });
             }
         }
+
         for (queue, offsets) in self.settled.drain().filter(|(id, _)| self.map.contains_key(id)) {
             push_settles(queue, offsets, &mut ops);
         }
@@ -454,10 +463,13 @@ impl Queues {
         is_lost: &dyn Fn(LogId, u64) -> bool,
     ) -> usize {
         let Some(queue) = self.map.get_mut(&id) else { return 0 };
-        let is_dropped =
-            |entry: &QueueEntry| entry.stored_at().is_some_and(|(log, at)| is_lost(log, at));
+        let is_dropped = |entry: &QueueEntry| {
+            entry.stored_at().is_some_and(|(log, offset)| is_lost(log, offset))
+        };
         let removed = queue.backlog.take_if(&is_dropped);
-        removed.iter().for_each(|entry| self.acknowledge(id, entry));
+        for entry in &removed {
+            self.acknowledge(id, entry);
+        }
         removed.len()
     }
 
@@ -470,6 +482,7 @@ impl Queues {
         let mut taken = Vec::new();
         let sources: HashSet<QueueId> = sent.keys().map(|tag| QueueId(tag.source)).collect();
         for id in sources {
+            // The queue can have been deleted since the session stored the tag.
             let Some(queue) = self.map.get_mut(&id) else { continue };
             // Take them in one pass, because the queue may be long.
             for entry in queue.backlog.take_if(&|entry| sent.contains_key(&entry.tag(id))) {
@@ -487,11 +500,15 @@ impl Queues {
         if entry.queue_offset().is_none() {
             let has_memory = |queue| self.has_memory(queue, entry.cost() as u64, 0);
             let fits = entry.is_admitted || self.get(id).is_some_and(has_memory);
-            let Some(queue) = self.map.get_mut(&id).filter(|_| fits) else { return false };
+            if !fits {
+                return false;
+            }
+            let Some(queue) = self.map.get_mut(&id) else { return false };
             queue.transient_bytes += entry.cost();
             self.transient_bytes += entry.cost();
             self.transient_entries += 1;
         }
+
         self.entries += 1;
         self.account();
         true
@@ -499,6 +516,7 @@ impl Queues {
 
     /// Accounts for a message that has left its queue, without scheduling a settlement.
     pub(crate) fn release(&mut self, queue: QueueId, entry: &QueueEntry) {
+        debug_assert!(self.entries > 0, "every message was counted when it entered its queue");
         self.entries = self.entries.saturating_sub(1);
         match entry.queue_offset() {
             None => {
@@ -509,7 +527,8 @@ impl Queues {
                 }
             }
             Some(queue_offset) => {
-                // Most deliveries are settled in order, and a flush leaves out the others.
+                // An unwritten state of this message is obsolete. Only the oldest one is examined:
+                // most deliveries are settled in order, and `take_changes` leaves out the others.
                 if let Some(states) = self.released.get_mut(&queue)
                     && states.front().is_some_and(|state| state.queue_offset == queue_offset)
                 {
@@ -517,6 +536,7 @@ impl Queues {
                 }
             }
         }
+
         self.account();
     }
 
@@ -531,6 +551,7 @@ impl Queues {
 
     /// Schedules a message's delivery count and expiry time for the next flush.
     fn record_state(&mut self, queue: QueueId, entry: &QueueEntry) {
+        // A transient message has no stored state.
         let Some(queue_offset) = entry.queue_offset() else {
             return;
         };
@@ -548,6 +569,7 @@ impl Queues {
 /// Returns the last state of each reference, ordered by queue offset.
 fn latest_states(changes: VecDeque<RefState>) -> Vec<RefState> {
     let mut states = Vec::from(changes);
+    // The sort is stable, so the latest state of a reference stays first and is the one kept.
     states.reverse();
     states.sort_by_key(|state| state.queue_offset);
     states.dedup_by_key(|state| state.queue_offset);

@@ -41,6 +41,7 @@ pub fn redact_row(
     let (table, key) = storage::row_in_tenant(table, key);
     let is_listed =
         |known: &&[u8]| key == *known || (known.ends_with(b"/") && key.starts_with(known));
+
     let description = match secrets_of(table) {
         Some(Secrets::None) => return Some(value),
         Some(Secrets::Credentials) => return redact_policy_row(key, value, omitted),

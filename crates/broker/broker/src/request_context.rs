@@ -206,8 +206,10 @@ impl RequestContext<'_> {
         // A worker forwards its output at the end of an iteration, so it has done so by the second
         // visit.
         if hops >= 2 * workers {
-            return self.sink.reply(conn, request_id, Reply::Done);
+            self.sink.reply(conn, request_id, Reply::Done);
+            return;
         }
+
         let next = (self.worker + 1) % workers;
         self.shared
             .events
@@ -244,6 +246,8 @@ impl RequestContext<'_> {
         });
     }
 
+    /// Writes `ops` durably. This worker then gets the event of `on_stored`, or after a failure an
+    /// event that rolls back the created resources.
     fn write_then(
         &self,
         kind: Option<CrossScopeWrite>,
@@ -394,8 +398,13 @@ impl Context for RequestContext<'_> {
     }
 
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool {
-        let checked = self.shared.authorizer.check_queued(conn, message, &mut self.turn_steps);
-        checked.map_err(|denied_action| self.deny(conn, denied_action)).is_ok()
+        match self.shared.authorizer.check_queued(conn, message, &mut self.turn_steps) {
+            Ok(()) => true,
+            Err(denied_action) => {
+                self.deny(conn, denied_action);
+                false
+            }
+        }
     }
 
     fn turn_steps(&self) -> TurnSteps {

@@ -40,11 +40,13 @@ pub(crate) struct ResourcePolicies(Arc<[Arc<ResourcePolicy>]>);
 
 impl ResourcePolicies {
     pub(crate) fn restore(engine: &dyn Engine) -> Result<Self, OpenError> {
-        let mut all = Vec::new();
+        let mut policies = Vec::new();
         each_row(engine, table::POLICIES, |key, row| {
-            decode(&key, row).map(|policy| all.push(Arc::new(policy))).is_some()
+            let Some(policy) = decode(&key, row) else { return false };
+            policies.push(Arc::new(policy));
+            true
         })?;
-        Ok(Self::sorted(all))
+        Ok(Self::sorted(policies))
     }
 
     fn sorted(mut all: Vec<Arc<ResourcePolicy>>) -> Self {
@@ -79,7 +81,9 @@ impl ResourcePolicies {
             Some(policy) => Op::Put { table, key, value: encode(policy) },
             None => Op::Remove { table, key },
         };
-        let others = self.0.iter().filter(|it| it.name != name || it.is_operator != is_operator);
+
+        let others =
+            self.0.iter().filter(|other| other.name != name || other.is_operator != is_operator);
         (Self::sorted(others.cloned().chain(policy.map(Arc::new)).collect()), op)
     }
 
@@ -97,6 +101,7 @@ impl ResourcePolicies {
                 return None;
             }
         };
+
         let matching = self.0.iter().filter(|policy| matches(policy, name));
         let matching: Vec<&ResourcePolicy> = matching.map(|policy| &**policy).collect();
         if matching.is_empty() {
@@ -125,18 +130,31 @@ impl ResourcePolicies {
         creators: &Creators,
         declared: &QueueDeclaration,
     ) -> Option<Arc<DeadLetterCreators>> {
-        let author = || {
-            let applied = self.apply(protocols, &Declare::Queue(declared.clone()))?;
-            let Declare::Queue(effective) = &applied.effective else { return None };
-            let is_changed = effective.options().dead_letter != declared.options().dead_letter;
-            creators.get(&RouteKey::policy(&applied.policy.filter(|_| is_changed)?))
-        };
-        let of_route = creators.get(&RouteKey::dead_letters(&declared.name));
-        let mut authors: Vec<_> = author().into_iter().chain(of_route).cloned().collect();
-        authors.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        let policy = self.dead_letter_policy_key(protocols, declared);
+        let policy_author = policy.and_then(|key| creators.get(&key));
+        let route_author = creators.get(&RouteKey::dead_letters(&declared.name));
+        let mut authors: Vec<_> = policy_author.into_iter().chain(route_author).cloned().collect();
+        authors.dedup_by(|a, b| Arc::ptr_eq(a, b));
+
         let declarer = creators.get(&RouteKey::queue(&declared.name)).cloned();
-        (!authors.is_empty() || declarer.is_some())
-            .then(|| Arc::new(DeadLetterCreators { authors, declarer }))
+        if authors.is_empty() && declarer.is_none() {
+            return None;
+        }
+        Some(Arc::new(DeadLetterCreators { authors, declarer }))
+    }
+
+    /// Returns the key of the policy that sets or changes the dead-letter route of a queue.
+    fn dead_letter_policy_key(
+        &self,
+        protocols: &[Box<dyn Protocol>],
+        declared: &QueueDeclaration,
+    ) -> Option<RouteKey> {
+        let applied = self.apply(protocols, &Declare::Queue(declared.clone()))?;
+        let Declare::Queue(effective) = &applied.effective else { return None };
+        if effective.options().dead_letter == declared.options().dead_letter {
+            return None;
+        }
+        Some(RouteKey::policy(&applied.policy?))
     }
 
     /// Returns the declaration of an exchange with the options that the policies give it.
@@ -171,6 +189,7 @@ fn decode(key: &[u8], row: Bytes) -> Option<ResourcePolicy> {
     let text = |row: &mut Reader| String::from_utf8(row.bytes().ok()?.to_vec()).ok();
     let (kind, name) = std::str::from_utf8(key).ok()?.split_at_checked(1)?;
     let row = &mut Reader::new(row).ok()?;
+
     let mut policy = ResourcePolicy {
         name: name.to_owned(),
         is_operator: kind == "o",
@@ -179,6 +198,7 @@ fn decode(key: &[u8], row: Bytes) -> Option<ResourcePolicy> {
         priority: row.number().ok()?.cast_signed(),
         definition: broker_api::PolicyDefinition::new(),
     };
+
     while !row.is_done() {
         let key = text(row)?;
         let value = match row.flags().ok()? {

@@ -205,11 +205,15 @@ impl Scheduler {
         timers: &mut Timers<impl From<SchedulerTimer>>,
         can_store: bool,
     ) {
-        self.timer.take().into_iter().for_each(|timer| timers.cancel(timer));
+        if let Some(timer) = self.timer.take() {
+            timers.cancel(timer);
+        }
         self.wake_ms = None;
         if !can_store {
-            return self.wake_at(cx, timers, cx.engine().clock_ms() + RETRY_MIN_MS);
+            self.wake_at(cx, timers, cx.engine().clock_ms() + RETRY_MIN_MS);
+            return;
         }
+
         self.is_in_round = true;
         let mut index = self.index.take().unwrap_or_default();
         let bytes = cx.budget().share(BUFFER_PERCENT, BUFFER_BYTES_MAX).max(BUFFER_BYTES_MIN);
@@ -233,6 +237,8 @@ impl Scheduler {
             SchedulerEvent::Loaded(index, Ok(Round { due, ops })) => {
                 self.memory = index.memory();
                 self.index = Some(index);
+
+                // The round's own write counts as one more part, even if it is empty.
                 self.unfinished = due.len() + 1;
                 if ops.is_empty() {
                     self.finish_one(cx)
@@ -242,6 +248,7 @@ impl Scheduler {
                 return due;
             }
             SchedulerEvent::Loaded(_, Err(error)) => {
+                // The failed read has invalidated the index, so any message can be due by now.
                 self.first_due_ms.get_or_insert_with(|| cx.engine().clock_ms());
                 if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
                     tracing::warn!(suppressed, %error, "failed to read delayed messages; retrying");
@@ -250,7 +257,10 @@ impl Scheduler {
             }
             SchedulerEvent::Written { is_stored } => {
                 // After a failure, the log has messages that the index no longer lists.
-                self.index.take_if(|_| !is_stored);
+                if !is_stored {
+                    self.index = None;
+                }
+                // The next round indexes the records that this write has appended.
                 self.wake_at(cx, timers, cx.engine().clock_ms());
                 self.finish_one(cx);
             }
@@ -262,12 +272,14 @@ impl Scheduler {
 
     /// Records that a message or a write of the round has completed.
     pub(crate) fn finish_one(&mut self, cx: &impl EventContext<SchedulerEvent>) {
+        debug_assert!(self.unfinished > 0, "each part of a round completes once");
         self.unfinished -= 1;
         if self.unfinished == 0 {
             cx.post(WORKER, SchedulerEvent::RoundEnded);
         }
     }
 
+    /// Ends a round, and starts or schedules the next one if any is needed.
     fn end_round(
         &mut self,
         cx: &impl EventContext<SchedulerEvent>,
@@ -276,16 +288,20 @@ impl Scheduler {
     ) {
         self.is_in_round = false;
         let clock_ms = cx.engine().clock_ms();
-        let wanted = self.wake_ms.take();
-        let next = match &self.index {
+        let requested_ms = self.wake_ms.take();
+
+        let next_round_ms = match &self.index {
             Some(index) => {
                 self.first_due_ms = index.first_due_ms();
+                // The messages in lost objects can come back at any time.
                 let retry_ms = index.has_lost_messages().then_some(clock_ms + RETRY_MIN_MS);
-                [index.first_due_ms(), wanted, retry_ms].into_iter().flatten().min()
+                [index.first_due_ms(), requested_ms, retry_ms].into_iter().flatten().min()
             }
+            // A read or a write has failed, and the next round rebuilds the index.
             None => Some(clock_ms + RETRY_MIN_MS),
         };
-        match next {
+
+        match next_round_ms {
             Some(at_ms) if at_ms <= clock_ms => self.start_round(cx, timers, can_store),
             Some(at_ms) => self.wake_at(cx, timers, at_ms),
             None => {}
@@ -303,8 +319,12 @@ impl Scheduler {
             return;
         }
         self.wake_ms = Some(at_ms);
+
+        // During a round, `end_round` sets the timer.
         if !self.is_in_round {
-            self.timer.take().into_iter().for_each(|timer| timers.cancel(timer));
+            if let Some(timer) = self.timer.take() {
+                timers.cancel(timer);
+            }
             let wait_ms = at_ms.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
             let at = cx.now().instant + Duration::from_millis(wait_ms.unsigned_abs());
             self.timer = Some(timers.schedule(cx, at, SchedulerTimer));

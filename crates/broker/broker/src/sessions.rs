@@ -102,6 +102,12 @@ impl Session {
         self.attached
     }
 
+    /// Returns the connection that can get deliveries, which needs its attach reply first.
+    #[inline]
+    fn attached_owner(&self) -> Option<ConnId> {
+        if self.attached { self.owner } else { None }
+    }
+
     fn new(name: Box<[u8]>, expiry: Expiry) -> Self {
         Self {
             name,
@@ -154,13 +160,10 @@ impl Session {
 
     /// Returns the timers of an offline session: its expiry and its will.
     pub(crate) fn deadlines(&self, id: SessionId) -> impl Iterator<Item = Deadline> {
-        let deadline_of = move |kind| move |at_ms| Deadline { at_ms, kind, object: id.0 };
-        let end = self.expires_ms().map(deadline_of(DeadlineKind::SessionEnd));
-        let will = self
-            .will
-            .as_deref()
-            .and_then(SessionWill::timer_ms)
-            .map(deadline_of(DeadlineKind::Will));
+        let deadline = |kind, at_ms| Deadline { at_ms, kind, object: id.0 };
+        let end = self.expires_ms().map(|at_ms| deadline(DeadlineKind::SessionEnd, at_ms));
+        let will_ms = self.will.as_deref().and_then(SessionWill::timer_ms);
+        let will = will_ms.map(|at_ms| deadline(DeadlineKind::Will, at_ms));
         end.into_iter().chain(will)
     }
 
@@ -193,8 +196,8 @@ impl Session {
     /// unacknowledged.
     pub(crate) fn drop_pinned(&mut self, log: LogId, to: u64, processed: u64) -> Vec<Range<u64>> {
         let Some(cursor) = self.cursors.get_mut(&log) else { return Vec::new() };
-        let (lost, with_owner) = cursor.drop_below(to, processed);
-        self.outstanding = self.outstanding.saturating_sub(with_owner);
+        let (lost, in_flight) = cursor.drop_below(to, processed);
+        self.outstanding = self.outstanding.saturating_sub(in_flight);
         lost
     }
 
@@ -203,7 +206,8 @@ impl Session {
         const OFFSET: usize = 16;
         let cursor_bytes = |cursor: &SessionCursor| {
             let offsets = cursor.inflight.len() + cursor.done.len() + cursor.returned.len();
-            let ranges = cursor.persisted.as_ref().map_or(0, |stored| stored.acked.len() * 16);
+            let ranges =
+                cursor.persisted.as_ref().map_or(0, |stored| size_of_val(&stored.acked[..]));
             let buffered = cursor.pending_bytes + cursor.waiting_bytes();
             offsets * OFFSET + ranges + buffered
         };
@@ -299,8 +303,8 @@ impl Sessions {
         let has_cursor = |slot: &SessionSlot| slot.has_cursor(log);
         self.map.update(has_cursor, |_, session| {
             if let Some(cursor) = session.cursors.remove(&log) {
-                let with_owner = u32::try_from(cursor.inflight.len()).unwrap_or(u32::MAX);
-                session.outstanding = session.outstanding.saturating_sub(with_owner);
+                let in_flight = u32::try_from(cursor.inflight.len()).unwrap_or(u32::MAX);
+                session.outstanding = session.outstanding.saturating_sub(in_flight);
             }
         });
         self.offline.forget_log(log);
@@ -338,9 +342,12 @@ impl Sessions {
         if self.unflushed.is_empty() {
             self.unflushed = std::mem::take(&mut self.dirty).into_iter().collect();
         }
-        for id in self.unflushed.split_off(self.unflushed.len().saturating_sub(FLUSH_SESSIONS)) {
+
+        let remaining = self.unflushed.len().saturating_sub(FLUSH_SESSIONS);
+        for id in self.unflushed.split_off(remaining) {
+            // The session can have ended since its cursors changed.
             let Some(session) = self.map.get_mut(&id) else { continue };
-            let before = ops.len();
+            let ops_before = ops.len();
             for (log, cursor) in session.cursors.iter_mut() {
                 let state = cursor.state(commits.get(*log));
                 if cursor.persisted.as_ref() != Some(&state) {
@@ -353,8 +360,9 @@ impl Sessions {
                     });
                 }
             }
-            // Otherwise the session is packed after the write.
-            if ops.len() == before {
+
+            // A session with changed cursors is packed after their write, in `on_flushed`.
+            if ops.len() == ops_before {
                 self.map.pack(id);
             }
         }
@@ -367,10 +375,13 @@ impl Sessions {
         commits: &CommitOffsets,
         ops: &mut Vec<Op>,
     ) {
+        // A session that has ended has no cursors to store.
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
             let state = cursor.state(commits.get(*log));
-            if cursor.flush != 0 || cursor.persisted.as_ref() != Some(&state) {
+            // A flush that is in flight can still fail.
+            let is_being_flushed = cursor.flush != 0;
+            if is_being_flushed || cursor.persisted.as_ref() != Some(&state) {
                 ops.push(Op::Cursor {
                     name: session_cursor_name(id),
                     log: *log,
@@ -383,6 +394,7 @@ impl Sessions {
     /// Records the result of a flush for the cursors of these sessions.
     pub(crate) fn on_flushed(&mut self, flush: u64, ids: &[SessionId], written: bool) {
         for id in ids {
+            // The session can have ended during the write.
             let Some(session) = self.map.get_mut(id) else { continue };
             let cursors = session.cursors.iter_mut().map(|(_, cursor)| cursor);
             for cursor in cursors.filter(|cursor| cursor.flush == flush) {
@@ -401,18 +413,19 @@ impl Sessions {
     fn restore(&mut self, id: SessionId, stored: StoredSession) -> Option<SessionId> {
         self.reserve_id(id);
         let name: Box<[u8]> = Box::from(&stored.name[..]);
-        let before = self.id_of(&name);
-        if let Some(before) = before {
-            let removed = self.remove(before);
+        let older = self.id_of(&name);
+        if let Some(older) = older {
+            let removed = self.remove(older);
             self.uncount_user(removed.and_then(|removed| removed.user));
         }
+
         let StoredSession { expiry, expires_ms, user, .. } = stored;
         let expires_ms = expires_ms.and_then(NonZero::new);
         let session = Session { expires_ms, ..Session::new(name, expiry) };
         self.insert(id, session);
         self.set_user(id, user);
         self.map.pack(id);
-        before
+        older
     }
 
     /// Returns the id of the named session.
@@ -432,7 +445,9 @@ impl Sessions {
     fn remove(&mut self, id: SessionId) -> Option<Box<Session>> {
         let session = self.map.remove(id)?;
         let subscriptions = session.subscriptions.values().map(StoredSubscription::memory);
-        self.memory.exact -= session_memory(session.name.len()) + subscriptions.sum::<usize>();
+        let freed = session_memory(session.name.len()) + subscriptions.sum::<usize>();
+        debug_assert!(freed <= self.memory.exact, "the session and its subscriptions were counted");
+        self.memory.exact -= freed;
         self.memory.adjust(session.attachment_memory(), 0);
         self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         let hash = self.hasher.hash_one(&*session.name);
@@ -442,7 +457,10 @@ impl Sessions {
 
     /// Assigns a session to a user and updates the per-user counts.
     pub(crate) fn set_user(&mut self, id: SessionId, user: Option<Arc<str>>) {
-        let Some(session) = self.map.get_mut(&id) else { return };
+        let Some(session) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the caller has just created or found the session");
+            return;
+        };
         if session.user == user {
             return;
         }
@@ -455,6 +473,7 @@ impl Sessions {
 
     /// Decrements a user's session count.
     fn uncount_user(&mut self, user: Option<Arc<str>>) {
+        // The sessions of anonymous clients are not counted.
         let Some(user) = user else { return };
         if let Some(count) = self.users.get_mut(&user) {
             *count -= 1;
@@ -507,12 +526,15 @@ impl Sessions {
     ) {
         let session = self.map.get_mut(&id).expect("an attached session exists");
         let before = session.attachment_memory();
-        for &(log, end) in subscription.since.iter().filter(|_| is_new) {
-            let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(end));
-            let state = Some(cursor.state(commits.get(log)));
-            ops.push(Op::Cursor { name: session_cursor_name(id), log, state });
+        if is_new {
+            for &(log, end) in &subscription.since {
+                let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(end));
+                let state = Some(cursor.state(commits.get(log)));
+                ops.push(Op::Cursor { name: session_cursor_name(id), log, state });
+            }
         }
         self.memory.adjust(before, session.attachment_memory());
+
         self.memory.exact += subscription.memory();
         let replaced = session.subscriptions.insert(number, subscription);
         self.memory.exact -= replaced.as_ref().map_or(0, StoredSubscription::memory);

@@ -134,7 +134,8 @@ impl SharedState {
         self.worker_of(self.default_stream.logs[0])
     }
 
-    /// Submits a write that has one scope. The closure converts its result to an event, which is posted to `worker`.
+    /// Submits a write that has one scope. The closure converts its result to an event, which is
+    /// posted to `worker`.
     pub(crate) fn submit(
         &self,
         ops: Vec<Op>,
@@ -156,16 +157,24 @@ impl SharedState {
     ) {
         self.scopes.check(&ops, kind);
         self.partitions.mark_unwanted(&mut ops);
+
+        let is_catalog_write = kind == Some(CrossScopeWrite::Catalog);
         if HAS_SHARDS
-            && kind == Some(CrossScopeWrite::Catalog)
+            && is_catalog_write
             && let Some(change) = self.shards.change_of(&ops)
         {
-            return self.submit_copied(change, WriteBatch { ops, mode }, worker, Box::new(then));
+            self.submit_copied(change, WriteBatch { ops, mode }, worker, Box::new(then));
+            return;
         }
-        let seals = self.shards.seals.read().filter(|_| kind != Some(CrossScopeWrite::Catalog));
+
+        // A partition that moves to another shard is sealed against writes that its copy would
+        // miss. The guard keeps the seals unchanged until the write is submitted.
+        let seals = if is_catalog_write { None } else { self.shards.seals.read() };
         if seals.as_ref().is_some_and(|seals| seals.refuses(&ops, self.shards.is_home())) {
-            return self.post(worker, then(Err(SubmitError::NotLeader)));
+            self.post(worker, then(Err(SubmitError::NotLeader)));
+            return;
         }
+
         let events = self.events.clone();
         let resources = self.resources.clone();
         self.engine.submit(
@@ -187,26 +196,29 @@ impl SharedState {
         let resources = self.resources.clone();
         let shard_channels = self.shards.shard_channels.clone();
         let scope = Scope::Catalog(self.shards.tenant());
+
         let on_commit = move |result: Result<Committed, SubmitError>| {
             if let Err(error) = &result {
                 if resources.on_write_error(error) {
                     events.post(0, BrokerEvent(LimitEvent::CheckStorageHealth.into()));
                 }
-                return events.post(worker, BrokerEvent(then(result)));
+                events.post(worker, BrokerEvent(then(result)));
+                return;
             }
-            let event = BrokerEvent(then(result));
-            if matches!(
-                event.0,
+
+            let event = then(result);
+            // A measurement sends its client's reply when it ends.
+            let leads_to_reply = matches!(
+                event,
                 EventKind::Reply { .. } | EventKind::Stream(StreamEvent::Measure(_))
-            ) {
-                return shard_channels.commit(
-                    scope,
-                    change,
-                    Box::new(move |_| events.post(worker, event)),
-                );
+            );
+            if leads_to_reply {
+                let on_applied = move |_| events.post(worker, BrokerEvent(event));
+                shard_channels.commit(scope, change, Box::new(on_applied));
+            } else {
+                shard_channels.commit(scope, change, Box::new(drop));
+                events.post(worker, BrokerEvent(event));
             }
-            shard_channels.commit(scope, change, Box::new(drop));
-            events.post(worker, event);
         };
         self.engine.submit(write, Box::new(on_commit));
     }
@@ -256,13 +268,18 @@ impl SharedState {
         names: Option<[&Bytes; 2]>,
         sink: &mut dyn ConnectionSink,
     ) {
-        /// The sender in a record has no longer names.
+        /// The maximum length of a sender's name in a record.
         const NAME_BYTES_MAX: usize = 1_024;
+
         if HAS_SHARDS && !self.is_in_process(conn) && self.shards.shard_channels.is_cluster() {
             let mut login = self.login(conn);
-            if let Some(names) = names.filter(|_| login.identity.is_none()) {
-                [login.client, login.unverified_user] = names
-                    .map(|name| Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)]));
+            if let Some([client, user]) = names
+                && login.identity.is_none()
+            {
+                let truncated =
+                    |name: &Bytes| Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)]);
+                login.client = truncated(client);
+                login.unverified_user = truncated(user);
             }
             sink.notice(conn, ShardNotice::Login(login).into());
         }
@@ -303,6 +320,7 @@ impl SharedState {
     /// Disconnects a client whose login is outdated or revoked. A new login is checked after it is
     /// registered, so that it cannot miss a change of the settings.
     pub(crate) fn recheck_login(&self, conn: ConnId) {
+        // A connection without a principal has no login that could be outdated.
         let Some(principal) = self.authorizer.principal(conn) else { return };
         match self.login_status(&principal.identity) {
             LoginStatus::Valid => {}
@@ -326,14 +344,16 @@ impl SharedState {
         ignored: u64,
     ) -> Result<(), broker_api::RequestError> {
         let capacity = self.peers.capacity.load(Ordering::Relaxed);
+        // The default tenant has a share too.
         let tenants = self.peers.named_tenants.load(Ordering::Relaxed) + 1;
         if capacity == 0 || tenants == 1 || self.authorizer.tenant_quota().connections.is_some() {
             return Ok(());
         }
-        let (own, all) = self.peers.count_on_node_of(conn, self.shards.tenant());
-        let used = all.saturating_sub(ignored);
+
+        let (of_tenant, of_node) = self.peers.count_on_node_of(conn, self.shards.tenant());
+        let used = of_node.saturating_sub(ignored);
         let connections = SharedCapacity { used, free: capacity.saturating_sub(used), tenants };
-        match connections.is_exhausted_for(own.saturating_sub(ignored)) {
+        match connections.is_exhausted_for(of_tenant.saturating_sub(ignored)) {
             true => Err(broker_api::RequestError::Limit(Limit::ConnectionsPerTenant)),
             false => Ok(()),
         }

@@ -42,6 +42,7 @@ pub fn rewrite_access_keys(engine: &dyn Engine, change: ChangeSecret<'_>) -> Res
         // Decoding all users would slow down the start.
         memchr::memmem::find(value, b"\"secret\"")?;
         let mut user = User::decode(value).ok()?;
+
         let mut is_changed = false;
         for credential in &mut user.credentials {
             if let Credential::AccessKey { key, secret } = credential

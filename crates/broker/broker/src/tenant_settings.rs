@@ -13,7 +13,11 @@ const KEY: Bytes = Bytes::from_static(b"tenant");
 pub(crate) fn restore(engine: &dyn Engine) -> Result<TenantSettings, OpenError> {
     let mut settings = TenantSettings::default();
     each_row(engine, table::SETTINGS, |key, row| {
-        key != KEY || decode(row).map(|stored| settings = stored).is_ok()
+        if key == KEY {
+            let Ok(stored) = decode(row) else { return false };
+            settings = stored;
+        }
+        true
     })?;
     Ok(settings)
 }

@@ -146,27 +146,23 @@ impl Tenants {
         ports: TenantPorts,
         options: OptionsFactory,
     ) -> Result<Arc<Self>, OpenError> {
-        let sender = Arc::new(TenantSender(events.clone(), 0));
         let first_options = options();
-        let of_shard_channels = events.clone();
+        let channel_events = events.clone();
         let post = move |worker, event| {
-            of_shard_channels.post(worker, 0, BrokerEvent(EventKind::Shard(event)))
+            channel_events.post(worker, 0, BrokerEvent(EventKind::Shard(event)))
         };
         let node = first_options.node.clone();
         let shard_channels = ShardChannels::new(shard, node.clone(), Box::new(post));
+
+        // The default tenant opens first, because the others share its users and connections.
+        let sender = Arc::new(TenantSender(events.clone(), 0));
         let peers = Arc::new(Peers::new(workers));
         let home = shard_channels.default_home();
         let shards = Shards::new(shard_channels, 0, home);
         let first = Broker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
         first.set_workers(workers);
-        let mut known = Vec::new();
-        each_row(&*engine, table::TENANTS, |name, value| {
-            let Some(row) = read_tenant_row(&name, &value) else { return false };
-            known.extend(Some(row).filter(|_| !name.is_empty()));
-            true
-        })?;
-        let others = RwLock::default();
-        let change_lock = Mutex::default();
+
+        let stored = read_tenants(&*engine)?;
         let meta = MetaCopy::open(&*engine, shard);
         let tenants = Self {
             first,
@@ -176,16 +172,17 @@ impl Tenants {
             node,
             workers,
             ports,
-            others,
-            change_lock,
+            others: RwLock::default(),
+            change_lock: Mutex::default(),
             meta,
             ledger: Mutex::default(),
         };
-        for (name, number, home) in known {
-            if number & DELETING == 0 {
+
+        for TenantRow { name, number, is_deleting, home } in stored {
+            if !is_deleting {
                 tenants.open_tenant(name, number, home)?;
             } else {
-                let removed = RemovedTenant { name, number: number & !DELETING, broker: None };
+                let removed = RemovedTenant { name, number, broker: None };
                 tenants.write_others().removed.push(removed);
             }
         }
@@ -193,6 +190,7 @@ impl Tenants {
         if HAS_SHARDS && shard != ShardId::META {
             tenants.follow_meta()?;
         }
+
         // The records of the last clean shutdown must be gone before the first delivery.
         tenants.await_writes();
         Ok(Arc::new(tenants))
@@ -294,6 +292,7 @@ impl Tenants {
         if home != self.first.home() && !self.shard_channels().data_shards().contains(&home) {
             return Err(TenantError::NoShard(home));
         }
+
         let _change_lock = self.lock_for_change()?;
         {
             let others = self.read_others();
@@ -306,6 +305,7 @@ impl Tenants {
                 return Err(TenantError::TooMany);
             }
         }
+
         let next = self.engine.get(table::TENANTS, NEXT);
         let number = next.and_then(|next| next[..].try_into().ok()).map_or(1, u32::from_be_bytes);
         if number > TenantEngine::MAX {
@@ -336,6 +336,7 @@ impl Tenants {
         let peers = self.first.shared.peers.clone();
         let broker = Broker::open_with_peers(engine, events, options, peers, shards)?;
         broker.set_workers(self.workers);
+
         self.first.share_policy_with(&broker);
         self.first.shared.audit.set_tenant_id(&name, Some(number));
         let mut others = self.write_others();
@@ -343,6 +344,7 @@ impl Tenants {
         self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
         others.brokers.insert(number, broker);
         drop(others);
+
         // Worker 0 runs the tenant's timers and must learn that it exists.
         self.events.post(0, number, BrokerEvent(EventKind::Tick));
         if HAS_SHARDS {
@@ -367,12 +369,15 @@ impl Tenants {
         if let Some(user) = self.first.policy().user_of_tenant(name) {
             return Err(TenantError::HasUsers(name.to_owned(), user.name.clone()));
         }
-        let known = self.read_others().names.get_key_value(name).map(|(n, id)| (n.clone(), *id));
+        let known =
+            self.read_others().names.get_key_value(name).map(|(name, id)| (name.clone(), *id));
         let Some((name, number)) = known else {
             return Err(TenantError::NotFound(name.to_owned()));
         };
+
         let mut ops = vec![self.removal_row(&name, number)];
         if self.shard_channels().is_cluster() {
+            // A data shard deletes a tenant only when it gets this tombstone.
             let key = Bytes::copy_from_slice(&number.to_be_bytes());
             let value = Bytes::copy_from_slice(name.as_bytes());
             ops.push(Op::Put { table: table::REMOVED_TENANTS, key, value });
@@ -394,6 +399,7 @@ impl Tenants {
     fn close_tenant(&self, name: Arc<str>, number: TenantId) {
         self.first.shared.audit.set_tenant_id(&name, None);
         self.store_usage();
+
         let mut others = self.write_others();
         others.names.remove(&name);
         self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
@@ -438,12 +444,18 @@ impl Tenants {
         let mut removed = std::mem::take(&mut self.write_others().removed);
         let mut result = Ok(());
         removed.retain_mut(|tenant| {
-            if result.is_err() || !tenant.broker.as_mut().is_none_or(ClosedBroker::release) {
+            // A tenant stays in the list until a later call can delete its data.
+            if result.is_err() {
+                return true;
+            }
+            let is_released = tenant.broker.as_mut().is_none_or(ClosedBroker::release);
+            if !is_released {
                 return true;
             }
             result = self.clear(&tenant.name, tenant.number);
             result.is_err()
         });
+
         let is_done = removed.is_empty();
         self.write_others().removed = removed;
         result.map(|()| is_done)
@@ -456,19 +468,23 @@ impl Tenants {
         for log in RESERVED_LOGS.into_iter().filter(|log| engine.bounds(*log).is_some()) {
             write_blocking(&engine, vec![Op::DropLog(log)])?;
         }
+
         loop {
             let (sender, receiver) = std::sync::mpsc::channel();
             // The send cannot fail, because the receiver waits below.
-            let whole =
+            let is_last_write =
                 engine.clear(logs, CLEAR_BATCH, Box::new(move |result| drop(sender.send(result))));
             receiver.recv().expect("the engine completes every write")?;
-            if whole {
-                let ops = vec![tenant_row(name.as_bytes(), None)];
-                return match self.shard() == ShardId::META {
-                    true => self.first.write_meta(ops),
-                    false => write_blocking(&*self.engine, ops),
-                };
+            if is_last_write {
+                break;
             }
+        }
+
+        let ops = vec![tenant_row(name.as_bytes(), None)];
+        if self.shard() == ShardId::META {
+            self.first.write_meta(ops)
+        } else {
+            write_blocking(&*self.engine, ops)
         }
     }
 
@@ -485,8 +501,12 @@ impl Tenants {
             if shared.closed.load(Ordering::Relaxed) {
                 continue;
             }
-            let can_change = |it: &Identity| it.account_user.is_some() || it.file_entry.is_some();
-            for conn in shared.authorizer.connections_of(|it| can_change(&it.identity)) {
+            let can_change = |identity: &Identity| {
+                identity.account_user.is_some() || identity.file_entry.is_some()
+            };
+            for conn in
+                shared.authorizer.connections_of(|principal| can_change(&principal.identity))
+            {
                 shared.recheck_login(conn);
             }
         }
@@ -562,20 +582,50 @@ fn announce(events: &dyn TenantEventSender, workers: u16, tenant: TenantId, even
     }
 }
 
-/// Decodes the name, the number and the home of a tenant. The number can have [`DELETING`].
-fn read_tenant_row(key: &[u8], value: &[u8]) -> Option<(Arc<str>, u32, ShardId)> {
-    let (number, home) = value.split_first_chunk()?;
-    let home = if home.is_empty() { 0 } else { u16::from_be_bytes(home.try_into().ok()?) };
-    Some((std::str::from_utf8(key).ok()?.into(), u32::from_be_bytes(*number), ShardId(home)))
+/// A decoded row of the table of tenants.
+struct TenantRow {
+    name: Arc<str>,
+    /// The id without [`DELETING`]. In the row [`NEXT`], it is the first unused id.
+    number: TenantId,
+    is_deleting: bool,
+    home: ShardId,
 }
 
+/// Returns the stored tenants, including those that are being removed.
+fn read_tenants(engine: &dyn Engine) -> Result<Vec<TenantRow>, OpenError> {
+    let mut tenants = Vec::new();
+    each_row(engine, table::TENANTS, |key, value| {
+        let Some(row) = read_tenant_row(&key, &value) else { return false };
+        if key != NEXT {
+            tenants.push(row);
+        }
+        true
+    })?;
+    Ok(tenants)
+}
+
+fn read_tenant_row(key: &[u8], value: &[u8]) -> Option<TenantRow> {
+    let (number, home) = value.split_first_chunk()?;
+    let number = u32::from_be_bytes(*number);
+    let home = if home.is_empty() { 0 } else { u16::from_be_bytes(home.try_into().ok()?) };
+    Some(TenantRow {
+        name: std::str::from_utf8(key).ok()?.into(),
+        number: number & !DELETING,
+        is_deleting: number & DELETING != 0,
+        home: ShardId(home),
+    })
+}
+
+/// Returns the operation that stores the number and the home of a tenant, or removes its row.
 fn tenant_row(name: &[u8], number: Option<(u32, ShardId)>) -> Op {
     let table = table::TENANTS;
     let key = Bytes::copy_from_slice(name);
     match number {
         Some((number, home)) => {
             let mut value = number.to_be_bytes().to_vec();
-            value.extend(home.0.to_be_bytes().into_iter().filter(|_| home != ShardId::META));
+            if home != ShardId::META {
+                value.extend(home.0.to_be_bytes());
+            }
             Op::Put { table, key, value: value.into() }
         }
         None => Op::Remove { table, key },

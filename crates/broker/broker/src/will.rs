@@ -99,7 +99,7 @@ impl SessionWill {
         self.state = WillState::Scheduled { due_ms: add_ms(clock_ms, delay_ms) };
         self.will.at_ms = add_ms(clock_ms, timer_ms);
         let properties = self.will.publish.record.properties.as_mut();
-        if let Some(expiry) = properties.and_then(|all| all.expires_at_ms.as_mut()) {
+        if let Some(expiry) = properties.and_then(|properties| properties.expires_at_ms.as_mut()) {
             *expiry = expiry.saturating_add(add_ms(unix_ms, timer_ms));
         }
     }
@@ -135,9 +135,10 @@ impl WillRow {
         will.publish = will.publish.with_delay(row.number().ok()?);
         let session = SessionId(row.number().ok()?);
         let name = row.bytes().ok()?;
-        let delay_ms = row.optional_number().ok()?;
-        let scheduled = WillState::Scheduled { due_ms: will.at_ms };
-        let state = delay_ms.map_or(scheduled, |delay_ms| WillState::Connected { delay_ms });
+        let state = match row.optional_number().ok()? {
+            Some(delay_ms) => WillState::Connected { delay_ms },
+            None => WillState::Scheduled { due_ms: will.at_ms },
+        };
         Some(Self { will: SessionWill { will, row: Some(id), state }, session, name })
     }
 }

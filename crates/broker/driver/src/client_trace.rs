@@ -71,17 +71,20 @@ impl TraceFilter {
     /// Adds the connection if the request identifies it as the traced client.
     pub(crate) fn identify(&self, conn: ConnId, request: &Request) {
         let Some(client) = &self.client else { return };
-        let is = |name: &Bytes| *name == client.name;
+
+        let is_name = |name: &Bytes| *name == client.name;
         let is_client = if let Request::Access(AccessRequest::Authenticate(auth)) = request {
-            is(&auth.client)
-                || matches!(&auth.credentials, Credentials::Password { user, .. } if is(user))
+            is_name(&auth.client)
+                || matches!(&auth.credentials, Credentials::Password { user, .. } if is_name(user))
         } else if let Request::Shard(request) = request
             && let ShardRequest::Adopt(login) = &**request
         {
             let user = login.identity.as_ref().map(|identity| identity.user.as_bytes());
-            is(&login.client) || user == Some(&client.name[..])
+            is_name(&login.client) || user == Some(&client.name[..])
+        } else if let Request::Session(SessionRequest::Attach(attach)) = request {
+            is_name(&attach.name)
         } else {
-            matches!(request, Request::Session(SessionRequest::Attach(claim)) if is(&claim.name))
+            false
         };
         if is_client {
             client.conns().insert(conn);

@@ -33,7 +33,9 @@ pub fn expiry_margin_ms() -> i64 {
 #[cold]
 pub(crate) fn extend_expiry(request: &mut Request, margin_ms: i64) {
     let extend = |record: &mut Record| {
-        if let Some(at_ms) = record.properties.as_ref().and_then(|it| it.expires_at_ms) {
+        if let Some(at_ms) =
+            record.properties.as_ref().and_then(|properties| properties.expires_at_ms)
+        {
             record.properties_mut().expires_at_ms = Some(at_ms.saturating_add(margin_ms));
         }
     };

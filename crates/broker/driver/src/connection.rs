@@ -190,8 +190,8 @@ impl Connection {
             (None, Some(tls)) if self.phase == Phase::Opening => tls.deadline(),
             (None, _) => {
                 let since = self.write_buffer.as_ref().and_then(|output| output.stalled_since);
-                let own = self.session.as_ref().and_then(|session| session.deadline());
-                [since.map(|since| since + stalled_max), own].into_iter().flatten().min()
+                let of_session = self.session.as_ref().and_then(|session| session.deadline());
+                [since.map(|since| since + stalled_max), of_session].into_iter().flatten().min()
             }
         }
     }
@@ -208,6 +208,7 @@ impl Connection {
         if self.is_closed() {
             return Err(CloseReason::PeerClosed);
         }
+
         let mut socket = (&mut self.socket).take(max_bytes);
         let read =
             match &mut self.tls {
@@ -223,11 +224,13 @@ impl Connection {
                     read
                 }
             };
+
         match read {
             Ok(ReadOutcome { wire: 0, .. }) => Err(CloseReason::PeerClosed),
             Ok(outcome) => {
                 let bytes = self.unframe(&mut buffer[..outcome.bytes])?;
-                // The socket is drained; polling is edge-triggered and reports the next byte.
+                // Polling is edge-triggered, and reports the next byte of a drained socket. A
+                // close is not reported again, so a further read must find it.
                 let is_drained = outcome.drained && (outcome.wire as u64) < max_bytes;
                 if is_drained && !self.hangup && !self.is_closed() {
                     self.readable = false;
@@ -254,6 +257,7 @@ impl Connection {
             let Some(output) = &mut self.write_buffer else { return Ok(true) };
             return output.write_to(&mut self.socket);
         };
+
         let output = self.write_buffer.get_or_insert_default();
         if !output.write_to(&mut tls.over(&mut self.socket, buffers))? {
             return Ok(false);
@@ -360,9 +364,10 @@ impl Inbox {
             && *after == self.deliveries.len()
             && replies.len() < PUBLISHED_BATCH
         {
-            return replies.push((id, published));
+            replies.push((id, published));
+        } else {
+            self.push_event(InboxEvent::Published(vec![(id, published)]));
         }
-        self.push_event(InboxEvent::Published(vec![(id, published)]));
     }
 
     /// Calls `visit` for each reply, in order.
@@ -370,7 +375,9 @@ impl Inbox {
         for entry in &self.events {
             match &entry.event {
                 InboxEvent::Published(replies) => {
-                    replies.iter().for_each(|(id, it)| visit(*id, &Reply::Published(*it)))
+                    for (id, published) in replies {
+                        visit(*id, &Reply::Published(*published));
+                    }
                 }
                 InboxEvent::Reply(id, reply) => visit(*id, reply),
                 InboxEvent::Notice(_) => {}

@@ -28,7 +28,7 @@ use crate::connection::timers::ConnectionTimers;
 use crate::connection::{Connection, Inbox, InboxEvent};
 use crate::connection_table::backpressure::PublisherBacklog;
 use crate::connection_table::memory::MemoryLedger;
-use crate::limits::rate::{RateLimiter, RateLimiters};
+use crate::limits::rate::{AllowedIo, RateLimiter, RateLimiters};
 use crate::round_trip::RoundTrip;
 use crate::shared::Shared;
 use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage, WorkerQueues};
@@ -81,6 +81,7 @@ pub(crate) struct ConnectionTable<C> {
     full: bool,
     /// The size of the replies since the inboxes were last drained.
     reply_bytes: usize,
+    /// The batched messages for each worker queue, and their size in bytes.
     outgoing: Vec<(Vec<WorkerMessage<C>>, usize)>,
     outgoing_bytes: usize,
     /// Whether the pending-bytes limit is reduced because of overload.
@@ -115,6 +116,7 @@ impl<C> ConnectionTable<C> {
     ) -> Self {
         let policies = shared.settings.protocols.iter().map(|p| p.slow_receiver()).collect();
         let outgoing = (0..worker_queues.len()).map(|_| (Vec::new(), 0)).collect();
+
         Self {
             worker,
             slab: Slab::default(),
@@ -178,11 +180,13 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn describe(&mut self, slot: u32) -> (&'static str, String) {
         let connection = self.slab.get(slot);
         let protocols = &self.shared.settings.protocols;
-        let protocol = connection.as_ref().and_then(|one| protocols.get(usize::from(one.protocol)));
+        let protocol = connection
+            .as_ref()
+            .and_then(|connection| protocols.get(usize::from(connection.protocol)));
         let peer = connection.and_then(|connection| connection.remote());
         (
-            protocol.map_or("", |one| one.name()),
-            peer.map_or_else(|| "?".into(), |at| at.to_string()),
+            protocol.map_or("", |protocol| protocol.name()),
+            peer.map_or_else(|| "?".into(), |address| address.to_string()),
         )
     }
 
@@ -226,7 +230,9 @@ impl<C> ConnectionTable<C> {
     /// Charges traffic to a connection's rate limiter, if it has one, and throttles the connection
     /// if needed.
     pub(crate) fn charge(&mut self, slot: u32, count: impl FnOnce(&mut RateLimiter)) {
-        let Some((reads, writes)) = self.rate_limiters.charge(slot, count) else { return };
+        let Some(AllowedIo { reads, writes }) = self.rate_limiters.charge(slot, count) else {
+            return;
+        };
         let Some(connection) = self.slab.get(slot) else { return };
         let begins = !reads && !connection.throttled;
         connection.throttled = !reads;
@@ -238,7 +244,7 @@ impl<C> ConnectionTable<C> {
     }
 
     /// Lifts the throttling of reads or writes.
-    pub(crate) fn resume(&mut self, slot: u32, reads: bool, writes: bool) {
+    pub(crate) fn resume(&mut self, slot: u32, AllowedIo { reads, writes }: AllowedIo) {
         let Some(connection) = self.slab.get(slot) else { return };
         if (connection.throttled && reads) || (connection.blocked && writes) {
             connection.throttled = !reads;
@@ -263,7 +269,8 @@ impl<C> ConnectionTable<C> {
     /// Arms a connection's timer, unless it is already armed for an earlier time.
     pub(crate) fn arm(&mut self, slot: u32, deadline: Option<Instant>) {
         let Some(connection) = self.slab.get(slot) else { return };
-        let (Some(deadline), armed) = (deadline, connection.armed) else { return };
+        let Some(deadline) = deadline else { return };
+        let armed = connection.armed;
         let tick = self.timers.tick(deadline);
         if armed.is_none_or(|armed| tick < armed) {
             connection.armed = Some(tick);
@@ -333,9 +340,10 @@ impl<C> ConnectionTable<C> {
         if connection.session.is_none() {
             return;
         }
+
         let message = &*delivery.message;
-        let subject = message.subject().map_or(0, |subject| subject.as_bytes().len());
-        let mut bytes = DELIVERY_BYTES + subject + record_bytes(&message.record);
+        let subject_bytes = message.subject().map_or(0, |subject| subject.as_bytes().len());
+        let mut bytes = DELIVERY_BYTES + subject_bytes + record_bytes(&message.record);
         if let Matched::Many(numbers) = &delivery.matched {
             bytes = match self.policies.get(usize::from(connection.protocol)) {
                 // Such a protocol sends the message once for each matching subscription.
@@ -343,16 +351,20 @@ impl<C> ConnectionTable<C> {
                 Some(SlowReceiver::Drop) | None => bytes + SUBSCRIPTION_BYTES * numbers.len(),
             };
         }
+
         let mut inbox = inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot);
+        // An earlier check has found that the inbox reaches no limit up to `admitted_bytes`.
         if inbox.bytes + bytes > inbox.admitted_bytes && delivery.is_live() {
             if !self.admit_transient(conn, &delivery, bytes) {
                 return;
             }
+            // The check has borrowed the whole table, so the inbox must be looked up again.
             let Some(Connection { inbox: Some(same), .. }) = self.slab.get(conn.slot) else {
                 return;
             };
             inbox = same;
         }
+
         inbox.deliveries.push(delivery);
         inbox.bytes += bytes;
         self.pending += 1;
@@ -421,7 +433,8 @@ impl<C> ConnectionSink for ConnectionTable<C> {
     fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
         if conn.worker == self.worker {
             if let Reply::Published(published) = reply {
-                return self.published(conn, token, published);
+                self.published(conn, token, published);
+                return;
             }
             // Many waiting requests can complete at once, and an inbox is not charged.
             self.reply_bytes += reply_bytes(&reply);
@@ -461,10 +474,12 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         let Some(connection) = self.slab.find(conn) else { return };
         let limits = self.shared.settings.limits.with_port_rates(connection.admission.port, limits);
         // Lift any throttling that the old rate caused.
-        self.resume(conn.slot, true, true);
+        self.resume(conn.slot, AllowedIo::BOTH);
         if limits.is_empty() {
-            return self.rate_limiters.remove(conn.slot);
+            self.rate_limiters.remove(conn.slot);
+            return;
         }
+
         let now = Instant::now();
         let buckets = self.worker_queues.rates.buckets(&limits, now);
         self.rate_limiters.insert(conn.slot);

@@ -85,16 +85,18 @@ impl RouterInput {
                     unreachable!("local clients control only their proxies");
                 };
                 let owner = (shard, conn);
-                return match command {
+                match command {
                     ProxyCommand::Open(login) => router.open_proxy(now, owner, login, host),
                     ProxyCommand::Request(id, request) => {
                         router.proxy_request(now, owner, id, request, host);
                     }
                     ProxyCommand::Close => router.close_proxy(now, owner, host),
-                };
+                }
+                return;
             }
             _ => unreachable!("services send no other message to a worker"),
         };
+
         router.forward(now, shard, conn, output, host);
     }
 }

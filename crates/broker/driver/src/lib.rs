@@ -94,8 +94,8 @@ pub use shared::{STALLED_MAX, Settings};
 #[cfg(feature = "memory-transport")]
 pub use stepped_worker::SteppedWorker;
 pub use telemetry::metrics::{
-    CloseLabel, Counters, GuaranteeLabel, LABELED_COUNTERS, LoginLabel, OutcomeLabel,
-    PROTOCOL_COUNTERS, ProtocolTotals, ReasonLabel,
+    CloseLabel, Counters, GuaranteeLabel, LABELED_COUNTERS, LabeledCounter, LoginLabel,
+    OutcomeLabel, PROTOCOL_COUNTERS, ProtocolTotals, ReasonLabel,
 };
 pub use telemetry::otel;
 pub use telemetry::topic_metrics::{Direction, TOPICS_MAX, TopicCounters};
@@ -162,13 +162,16 @@ impl Driver<TenantEvent> {
         election_timeout: std::time::Duration,
     ) -> io::Result<(Self, ShardConnections)> {
         let reports = Arc::new(shard_connection_state::ShardConnectionReports::new(brokers.len()));
+        let (_, queues) = &worker_queues;
         let shard_conns =
-            ShardConnections::new(worker_queues.1.clone(), reports.clone(), local_clients.clone());
+            ShardConnections::new(queues.clone(), reports.clone(), local_clients.clone());
+
         let router = |(worker, broker)| {
             shard_client::ShardRouter::new(worker, broker, settings.budget.clone())
                 .with_election_timeout(election_timeout)
         };
         let routers = (0..).zip(brokers).map(router).collect();
+
         let prepare = |worker: &mut Worker<shard_client::ShardRouter>| {
             worker.pause_accepting();
             worker.enable_shard_conns(reports.clone())
@@ -201,7 +204,9 @@ impl<C: Send + 'static> Driver<C> {
         prepare: impl Fn(&mut Worker<R>),
     ) -> io::Result<Self> {
         let shared = Shared::new(settings, brokers.len());
+        // Only the first worker gets the acceptor.
         let mut acceptor = Some(Acceptor::new(listeners, worker_queues.local_index())?);
+
         let mut threads = Vec::new();
         for ((number, poll), broker) in (0_u16..).zip(polls.0).zip(brokers) {
             let mut worker = Worker::new(
@@ -213,6 +218,7 @@ impl<C: Send + 'static> Driver<C> {
                 acceptor.take(),
             )?;
             prepare(&mut worker);
+
             let thread = std::thread::Builder::new()
                 .name(format!("worker-{number}"))
                 .stack_size(STACK_BYTES)

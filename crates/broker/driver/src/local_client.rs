@@ -113,6 +113,8 @@ impl LocalState {
                 debug_assert!(false, "connection messages go only to workers");
             }
         }
+
+        // The message can have returned requests that belong to other shards.
         #[cfg(feature = "cluster")]
         self.forward_moved();
     }
@@ -232,13 +234,11 @@ impl LocalClients {
         totals: Arc<ProtocolTotals>,
     ) -> Arc<Self> {
         let worker = u16::try_from(worker_queues.local_index()).unwrap_or(u16::MAX);
-        let slots = Vec::new();
-        let free = Vec::new();
         let sink = LocalSink {
             shard,
             worker,
-            slots,
-            free,
+            slots: Vec::new(),
+            free: Vec::new(),
             worker_queues: worker_queues.clone(),
             totals: totals.clone(),
             round_trip: RoundTrip::new(),
@@ -247,6 +247,7 @@ impl LocalClients {
             #[cfg(feature = "cluster")]
             routing: shards::LocalRouting::default(),
         };
+
         let state = Mutex::new(LocalState { dispatcher: host.dispatcher(worker), sink });
         Arc::new(Self {
             state,
@@ -300,6 +301,7 @@ impl LocalClients {
         loop {
             self.worker_queues.notified().await;
             self.worker_queues.receive(self.worker_queues.local_index(), &mut messages);
+
             for ((shard, conn), dropped) in self.worker_queues.take_dropped() {
                 self.with_state(shard, |state| {
                     if let Some(client) = state.sink.find(conn) {
@@ -308,10 +310,17 @@ impl LocalClients {
                     }
                 });
             }
-            let mut all = messages.drain(..).peekable();
-            while let Some(shard) = all.peek().map(WorkerMessage::shard) {
-                let mut run = std::iter::from_fn(|| all.next_if(|next| next.shard() == shard));
-                self.with_state(shard, |state| run.by_ref().for_each(|one| state.on_message(one)));
+
+            // Consecutive messages of one shard are handled under one lock.
+            let mut remaining = messages.drain(..).peekable();
+            while let Some(shard) = remaining.peek().map(WorkerMessage::shard) {
+                let mut run =
+                    std::iter::from_fn(|| remaining.next_if(|next| next.shard() == shard));
+                self.with_state(shard, |state| {
+                    for message in run.by_ref() {
+                        state.on_message(message);
+                    }
+                });
                 // The messages of an unknown shard are dropped.
                 run.for_each(drop);
             }
@@ -390,23 +399,29 @@ impl LocalClient {
         PendingReply { receiver: self.submit(request), reader }
     }
 
+    /// Passes a request to the broker, and returns the receiver of its reply.
     fn submit(&self, request: Request) -> oneshot::Receiver<Reply> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.clients.lock();
         let sink = &mut state.sink;
         let Some(client) = sink.find(self.conn) else { return receiver };
+
+        // The counters take a slice of requests, so this one is wrapped for the call.
         let requests = [(None, request)];
         // The server's own clients, such as the publisher of its statistics, have no address.
         if client.peer.remote.is_some() {
             self.clients.totals.count_requests(&requests);
         }
         let [(_, request)] = requests;
+
         client.next_request_id += 1;
         let token = RequestId(client.next_request_id);
         client.replies.insert(token, sender);
+
         let request = sink.round_trip.request(request);
         #[cfg(feature = "cluster")]
         let Some(request) = state.route(self.conn, token, request) else {
+            // The request concerns other shards, and has gone to the client's proxy.
             return receiver;
         };
         let (dispatcher, sink) = state.of_client();
@@ -553,6 +568,7 @@ impl ClientState {
             Some(LocalEvent::Trace(event)) => self.bytes -= trace_event_size(event),
             Some(LocalEvent::Dropped(_)) | None => {}
         }
+
         if event.is_none() && self.dropped > 0 {
             return Some(LocalEvent::Dropped(std::mem::take(&mut self.dropped)));
         }
@@ -570,6 +586,7 @@ impl LocalSink {
             self.slots.push(ClientSlot::default());
             u32::try_from(self.slots.len() - 1).expect("the number of local clients fits in u32")
         });
+
         let entry = &mut self.slots[slot as usize];
         entry.generation = entry.generation.wrapping_add(1);
         entry.client = Some(ClientState {
@@ -611,8 +628,8 @@ impl LocalSink {
         if self.shard != ShardId::META {
             return;
         }
-        let mut client = self.slots.iter().filter_map(|entry| entry.client.as_ref());
-        self.worker_queues.watch(client.any(|client| client.watches));
+        let mut clients = self.slots.iter().filter_map(|entry| entry.client.as_ref());
+        self.worker_queues.watch(clients.any(|client| client.watches));
     }
 
     /// Publishes the current set of client traces to the workers.
@@ -626,8 +643,8 @@ impl LocalSink {
 
     /// Sends an event to every client that watches connections.
     fn notify_watchers(&mut self, event: impl Fn() -> LocalEvent) {
-        let client = self.slots.iter_mut().filter_map(|entry| entry.client.as_mut());
-        for client in client.filter(|client| client.watches) {
+        let clients = self.slots.iter_mut().filter_map(|entry| entry.client.as_mut());
+        for client in clients.filter(|client| client.watches) {
             client.push(event(), MESSAGE_OVERHEAD);
         }
     }
@@ -668,12 +685,14 @@ impl LocalSink {
         if let Some(client) = self.find(conn) {
             if notice == Notice::BrokerClosed {
                 for (_, sender) in client.replies.drain() {
+                    // The receiver is gone if the request has timed out.
                     let _ = sender.send(Reply::Error(RequestError::UnknownOutcome));
                 }
             }
             if let Notice::PermissionsReduced(scope) = &notice {
                 // Reduced permissions also apply to deliveries that are already buffered.
-                return client.retain_permitted(scope);
+                client.retain_permitted(scope);
+                return;
             }
             client.push(LocalEvent::Notice(notice), MESSAGE_OVERHEAD);
         }

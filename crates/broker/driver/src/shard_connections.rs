@@ -30,7 +30,13 @@ pub struct DataShard {
     pub shard_conns: ShardConnections,
 }
 
-type ShardParts = (Arc<BrokerHost>, Arc<LocalClients>, Arc<ShardConnectionReports>);
+/// The parts of a data shard that all its handles share.
+#[derive(Clone, Debug)]
+struct ShardParts {
+    host: Arc<BrokerHost>,
+    local_clients: Arc<LocalClients>,
+    reports: Arc<ShardConnectionReports>,
+}
 
 /// The data shards that were added, and the local clients of shard 0.
 #[derive(Debug)]
@@ -91,26 +97,29 @@ impl ShardConnections {
     /// shard, also without a replica of it.
     pub fn add_shard(&self, shard: ShardId) -> DataShard {
         let mut shards = self.registry.shards.lock().unwrap_or_else(PoisonError::into_inner);
-        let add = || {
-            let workers = self.local_clients.workers();
-            let events = Arc::new(ShardEvents(self.worker_queues.clone(), shard));
-            let host = BrokerHost::new(events, workers, shard);
-            let reports = Arc::new(ShardConnectionReports::new(usize::from(workers)));
-            for worker in 0..workers {
-                let command = ShardConnectionCommand::AddShard(
-                    host.dispatcher(worker).into(),
-                    reports.clone(),
-                );
-                self.worker_queues
-                    .push(worker, WorkerMessage::ShardConnection(shard, Box::new(command)));
-            }
-            let local_clients = self.registry.meta_clients.add_shard(shard, &host);
-            (host, local_clients, reports)
-        };
-        let (host, local_clients, reports) = shards.entry(shard).or_insert_with(add).clone();
+        let ShardParts { host, local_clients, reports } =
+            shards.entry(shard).or_insert_with(|| self.create_shard(shard)).clone();
         let shard_conns =
             Self { shard, reports, local_clients: local_clients.clone(), ..self.clone() };
         DataShard { host, local_clients, shard_conns }
+    }
+
+    /// Creates the parts of a new data shard, and gives each worker its dispatcher.
+    fn create_shard(&self, shard: ShardId) -> ShardParts {
+        let workers = self.local_clients.workers();
+        let events = Arc::new(ShardEvents(self.worker_queues.clone(), shard));
+        let host = BrokerHost::new(events, workers, shard);
+        let reports = Arc::new(ShardConnectionReports::new(usize::from(workers)));
+
+        for worker in 0..workers {
+            let command =
+                ShardConnectionCommand::AddShard(host.dispatcher(worker).into(), reports.clone());
+            self.worker_queues
+                .push(worker, WorkerMessage::ShardConnection(shard, Box::new(command)));
+        }
+
+        let local_clients = self.registry.meta_clients.add_shard(shard, &host);
+        ShardParts { host, local_clients, reports }
     }
 
     /// Makes the workers use the brokers of this process. Call it right after they were opened.

@@ -93,6 +93,7 @@ impl<R: BrokerApi> Worker<R> {
         if let Some(acceptor) = &mut acceptor {
             acceptor.register(poll.registry())?;
         }
+
         let tracing = shared.settings.tracer.clone().map(WorkerTracer::new);
         let account = Arc::new(MemoryAccount::new(shared.settings.budget.clone()));
         Ok(Self {

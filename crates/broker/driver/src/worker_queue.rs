@@ -103,12 +103,12 @@ impl<C> WorkerMessage<C> {
         conn: ConnId,
         output: shard_client::Output,
     ) -> (Self, usize) {
-        let record = if let shard_client::Output::Delivery(one) = &output {
-            one.message.record.size()
+        let record_bytes = if let shard_client::Output::Delivery(delivery) = &output {
+            delivery.message.record.size()
         } else {
             0
         };
-        (Self::ShardOutput(shard, conn, output), MESSAGE_OVERHEAD + record)
+        (Self::ShardOutput(shard, conn, output), MESSAGE_OVERHEAD + record_bytes)
     }
 }
 
@@ -184,20 +184,17 @@ pub fn worker_queues<C>(workers: u16) -> io::Result<(Polls, Arc<WorkerQueues<C>>
         polls.push(poll);
     }
     queues.push(WorkerQueue::new(WorkerQueueWaker::LocalClients(Notify::new())));
-    let watched = AtomicBool::new(false);
-    let traced = AtomicBool::new(false);
-    let traces = RwLock::new(Arc::default());
-    let dropped = Mutex::default();
-    let all = WorkerQueues {
+
+    let worker_queues = WorkerQueues {
         queues,
-        watched,
-        traces,
-        traced,
-        dropped,
+        watched: AtomicBool::new(false),
+        traces: RwLock::new(Arc::default()),
+        traced: AtomicBool::new(false),
+        dropped: Mutex::default(),
         diverted: RwLock::default(),
         rates: SharedRates::default(),
     };
-    Ok((Polls(polls), Arc::new(all)))
+    Ok((Polls(polls), Arc::new(worker_queues)))
 }
 
 impl<C> WorkerQueues<C> {
@@ -267,8 +264,9 @@ impl<C> WorkerQueues<C> {
     fn drop_transient(&self, messages: &mut Vec<WorkerMessage<C>>) {
         let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
         messages.retain(|message| {
-            let receiver = message.transient_receiver();
-            receiver.inspect(|receiver| *dropped.entry(*receiver).or_default() += 1).is_none()
+            let Some(receiver) = message.transient_receiver() else { return true };
+            *dropped.entry(receiver).or_default() += 1;
+            false
         });
     }
 
@@ -292,25 +290,30 @@ impl<C> WorkerQueues<C> {
             messages.clear();
             return;
         };
+
         let is_full = || worker_queue.bytes.load(Ordering::Relaxed) > MAX_LOCAL_BYTES;
         if worker == self.local_index() && is_full() {
             self.drop_transient(messages);
             if messages.is_empty() {
                 // Wake the clients anyway, so that they learn of the drops even if nothing follows.
-                return worker_queue.wake();
+                worker_queue.wake();
+                return;
             }
             bytes = messages.len() * MESSAGE_OVERHEAD;
         }
+
         let mut queue = worker_queue.lock();
         worker_queue.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let first = queue.is_empty();
-        if first {
+        let was_empty = queue.is_empty();
+        if was_empty {
             std::mem::swap(&mut *queue, messages);
         } else {
             queue.append(messages);
         }
         drop(queue);
-        if first && !worker_queue.is_awake.load(Ordering::Relaxed) {
+
+        // Only the first message in a queue needs to wake its worker.
+        if was_empty && !worker_queue.is_awake.load(Ordering::Relaxed) {
             worker_queue.wake();
         }
     }
@@ -367,10 +370,10 @@ impl<C> WorkerQueues<C> {
     pub(crate) fn push(&self, worker: u16, message: WorkerMessage<C>) {
         if let Some(worker_queue) = self.queues.get(usize::from(worker)) {
             let mut queue = worker_queue.lock();
-            let first = queue.is_empty();
+            let was_empty = queue.is_empty();
             queue.push(message);
             drop(queue);
-            if first && !worker_queue.is_awake.load(Ordering::Relaxed) {
+            if was_empty && !worker_queue.is_awake.load(Ordering::Relaxed) {
                 worker_queue.wake();
             }
         }

@@ -16,6 +16,7 @@ pub(crate) fn is_query(request: &Request) -> bool {
     if let Request::Consumer(request) = request {
         return matches!(request.operation, Describe | List { .. } | Export | AwaitAvailable(_));
     }
+
     matches!(
         request,
         Request::Read(

@@ -72,7 +72,8 @@ pub(crate) struct Downlink {
     /// The time of the last poll.
     now: Instant,
     /// The number of messages and of deliveries since they were last taken.
-    pub(crate) counts: (u64, u64),
+    pub(crate) messages_sent: u64,
+    pub(crate) deliveries_sent: u64,
     /// The last step of a handover that the other end was told, and the last one that it has completed.
     started_step: Option<HandoverStep>,
     pub(crate) completed_step: Option<HandoverStep>,
@@ -108,7 +109,8 @@ impl Downlink {
             receiver_bytes: 0,
             bulk: BulkStream::default(),
             now,
-            counts: (0, 0),
+            messages_sent: 0,
+            deliveries_sent: 0,
             started_step: None,
             completed_step: None,
         }
@@ -139,11 +141,13 @@ impl Downlink {
         unsent: &mut UnsentOutput,
         output: Output,
     ) -> Result<(), FrameTooLarge> {
+        // Output must not overtake the connection's frames that wait in the second stream.
         let follows_bulk = unsent.bulk_end > self.bulk.moved;
         let is_transient = output.transient().is_some();
         if output.is_at_most_once() {
             self.transport.count_live();
         }
+
         let frame = match output {
             Output::Delivery(delivery) if !follows_bulk => {
                 let bytes = self.deliver(target, delivery)?;
@@ -156,10 +160,13 @@ impl Downlink {
             Output::Reply(id, reply) => ToBroker::Reply(id, reply),
             Output::Notice(notice) => ToBroker::Notice(notice),
         };
+
+        // The listed deliveries are older than this frame.
         self.write_receivers();
         let start = self.transport.buffer.len();
         let bytes = write_frame(&mut self.transport.buffer, target, &frame)?;
         if follows_bulk || bytes > CHUNK_BYTES {
+            // The size is known only after the encoding, so the frame is moved afterward.
             let frame = self.transport.buffer[start..].to_vec();
             self.transport.buffer.truncate(start);
             self.bulk.queued += frame.len() as u64;
@@ -171,37 +178,42 @@ impl Downlink {
         Ok(())
     }
 
+    /// Adds queued output to a connection's burst, which starts again once all of it has been sent.
     fn count_burst(&self, unsent: &mut UnsentOutput, bytes: usize) {
         if unsent.burst_end <= self.transport.sent() {
             unsent.burst_bytes = 0;
         }
         unsent.burst_bytes += bytes;
-        // A delivery that is still in the list follows the current position.
-        unsent.burst_end = self.transport.position() + u64::from(!self.receivers.is_empty());
+        unsent.burst_end = self.transport.position();
+        if !self.receivers.is_empty() {
+            // A delivery that is still in the list follows the current position.
+            unsent.burst_end += 1;
+        }
     }
 
     /// Queues a delivery, with its message unless the other end has it. Returns the added bytes.
     fn deliver(&mut self, target: Target, delivery: Delivery) -> Result<usize, FrameTooLarge> {
         let message = &delivery.message;
-        let (number, bytes) = match self.messages.find(self.now, message) {
+        let (number, message_bytes) = match self.messages.find(self.now, message) {
             Some(number) => (number, 0),
             None => {
                 if self.messages.is_full() {
                     self.forget_messages();
                 }
-                self.counts.0 += 1;
+                self.messages_sent += 1;
                 let encode = || write_frame(&mut self.transport.buffer, Target::MESSAGE, message);
                 self.messages.insert(self.now, message, encode)?
             }
         };
-        self.counts.1 += 1;
+
+        self.deliveries_sent += 1;
         if self.receiver_bytes >= LIST_BYTES {
             self.write_receivers();
         }
-        let own_bytes = RECEIVER_BYTES + SUBSCRIPTION_BYTES * delivery.matched.as_slice().len();
-        self.receiver_bytes += own_bytes;
+        let entry_bytes = RECEIVER_BYTES + SUBSCRIPTION_BYTES * delivery.matched.as_slice().len();
+        self.receiver_bytes += entry_bytes;
         self.receivers.push(Receiver::new(target, number, delivery));
-        Ok(bytes + own_bytes)
+        Ok(message_bytes + entry_bytes)
     }
 
     fn write_receivers(&mut self) {
@@ -211,6 +223,7 @@ impl Downlink {
         self.receiver_bytes = 0;
         let frame = ToBroker::Deliveries(std::mem::take(&mut self.receivers));
         self.transport.send(Target::SHARD_CONNECTION, &frame);
+        // The next list reuses the allocation.
         if let ToBroker::Deliveries(mut receivers) = frame {
             receivers.clear();
             self.receivers = receivers;
@@ -218,6 +231,7 @@ impl Downlink {
     }
 
     fn forget_messages(&mut self) {
+        // The listed deliveries can refer to the messages that are removed.
         self.write_receivers();
         let count = self.messages.evict(self.now);
         if count > 0 {
@@ -237,6 +251,7 @@ impl Downlink {
         if bulk.frames.is_empty() || bulk.chunk_end > self.transport.sent() {
             return;
         }
+
         let written = write_with(&mut self.transport.buffer, Target::BULK, |out| {
             let end = out.len() + CHUNK_BYTES;
             while out.len() < end
@@ -251,14 +266,18 @@ impl Downlink {
                 }
             }
         });
+
+        debug_assert!(written.is_ok(), "a chunk fits in a frame");
         bulk.moved += written.unwrap_or_default() as u64;
+        debug_assert!(bulk.moved <= bulk.queued, "only queued bytes are moved to the output");
         bulk.chunk_end = self.transport.position();
     }
 
     /// Starts a step of a handover at the other end, once all earlier output precedes it.
     pub(crate) fn start_step(&mut self, step: HandoverStep) {
         let can_follow = step == HandoverStep::HoldRequests || self.bulk.frames.is_empty();
-        if self.transport.is_open && can_follow && self.started_step.replace(step) != Some(step) {
+        if self.transport.is_open && can_follow && self.started_step != Some(step) {
+            self.started_step = Some(step);
             self.write_receivers();
             self.transport.request_receipt();
             self.transport.send(Target::SHARD_CONNECTION, &ToBroker::Handover(step));
@@ -269,6 +288,8 @@ impl Downlink {
     pub(crate) fn poll(&mut self, now: Now) -> Result<(), ShardConnectionError> {
         self.now = now.instant;
         self.forget_messages();
+
+        debug_assert!(self.credit <= self.owed, "credit is returned only for received requests");
         if self.credit >= CREDIT_STEP {
             self.owed -= self.credit;
             self.transport.send(
@@ -276,6 +297,7 @@ impl Downlink {
                 &ToBroker::Credit(std::mem::take(&mut self.credit)),
             );
         }
+
         self.write_chunk();
         self.transport.poll(now, &ToBroker::KeepAlive)
     }

@@ -121,6 +121,7 @@ impl Receiver {
             settled,
             queued,
         } = delivery;
+
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(redelivered, REDELIVERED)
             | flag(retained, RETAINED)

@@ -70,9 +70,11 @@ pub(crate) fn write_with(
     fill: impl FnOnce(&mut Vec<u8>),
 ) -> Result<usize, FrameTooLarge> {
     let start = out.len();
+    // The length is filled in once the body has been written.
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&target.0.to_le_bytes());
     fill(out);
+
     let length = out.len() - start - HEADER_BYTES;
     if length > FRAME_BYTES_MAX {
         out.truncate(start);
@@ -106,17 +108,21 @@ impl FrameReader {
         if self.header_length < HEADER_BYTES {
             return Ok(None);
         }
+
         let [a, b, c, d, target @ ..] = self.header;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(ShardConnectionError::Violation("a frame exceeds the size limit"));
         }
+
         let part = take(input, length - self.body.len());
         let body = if part.len() == length {
+            // The whole body is in this input, so it needs no copy.
             Cow::Borrowed(part)
         } else {
             let needed = self.body.len() + part.len();
             if needed > self.body.capacity() {
+                // The buffer grows with the bytes that arrive, not with the announced length.
                 let capacity = (2 * needed).max(RESERVED_BYTES_MAX).min(length);
                 self.body.reserve_exact(capacity - self.body.len());
             }
@@ -126,6 +132,7 @@ impl FrameReader {
             }
             Cow::Owned(std::mem::take(&mut self.body))
         };
+
         self.header_length = 0;
         Ok(Some((Target(u64::from_le_bytes(target)), body)))
     }

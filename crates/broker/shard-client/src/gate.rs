@@ -90,13 +90,16 @@ impl QuorumGate {
     /// Returns the number of a new round, if output waits and no round is in flight. The caller must
     /// then ask a quorum, and call [`QuorumGate::release`] or [`QuorumGate::discard`].
     pub fn begin_round(&mut self) -> Option<u64> {
-        self.needs_round().then(|| {
-            self.current = std::mem::take(&mut self.next);
-            self.is_in_flight = true;
-            self.is_requested = false;
-            self.started += 1;
-            self.started
-        })
+        if !self.needs_round() {
+            return None;
+        }
+
+        debug_assert!(self.current.is_empty(), "only a round in flight has current output");
+        self.current = std::mem::take(&mut self.next);
+        self.is_in_flight = true;
+        self.is_requested = false;
+        self.started += 1;
+        Some(self.started)
     }
 
     /// Returns `true` if this round has begun and has been neither released nor discarded.
@@ -111,14 +114,19 @@ impl QuorumGate {
             self.is_in_flight = false;
             released = std::mem::take(&mut self.current);
         }
+
         for HeldOutput { conn, bytes, .. } in &released {
             self.bytes -= bytes;
-            let Some(held) = self.connections.get_mut(conn) else { continue };
+            let Some(held) = self.connections.get_mut(conn) else {
+                debug_assert!(false, "a connection has an entry while it has waiting output");
+                continue;
+            };
             held.bytes -= bytes;
             if held.bytes == 0 {
                 self.connections.remove(conn);
             }
         }
+        debug_assert_eq!(self.bytes == 0, self.connections.is_empty(), "each entry has bytes");
         released.into_iter().map(|held| (held.conn, held.output))
     }
 

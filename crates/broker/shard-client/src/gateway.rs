@@ -135,10 +135,11 @@ impl Gateway {
             self.last_round = None;
             self.lose(conns);
             let shard_conns: Vec<_> = self.leader.shard_conns().keys().copied().collect();
-            shard_conns.into_iter().for_each(|shard_conn| {
-                self.close_shard_conn(shard_conn, ShardConnectionError::NotLeader)
-            });
+            for shard_conn in shard_conns {
+                self.close_shard_conn(shard_conn, ShardConnectionError::NotLeader);
+            }
         }
+
         if let Some(epoch) = epoch {
             self.close_uplink(ShardConnectionError::LeaderChanged);
             self.leader.begin_epoch(epoch);
@@ -154,7 +155,9 @@ impl Gateway {
     /// Returns the number of a round if a quorum must confirm that this node leads. The result goes
     /// to [`Gateway::on_confirmed`].
     pub fn take_confirm(&mut self) -> Option<u64> {
-        self.leader.begin_round().inspect(|_| self.stats.confirms += 1)
+        let round = self.leader.begin_round()?;
+        self.stats.confirms += 1;
+        Some(round)
     }
 
     /// Sends the output that has waited for a round, or ends the epoch if the round has failed.
@@ -201,12 +204,14 @@ impl Gateway {
             self.worker,
             self.budget.clone(),
         );
+
         if self.needs_shard_conn() {
             // A leader refuses shard connections until its kernel is open.
             self.extend_wait(now);
             self.uplink = Some(uplink);
         } else {
-            self.closed.push(uplink.close(ShardConnectionError::LeaderChanged).0);
+            let (closed, _) = uplink.close(ShardConnectionError::LeaderChanged);
+            self.closed.push(closed);
         }
         id
     }
@@ -250,6 +255,8 @@ impl Gateway {
             }
             Some(_) | None => self.leader.receive(now, shard_conn, bytes, host),
         };
+
+        // The leader can have started a step of a handover with these bytes.
         if let Some(step) = self.uplink.as_ref().and_then(|uplink| uplink.handover) {
             self.resumption.start_handover_step(step);
         }
@@ -286,8 +293,8 @@ impl Gateway {
     pub fn close_shard_conn(&mut self, shard_conn: ShardConnectionId, error: ShardConnectionError) {
         if self.uplink.as_ref().is_some_and(|uplink| uplink.transport.id == shard_conn) {
             self.close_uplink(error);
-        } else {
-            self.closed.extend(self.leader.close_shard_conn(shard_conn, error));
+        } else if let Some(closed) = self.leader.close_shard_conn(shard_conn, error) {
+            self.closed.push(closed);
         }
     }
 
@@ -327,13 +334,16 @@ impl Gateway {
         request: Request,
         host: &mut dyn Host,
     ) {
-        if !self.interrupt_if_lost(now, conn, host) {
+        let is_resumable = self.interrupt_if_lost(now, conn, host);
+        if !is_resumable {
             self.send(now, conn, id, request, host);
         } else if let Some((id, request)) = self.resumption.on_request(conn, (id, request), host) {
             self.send(now, conn, id, request, host);
         }
     }
 
+    /// Passes a request to the leader's node or to the local brokers. If neither can take it, a
+    /// message without an acknowledgement is counted as dropped.
     #[inline]
     fn send(
         &mut self,
@@ -352,6 +362,7 @@ impl Gateway {
             }
             return;
         }
+
         let is_served = self.leader.epoch().is_some() && self.leader.serves(conn);
         if (!is_served || self.leader.is_closed()) && is_unacknowledged(&request) {
             count_unsent(&mut self.stats.failover, now);
@@ -363,7 +374,8 @@ impl Gateway {
 
     /// Pauses or resumes the deliveries to a connection that can wait.
     pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn Host) {
-        if !self.resumption.set_paused(conn, paused) {
+        let must_tell_brokers = self.resumption.set_paused(conn, paused);
+        if !must_tell_brokers {
             return;
         }
         let host = &mut self.resumption.intercept(host);
@@ -378,10 +390,14 @@ impl Gateway {
         self.interrupt_if_lost(now, conn, host);
         match self.resumption.close(now, conn, host) {
             Departure::After(requests) => {
-                requests.into_iter().for_each(|request| self.send(now, conn, None, request, host));
+                for request in requests {
+                    self.send(now, conn, None, request, host);
+                }
                 self.unregister(now, conn, host);
             }
-            Departure::WithBrokers => self.departed.extend([conn]),
+            Departure::WithBrokers => {
+                self.departed.insert(conn);
+            }
         }
     }
 
@@ -423,7 +439,7 @@ impl Gateway {
 
     /// Returns the local brokers while this node leads.
     pub fn tenants(&self) -> Option<&TenantDispatcher> {
-        self.leader.tenants().filter(|_| self.leader.epoch().is_some())
+        if self.leader.epoch().is_some() { self.leader.tenants() } else { None }
     }
 
     /// Returns the tenant of a connection.
@@ -484,25 +500,32 @@ impl Gateway {
         if self.leader.is_closed() {
             self.set_epoch(None);
         }
+
         self.leader.update_flow(now, &mut self.resumption.intercept(host));
         self.continue_failover(now, host);
         self.continue_handover();
+
         let mut failed = Vec::new();
         for (id, shard_conn) in self.leader.shard_conns_mut() {
-            failed.extend(shard_conn.poll(now).err().map(|error| (*id, error)));
-            let (messages, deliveries) = std::mem::take(&mut shard_conn.counts);
-            self.stats.messages_sent += messages;
-            self.stats.deliveries_sent += deliveries;
+            if let Err(error) = shard_conn.poll(now) {
+                failed.push((*id, error));
+            }
+            self.stats.messages_sent += std::mem::take(&mut shard_conn.messages_sent);
+            self.stats.deliveries_sent += std::mem::take(&mut shard_conn.deliveries_sent);
         }
         if let Some(Uplink { transport, .. }) = &mut self.uplink
             && let Err(error) = transport.poll(now, &ToLeader::KeepAlive)
         {
             failed.push((transport.id, error));
         }
-        failed.into_iter().for_each(|(shard_conn, error)| self.close_shard_conn(shard_conn, error));
+        for (shard_conn, error) in failed {
+            self.close_shard_conn(shard_conn, error);
+        }
+
         let bytes = self.leader.memory() + self.uplink.as_ref().map_or(0, Uplink::memory);
         let bytes = (bytes + self.resumption.memory()).next_multiple_of(CHARGE_BYTES);
-        if std::mem::replace(&mut self.charged_bytes, bytes) != bytes {
+        if self.charged_bytes != bytes {
+            self.charged_bytes = bytes;
             self.account.set_usage(MemoryClass::Connections, bytes as u64);
         }
     }
@@ -513,7 +536,7 @@ impl Gateway {
             self.leader.shard_conns().values().map(|shard_conn| shard_conn.transport.deadline());
         let uplink = self.uplink.as_ref().map(|uplink| uplink.transport.deadline());
         // A shard connection can end after the poll, and its connections then need a round.
-        let round = self.polled_at.filter(|_| self.leader.gate().needs_round());
+        let round = if self.leader.gate().needs_round() { self.polled_at } else { None };
         let others = [uplink, round, self.resumption.deadline(self.is_available())];
         downlinks.chain(others.into_iter().flatten()).min()
     }

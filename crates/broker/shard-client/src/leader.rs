@@ -52,6 +52,7 @@ impl Leader {
 
     /// Stops all output, and returns the connections of this node, which must be disconnected.
     pub(crate) fn end_epoch(&mut self) -> Vec<ConnId> {
+        // No further round will be confirmed, so no connection may wait for one.
         self.close_unlinked(u64::MAX);
         let connections = &mut self.connections;
         connections.epoch = None;
@@ -126,6 +127,7 @@ impl Leader {
         !self.connections.slots.is_taken(conn) && self.register(now, conn, client, None)
     }
 
+    /// Registers a connection of any node with the brokers. Returns `false` if they refuse it.
     fn register(
         &mut self,
         now: Now,
@@ -134,16 +136,19 @@ impl Leader {
         remote: Option<Box<RemoteConnection>>,
     ) -> bool {
         let Some(tenants) = self.dispatcher.get_mut() else { return false };
+
         let address = client.address.ip();
         let register = |tenants: &mut TenantDispatcher| match &client.identity {
             Some(identity) => tenants.set_authenticated(now, conn, Some(address), identity.clone()),
             None => tenants.on_connect(conn, address, client.port, client.requires_login),
         };
-        let via = remote.as_ref().and_then(|it| self.connections.shard_conns.get(&it.shard_conn));
-        let is_accepted = match via {
-            Some(via) => tenants.register_remote(conn, &via.transport.peer, register),
+        let downlink =
+            remote.as_ref().and_then(|remote| self.connections.shard_conns.get(&remote.shard_conn));
+        let is_accepted = match downlink {
+            Some(downlink) => tenants.register_remote(conn, &downlink.transport.peer, register),
             None => register(tenants),
         };
+
         if is_accepted {
             if client.is_over_limit {
                 tenants.mark_over_limit(conn);
@@ -203,9 +208,11 @@ impl Leader {
     }
 
     fn update_pause(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+        // The connection can have ended since its change was recorded.
         let Some(served) = self.connections.slots.get_mut(conn) else { return };
         let paused = served.is_client_paused || served.is_throttled;
-        if std::mem::replace(&mut served.is_paused, paused) != paused {
+        if served.is_paused != paused {
+            served.is_paused = paused;
             self.call(host, |tenants, sink| tenants.set_paused(now, conn, paused, sink));
         }
     }
@@ -215,12 +222,15 @@ impl Leader {
         let (Some(tenants), Some(remote)) =
             (self.dispatcher.get(), self.connections.slots.remote(conn))
         else {
+            // The brokers are gone, or the connection is local or has ended.
             return;
         };
+
         let account = tenants.memory_account(conn);
         let quota = Some(account.quota()).filter(|quota| *quota < account.limit());
         let tenant = tenants.tenant_of(conn);
-        if std::mem::replace(&mut remote.tenant, (tenant, quota)) != (tenant, quota) {
+        if remote.tenant != (tenant, quota) {
+            remote.tenant = (tenant, quota);
             self.connections.send_control(conn, &ToBroker::Tenant(tenant, quota));
         }
     }
@@ -231,6 +241,7 @@ impl Leader {
         for conn in std::mem::take(&mut connections.closed) {
             connections.send_admitted(conn, Output::Notice(Notice::BrokerClosed), host);
         }
+
         for conn in std::mem::take(&mut connections.throttled) {
             if connections.is_behind(conn) {
                 connections.throttled.push(conn);
@@ -240,6 +251,7 @@ impl Leader {
                 connections.schedule(conn, host);
             }
         }
+
         for conn in std::mem::take(&mut connections.changed) {
             self.update_tenant(conn);
             self.update_pause(now, conn, host);

@@ -84,6 +84,7 @@ impl SentMessages {
         // Another worker can set these fields at any time, so they are read before the encoding.
         let late_fields = late_fields(message);
         let bytes = encode()?;
+
         let number = self.first + self.entries.len() as u64;
         self.numbers.insert(Arc::as_ptr(message).addr(), number);
         let message = Arc::downgrade(message);
@@ -101,11 +102,13 @@ impl SentMessages {
     /// Removes the oldest messages that are not needed or do not fit, and returns their number.
     pub(crate) fn evict(&mut self, now: Instant) -> usize {
         let before = self.entries.len();
-        while let Some(entry) = self.entries.front()
-            && (entry.message.strong_count() == 0
-                || now >= entry.used_at + IDLE_MAX
-                || self.is_full())
-        {
+        while let Some(entry) = self.entries.front() {
+            let is_needed = entry.message.strong_count() > 0 && now < entry.used_at + IDLE_MAX;
+            if is_needed && !self.is_full() {
+                break;
+            }
+
+            // A message that was sent again has a newer number, which must stay.
             let address = entry.message.as_ptr().addr();
             if self.numbers.get(&address) == Some(&self.first) {
                 self.numbers.remove(&address);
@@ -114,6 +117,8 @@ impl SentMessages {
             self.entries.pop_front();
             self.first += 1;
         }
+
+        debug_assert!(!self.entries.is_empty() || self.bytes == 0, "an empty table has no bytes");
         before - self.entries.len()
     }
 
@@ -161,6 +166,7 @@ impl ReceivedMessages {
         }
         self.bytes -= self.entries.drain(..count).map(|(_, bytes)| bytes).sum::<usize>();
         self.first += count as u64;
+        debug_assert!(!self.entries.is_empty() || self.bytes == 0, "an empty table has no bytes");
         Ok(())
     }
 

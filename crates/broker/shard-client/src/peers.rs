@@ -117,8 +117,11 @@ impl PeerConnections {
             self.to_dial.push((id, address.clone()));
             return None;
         };
+
         let shard_conn = self.shard_conns.get_mut(&id)?;
-        shard_conn.dialed.iter_mut().for_each(|(_, used_at)| *used_at = now);
+        if let Some((_, used_at)) = &mut shard_conn.dialed {
+            *used_at = now;
+        }
         shard_conn.transport.is_open.then_some(id)
     }
 
@@ -148,7 +151,8 @@ impl PeerConnections {
 
     /// Returns `true` if the other worker has missed its keep-alives.
     pub(crate) fn is_stalled(&self, now: Instant, peer: Peer) -> bool {
-        matches!(peer, Peer::Remote(id) if self.transport(id).is_some_and(|transport| transport.silence(now) >= STALLED))
+        let Peer::Remote(id) = peer else { return false };
+        self.transport(id).is_some_and(|transport| transport.silence(now) >= STALLED)
     }
 
     /// Queues a frame. A message within the server's size limit always fits into one.
@@ -171,10 +175,12 @@ impl PeerConnections {
         input: &mut &[u8],
     ) -> Result<Option<PeerFrame>, ShardConnectionError> {
         let Some(PeerConnection { transport, dialed }) = self.shard_conns.get_mut(&id) else {
+            // Bytes can still arrive for a peer connection that has ended.
             return Ok(None);
         };
         let Some((_, body)) = transport.read(now, input)? else { return Ok(None) };
         transport.is_open = true;
+
         let frame = decode(body)?;
         if let (PeerFrame::Message(..), Some((_, used_at))) = (&frame, dialed) {
             *used_at = now;
@@ -184,13 +190,17 @@ impl PeerConnections {
 
     /// Sends keep-alives, and returns the peer connections that must end.
     pub(crate) fn poll(&mut self, now: Now) -> Vec<(ShardConnectionId, ShardConnectionError)> {
-        let check = |(id, shard_conn): (&ShardConnectionId, &mut PeerConnection)| {
+        let mut ended = Vec::new();
+        for (id, PeerConnection { transport, dialed }) in &mut self.shard_conns {
             let is_idle =
-                shard_conn.dialed.as_ref().is_some_and(|(_, at)| now.instant >= *at + IDLE_MAX);
-            let error = shard_conn.transport.poll(now, &PeerFrame::KeepAlive).err();
-            Some((*id, error.or(is_idle.then_some(ShardConnectionError::Unused))?))
-        };
-        self.shard_conns.iter_mut().filter_map(check).collect()
+                dialed.as_ref().is_some_and(|(_, used_at)| now.instant >= *used_at + IDLE_MAX);
+            if let Err(error) = transport.poll(now, &PeerFrame::KeepAlive) {
+                ended.push((*id, error));
+            } else if is_idle {
+                ended.push((*id, ShardConnectionError::Unused));
+            }
+        }
+        ended
     }
 
     /// Removes a peer connection that `routes` routes have used until now. Only such a peer

@@ -52,14 +52,13 @@ struct TenantPlacements {
 
 impl TenantPlacements {
     fn index_of(&mut self, exchange: Exchange) -> &mut FilterIndex<StreamId> {
-        let at =
-            self.captures.iter().position(|(captured, _)| *captured == exchange).unwrap_or_else(
-                || {
-                    self.captures.push((exchange, FilterIndex::default()));
-                    self.captures.len() - 1
-                },
-            );
-        &mut self.captures[at].1
+        let known = self.captures.iter().position(|(captured, _)| *captured == exchange);
+        let position = known.unwrap_or(self.captures.len());
+        if known.is_none() {
+            self.captures.push((exchange, FilterIndex::default()));
+        }
+        let (_, index) = &mut self.captures[position];
+        index
     }
 
     fn insert(&mut self, placed: KnownPlacement) {
@@ -160,6 +159,7 @@ impl Placements {
         match change {
             PlacementChange::Put(stream) => self.put(shard, tenant, stream),
             PlacementChange::Remove(id) => {
+                // A tenant without placements has no entry.
                 let Some(of_tenant) = self.tenants.get_mut(&tenant) else { return };
                 self.bytes -= of_tenant.remove(&id);
                 if of_tenant.by_id.is_empty() {
@@ -172,29 +172,35 @@ impl Placements {
         }
     }
 
+    /// Adds or replaces the placement of a stream. An unchanged one keeps its version.
     fn put(&mut self, home: ShardId, tenant: u32, mut stream: StreamPlacement) {
         let of_tenant = self.tenants.entry(tenant).or_default();
         of_tenant.home = home;
-        if let Some(known) =
-            of_tenant.by_id.get_mut(&stream.id).filter(|placed| placed.stream == stream)
+        if let Some(known) = of_tenant.by_id.get_mut(&stream.id)
+            && known.stream == stream
         {
             known.is_stale = false;
             return;
         }
+
+        // Each shard that a partition leaves is recorded with the new version.
         let mut former = Vec::new();
         if let Some(known) = of_tenant.by_id.get(&stream.id) {
             former.clone_from(&known.former);
-            for (old, _) in
-                known.stream.shards.iter().zip(stream.shards.iter()).filter(|(old, new)| old != new)
-            {
-                former.retain(|(shard, _)| shard != old);
-                former.push((*old, self.version + 1));
+            for (old, new) in known.stream.shards.iter().zip(stream.shards.iter()) {
+                if old != new {
+                    former.retain(|(shard, _)| shard != old);
+                    former.push((*old, self.version + 1));
+                }
             }
         }
+
         self.bytes -= of_tenant.remove(&stream.id);
+        // The name can still belong to an earlier stream with another id.
         if let Some(id) = of_tenant.by_name.get(&stream.name).copied() {
             self.bytes -= of_tenant.remove(&id);
         }
+
         // The name and the filters must not keep their frame alive.
         stream.name = Bytes::copy_from_slice(&stream.name);
         stream.filters.iter_mut().for_each(|filter| *filter = filter.detached());

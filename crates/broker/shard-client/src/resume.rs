@@ -174,6 +174,10 @@ impl Resumption {
             self.urgent.remove(&conn);
             self.waiting.remove(&(deadline, conn));
         }
+        debug_assert!(
+            !self.connections.is_empty() || self.queued_bytes == 0,
+            "only connections hold requests"
+        );
         Some(connection)
     }
 
@@ -189,6 +193,7 @@ impl Resumption {
         let queued_bytes = connection.queued_bytes;
         let was_interrupted = connection.deadline.is_some();
         self.restoring -= usize::from(connection.phase.is_restoring());
+
         let result = change(connection);
         self.restoring += usize::from(connection.phase.is_restoring());
         self.bytes = self.bytes - bytes + connection.memory();
@@ -200,8 +205,10 @@ impl Resumption {
 
     /// Holds all further requests for the next brokers. It does nothing if the step has begun already.
     pub(crate) fn start_handover_step(&mut self, step: HandoverStep) {
-        if self.handover.replace(step).is_none() {
-            let waiting = self.connections.iter().filter(|(_, it)| it.awaits_prompt_reply());
+        let previous = self.handover.replace(step);
+        if previous.is_none() {
+            let waiting =
+                self.connections.iter().filter(|(_, connection)| connection.awaits_prompt_reply());
             self.unanswered = waiting.map(|(conn, _)| *conn).collect();
         }
     }
@@ -253,6 +260,7 @@ impl Resumption {
         let handed_over = self.handed_over;
         let mut requeues_lost = false;
         let mut in_flight = 0;
+        // The closure returns the end of the wait, or `None` if the connection has failed earlier.
         let result = self.update(conn, |connection| {
             let is_planned = handed_over.is_some() && connection.generation == handed_over;
             connection.generation = None;
@@ -260,6 +268,7 @@ impl Resumption {
             if connection.phase == Phase::Failed {
                 return Ok(None);
             }
+
             let is_closed = connection.is_closed;
             requeues_lost = !is_closed && connection.holds_transient_requeue();
             in_flight = connection.last_messages_in_flight();
@@ -267,8 +276,11 @@ impl Resumption {
                 .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, host))?;
             Ok(Some(*connection.deadline.get_or_insert(now.instant + WAIT_MAX)))
         });
+        // Only resumable connections have an entry.
+        let Some(result) = result else { return };
+
         match result {
-            Some(Ok(Some(deadline))) => {
+            Ok(Some(deadline)) => {
                 self.count_dropped(conn, in_flight, "the leader was lost before it replied");
                 self.waiting.insert((deadline, conn));
                 if self.connections.get(&conn).is_some_and(|connection| connection.is_urgent()) {
@@ -279,9 +291,8 @@ impl Resumption {
                     self.close_after_requeue(conn, host);
                 }
             }
-            Some(Ok(None)) => self.finish_failed(conn, host),
-            Some(Err(failure)) => self.fail(conn, failure, host),
-            None => {}
+            Ok(None) => self.finish_failed(conn, host),
+            Err(failure) => self.fail(conn, failure, host),
         }
     }
 
@@ -319,6 +330,7 @@ impl Resumption {
 
     /// Closes a connection that cannot be restored.
     pub(crate) fn fail(&mut self, conn: ConnId, (reason, notice): Failure, host: &mut dyn Host) {
+        // Only resumable connections have an entry.
         let Some(connection) = self.connections.get(&conn) else { return };
         let address = connection.client.address;
         let is_closed = connection.is_closed;
@@ -327,6 +339,7 @@ impl Resumption {
         }
         let dropped = self.update(conn, ResumableConnection::fail).unwrap_or_default();
         self.stats.dropped_messages += dropped as u64;
+
         if !is_closed {
             self.stats.closed += 1;
             host.notice(conn, notice);
@@ -346,12 +359,16 @@ impl Resumption {
 
     /// Frees a failed connection if it has no session, which would do that.
     fn finish_failed(&mut self, conn: ConnId, host: &mut dyn Host) {
-        let Some(connection) =
-            self.connections.get(&conn).filter(|connection| connection.is_closed)
-        else {
+        let Some(connection) = self.connections.get(&conn) else {
+            debug_assert!(false, "the caller has just updated this connection");
             return;
         };
+        if !connection.is_closed {
+            return;
+        }
+
         if connection.generation.is_some() {
+            // Brokers know the connection, so a step must disconnect it first.
             self.ready.push_back(conn);
         } else {
             self.remove(conn);
@@ -367,41 +384,54 @@ impl Resumption {
         (id, mut request): NumberedRequest,
         host: &mut dyn Host,
     ) -> Option<NumberedRequest> {
-        let mut is_dropped = false;
         let is_handover = self.handover.is_some();
+        let mut is_dropped = false;
         let mut requeues_lost = false;
-        let mut is_waiting = false;
+        let mut becomes_urgent = false;
         let sent = self.update(conn, |connection| {
             requeues_lost = connection.requeues_lost(&request) && connection.phase != Phase::Failed;
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
                 settle.tags.retain(|tag| *tag != DeliveryTag::LOST);
                 connection.tags.on_settle(settle);
             }
+
             if connection.phase == Phase::Active && !is_handover {
                 connection.has_reported |= is_report(&request);
                 return Some(connection.send(id, request));
             }
+
+            // A report is never held. The restoration asks the session to repeat it.
             if is_report(&request) {
                 connection.has_reported = true;
-                let is_known = [Phase::Active, Phase::Delayed, Phase::Releasing];
-                return is_known.contains(&connection.phase).then_some((id, request));
+                let is_restored =
+                    matches!(connection.phase, Phase::Active | Phase::Delayed | Phase::Releasing);
+                return is_restored.then_some((id, request));
             }
+
             if connection.phase == Phase::Failed {
                 is_dropped = is_unconfirmed(&request, &connection.client.routing);
-            } else if let Some(id) = id.filter(|_| connection.is_idle_barrier(&request)) {
+            } else if let Some(id) = id
+                && connection.is_idle_barrier(&request)
+            {
+                // A ping that waits for no held request needs no leader.
                 host.reply(conn, id, Reply::Done);
             } else {
-                is_waiting = connection.phase == Phase::Waiting && is_urgent(id, &request);
+                becomes_urgent = connection.phase == Phase::Waiting && is_urgent(id, &request);
                 connection.hold(id, request);
             }
             None
         })?;
+
         if requeues_lost {
             self.close_after_requeue(conn, host);
         }
         if sent.is_none() {
-            self.urgent.extend(is_waiting.then_some(conn));
-            self.count_dropped(conn, is_dropped.into(), "their connection is being closed");
+            if becomes_urgent {
+                self.urgent.insert(conn);
+            }
+            if is_dropped {
+                self.count_dropped(conn, 1, "their connection is being closed");
+            }
             self.update_suspension(conn, host);
         }
         sent
@@ -409,7 +439,12 @@ impl Resumption {
 
     /// Stops or resumes the reading of a connection, according to its held requests.
     fn update_suspension(&mut self, conn: ConnId, host: &mut dyn Host) {
-        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        let Some(connection) = self.connections.get_mut(&conn) else {
+            debug_assert!(false, "the caller has just updated this connection");
+            return;
+        };
+
+        // Above the total limit, a single held request stops a connection.
         let limit = if self.queued_bytes < ALL_QUEUED_BYTES_MAX { QUEUED_BYTES_MAX } else { 1 };
         connection.is_full = connection.queued_bytes >= limit;
         host.suspend_requests(conn, connection.is_full || connection.is_suspended);
@@ -417,32 +452,40 @@ impl Resumption {
 
     /// Records whether a client reads slowly. Returns `true` if the brokers must be told now.
     pub(crate) fn set_paused(&mut self, conn: ConnId, paused: bool) -> bool {
-        let generation = Some(self.generation);
-        self.connections.get_mut(&conn).is_none_or(|connection| {
-            connection.is_paused = paused;
-            connection.phase == Phase::Active && connection.generation == generation
-        })
+        // A connection that cannot be resumed has no state here.
+        let Some(connection) = self.connections.get_mut(&conn) else { return true };
+        connection.is_paused = paused;
+        connection.phase == Phase::Active && connection.generation == Some(self.generation)
     }
 
     /// Removes a connection whose session has ended. If its last requests cannot be sent yet, it
     /// continues to wait under another id.
     pub(crate) fn close(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Departure {
         let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
+
         let is_active = connection.phase == Phase::Active;
         if is_active {
             // Only a handover holds the requests of an active connection. Its leader still executes
             // them, but may not store their effects, so it only gets those that the next one cannot.
-            let can_wait = connection.queued_bytes > 0
-                && connection.close()
-                && connection.interrupt(true, &mut |_| {}).is_ok();
+            let is_planned = true;
+            let needs_next_leader = connection.queued_bytes > 0 && connection.close();
+            let can_wait =
+                needs_next_leader && connection.interrupt(is_planned, &mut |_| {}).is_ok();
             if !can_wait {
                 return Departure::After(connection.take_held().collect());
             }
             connection.deadline = Some(now.instant + WAIT_MAX);
         }
-        let Some(deadline) = connection.deadline.filter(|_| connection.close()) else {
+
+        // Only a connection that still waits for a leader has a deadline.
+        let Some(deadline) = connection.deadline else { return Departure::After(Vec::new()) };
+        let needs_next_leader = connection.close();
+        if !needs_next_leader {
             return Departure::After(Vec::new());
-        };
+        }
+
+        // The progress of the restoration decides which held requests the current brokers get:
+        // none, only the settlements, or all.
         let settlements = match connection.phase {
             Phase::Waiting
             | Phase::LoggingIn { .. }
@@ -467,13 +510,15 @@ impl Resumption {
             | Phase::Active
             | Phase::Failed => return Departure::After(connection.take_held().collect()),
         };
+
+        // The other requests wait under a new id, because the worker can reuse the slot.
         connection.phase = Phase::Waiting;
         connection.generation = None;
         connection.forget_sent();
-        let other = host.reserve();
-        self.insert(other, connection);
-        self.waiting.insert((deadline, other));
-        self.urgent.insert(other);
+        let new_conn = host.reserve();
+        self.insert(new_conn, connection);
+        self.waiting.insert((deadline, new_conn));
+        self.urgent.insert(new_conn);
         if is_active { Departure::WithBrokers } else { Departure::After(settlements) }
     }
 
@@ -493,28 +538,30 @@ impl Resumption {
     pub(crate) fn on_timeout(&mut self, now: Now, is_available: bool, host: &mut dyn Host) {
         self.unix_ms = now.unix_ms;
         while let Some((_, conn)) = self.delayed.pop_front_if(|(at, _)| *at <= now.instant) {
-            let delayed = self
-                .connections
-                .get_mut(&conn)
-                .filter(|connection| connection.phase == Phase::Delayed);
-            if let Some(connection) = delayed {
+            if let Some(connection) = self.connections.get_mut(&conn)
+                && connection.phase == Phase::Delayed
+            {
                 connection.phase = Phase::Releasing;
                 self.ready.push_back(conn);
             }
         }
+
         if is_available {
-            return self.extend_wait(now.instant);
+            self.extend_wait(now.instant);
+            return;
         }
         for _ in 0..EXPIRED_PER_POLL {
-            let first = self.next_expiry().filter(|(at, _)| *at <= now.instant);
-            let Some((_, conn)) = first else { break };
+            let Some((expires_at, conn)) = self.next_expiry() else { break };
+            if expires_at > now.instant {
+                break;
+            }
             self.fail(conn, ("no leader was available in time", Notice::BrokerClosed), host);
         }
     }
 
     /// Returns the time at which [`Resumption::on_timeout`] must be called.
     pub(crate) fn deadline(&self, is_available: bool) -> Option<Instant> {
-        let waiting = self.next_expiry().filter(|_| !is_available);
+        let waiting = if is_available { None } else { self.next_expiry() };
         [waiting, self.delayed.front().copied()].into_iter().flatten().map(|(at, _)| at).min()
     }
 
@@ -535,34 +582,61 @@ impl Resumption {
         if let Some((conn, request)) = self.corrections.pop_front() {
             return Some((conn, ResumeStep::Request((None, request))));
         }
-        let Some(&conn) = self.ready.front() else {
-            let conn = self.urgent.pop_first().or_else(|| Some(self.waiting.first()?.1))?;
-            let connection = self.connections.get_mut(&conn)?;
-            self.waiting.take(&(connection.deadline?, conn))?;
-            self.restoring += 1;
-            connection.generation = Some(self.generation);
-            connection.phase = Phase::LoggingIn { is_sent: false };
-            self.ready.push_back(conn);
-            return Some((conn, ResumeStep::Connect(connection.client.clone())));
-        };
+        let Some(&conn) = self.ready.front() else { return self.start_next_restoration() };
+
+        // The connection stays at the front until it has no further request for now.
         let was_active =
             self.connections.get(&conn).is_none_or(|connection| connection.phase == Phase::Active);
         let next = self.update(conn, ResumableConnection::next_request);
         if let Some(Ok(Some(request))) = next {
             return Some((conn, ResumeStep::Request(request)));
         }
+
         self.ready.pop_front();
         if let Some(Err(failure)) = next {
             self.fail(conn, failure, host);
             return None;
         }
-        let connection = self.connections.get(&conn).filter(|_| !was_active)?;
+        if was_active {
+            // Its restoration has ended before this call, or it has been removed.
+            return None;
+        }
+        self.after_last_request(now, conn, host)
+    }
+
+    /// Starts to restore an urgent connection, or else the one that has waited longest.
+    fn start_next_restoration(&mut self) -> Option<(ConnId, ResumeStep)> {
+        let conn = match self.urgent.pop_first() {
+            Some(conn) => conn,
+            None => self.waiting.first().map(|&(_, conn)| conn)?,
+        };
+        let connection = self.connections.get_mut(&conn)?;
+        // An urgent connection can have failed meanwhile, and then no longer waits.
+        self.waiting.take(&(connection.deadline?, conn))?;
+
+        self.restoring += 1;
+        connection.generation = Some(self.generation);
+        connection.phase = Phase::LoggingIn { is_sent: false };
+        self.ready.push_back(conn);
+        Some((conn, ResumeStep::Connect(connection.client.clone())))
+    }
+
+    /// Handles the phase in which a connection has run out of requests, and returns the last step
+    /// of its restoration if one is due.
+    fn after_last_request(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        host: &mut dyn Host,
+    ) -> Option<(ConnId, ResumeStep)> {
+        let connection = self.connections.get(&conn)?;
         let phase = connection.phase;
         let is_paused = connection.is_paused;
         if connection.is_closed && matches!(phase, Phase::Active | Phase::Failed) {
             self.remove(conn);
             return Some((conn, ResumeStep::Disconnect));
         }
+
         if phase == Phase::Delayed {
             // The report follows the restored subscriptions, which must cause no events.
             if connection.has_reported {
@@ -579,10 +653,13 @@ impl Resumption {
 
     /// Handles the reply to a request that [`Resumption::on_request`] or a step has returned.
     fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, host: &mut dyn Host) {
-        if matches!(
+        // A closed connection has no client that could learn of the loss of its message.
+        let is_undelivered = matches!(
             reply,
             Reply::Error(_) | Reply::Published(broker_api::Published { matched: 0, .. })
-        ) && let Some(connection) = self.connections.get(&conn)
+        );
+        if is_undelivered
+            && let Some(connection) = self.connections.get(&conn)
             && connection.is_last_message(id)
         {
             self.stats.dropped_messages += 1;
@@ -596,12 +673,15 @@ impl Resumption {
                 );
             }
         }
+
         let result = self.update(conn, |connection| {
             let phase = connection.phase;
             let is_closed = connection.is_closed;
             let was_waiting = connection.awaits_last_message();
             connection.on_reply(id, reply, &mut |output| pass_on(conn, is_closed, output, host))?;
-            Ok(connection.phase != phase || (was_waiting && !connection.awaits_last_message()))
+            let has_progressed =
+                connection.phase != phase || (was_waiting && !connection.awaits_last_message());
+            Ok(has_progressed)
         });
         match result {
             Some(Ok(true)) => self.ready.push_back(conn),

@@ -8,6 +8,9 @@
 //!
 //! A gateway's output cannot call a gateway, so it is queued as events. Each public method handles
 //! them before it returns.
+//!
+//! Handling a request or an event never removes a connection. The steps look it up again after each
+//! call that borrows the router, and `Connections::get_known` asserts that it is still there.
 
 mod connection;
 mod direct;
@@ -33,7 +36,7 @@ use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
 use model::log_throttle::LogThrottle;
 
-use self::connection::{Connection, Connections, OutgoingRequest};
+use self::connection::{Connection, ConnectionKind, Connections, OutgoingRequest};
 use self::direct::DirectState;
 use self::path::{Context, ShardPaths};
 use self::send::DelayedRetry;
@@ -268,16 +271,20 @@ impl ShardRouter {
     /// Returns `true` if [`ShardRouter::connect`] can reach brokers for a client with
     /// [`broker_api::ShardRouting::works_without_home`].
     pub fn is_any_available(&self) -> bool {
-        self.login_shard(true).is_some()
+        let works_without_home = true;
+        self.login_shard(works_without_home).is_some()
     }
 
     /// Returns the shard on which a new connection logs in. A data shard stands in for a Meta Service
     /// that has failed, but not for one that the node has yet to reach.
     fn login_shard(&self, works_without_home: bool) -> Option<ShardId> {
         let has_failed = self.paths.get(ShardId::META).is_some_and(|path| path.losses > 0);
-        match self.is_available() {
-            true => Some(ShardId::META),
-            false => self.paths.any_available().filter(|_| works_without_home && has_failed),
+        if self.is_available() {
+            Some(ShardId::META)
+        } else if works_without_home && has_failed {
+            self.paths.any_available()
+        } else {
+            None
         }
     }
 
@@ -358,26 +365,28 @@ impl ShardRouter {
     /// See [`Gateway::take_closed`].
     pub fn take_closed(&mut self) -> Vec<ClosedShardConnection> {
         let of_shards = self.paths.iter_mut().flat_map(|path| path.gateway.take_closed());
-        let all: Vec<_> = of_shards.chain(self.direct.closed.drain(..)).collect();
-        self.dropped_messages += all.iter().map(|closed| closed.dropped_messages).sum::<u64>();
-        all
+        let ended: Vec<_> = of_shards.chain(self.direct.closed.drain(..)).collect();
+        self.dropped_messages += ended.iter().map(|closed| closed.dropped_messages).sum::<u64>();
+        ended
     }
 
     /// Registers a connection of this worker. See [`Gateway::connect`].
     pub fn connect(&mut self, now: Now, conn: ConnId, client: Client) -> bool {
-        self.register(now, conn, client, false)
+        self.register(now, conn, client, ConnectionKind::Plain)
     }
 
     /// Registers a connection that survives the failover of its home. See
     /// [`Gateway::connect_resumable`].
     pub fn connect_resumable(&mut self, now: Now, conn: ConnId, client: Client) -> bool {
-        self.register(now, conn, client, true)
+        self.register(now, conn, client, ConnectionKind::Resumable)
     }
 
-    fn register(&mut self, now: Now, conn: ConnId, client: Client, is_resumable: bool) -> bool {
+    /// Connects a client to the shard on which it logs in. Returns `false` if no shard takes it.
+    fn register(&mut self, now: Now, conn: ConnId, client: Client, kind: ConnectionKind) -> bool {
         let Some(shard) = self.login_shard(client.routing.works_without_home) else { return false };
-        let connection = Connection::new(&client, shard, is_resumable);
-        if !self.paths.connect(now, shard, conn, client, is_resumable && shard == ShardId::META) {
+        let connection = Connection::new(&client, shard, kind);
+        let is_resumable = kind == ConnectionKind::Resumable && shard == ShardId::META;
+        if !self.paths.connect(now, shard, conn, client, is_resumable) {
             return false;
         }
         self.connections.insert(conn, connection);
@@ -401,18 +410,19 @@ impl ShardRouter {
 
     /// Pauses or resumes the deliveries to a connection that can wait, on all its shards.
     pub fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, host: &mut dyn Host) {
-        let cx = &mut Context { now, host };
-        let call = |gateway: &mut Gateway, host: &mut dyn Host| {
-            gateway.set_paused(now, conn, paused, host);
-        };
+        // The connection can have been refused or removed.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.is_paused = paused;
+
+        let cx = &mut Context { now, host };
         for attachment in &connection.attachments {
-            self.paths.call(cx, attachment.shard, call);
+            self.paths.call(cx, attachment.shard, |gateway, host| {
+                gateway.set_paused(now, conn, paused, host);
+            });
         }
         if paused {
             // Only the home can prefer the other members of a group.
-            self.leave_incoming(cx, conn, true);
+            self.leave_incoming_as_member(cx, conn);
         }
         self.handle_events(cx);
     }
@@ -580,10 +590,15 @@ impl ShardRouter {
     /// Gives a remote connection of the next shard a short turn. Returns `false` if none can run now.
     pub fn run_turn(&mut self, now: Now, host: &mut dyn Host) -> bool {
         let cx = &mut Context { now, host };
-        let has_run = (0..self.paths.len()).any(|_| {
+        let mut has_run = false;
+        for _ in 0..self.paths.len() {
             self.turn = (self.turn + 1) % self.paths.len();
-            self.paths.call_at(cx, self.turn, |gateway, host| gateway.run_turn(now, host))
-        });
+            has_run =
+                self.paths.call_at(cx, self.turn, |gateway, host| gateway.run_turn(now, host));
+            if has_run {
+                break;
+            }
+        }
         self.handle_events(cx);
         has_run
     }
@@ -616,7 +631,8 @@ impl ShardRouter {
             + self.direct.memory()
             + self.placements.memory();
         let bytes = bytes.next_multiple_of(CHARGE_BYTES);
-        if std::mem::replace(&mut self.charged_bytes, bytes) != bytes {
+        if self.charged_bytes != bytes {
+            self.charged_bytes = bytes;
             self.account.set_usage(MemoryClass::Connections, bytes as u64);
         }
     }
@@ -626,8 +642,8 @@ impl ShardRouter {
         let retry = self.retries.front().map(|retry| retry.at);
         let timer = self.timers.first().map(|(at, ..)| *at);
         let closing = self.closing.first().map(|(at, _)| *at);
-        let own = [self.poll_at, retry, timer, closing, self.direct.deadline()];
-        self.gateways().map(Gateway::shard_conn_deadline).chain(own).flatten().min()
+        let of_router = [self.poll_at, retry, timer, closing, self.direct.deadline()];
+        self.gateways().map(Gateway::shard_conn_deadline).chain(of_router).flatten().min()
     }
 
     /// Runs the timers, some turns and [`ShardRouter::poll`], for a caller that needs no time

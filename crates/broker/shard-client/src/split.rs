@@ -31,10 +31,19 @@ pub(crate) enum Merge {
 
 /// Returns the index of a shard's group, which is added if necessary.
 fn group_of<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId) -> usize {
-    groups.iter().position(|(group_shard, _)| *group_shard == shard).unwrap_or_else(|| {
-        groups.push((shard, Vec::new()));
-        groups.len() - 1
-    })
+    if let Some(index) = groups.iter().position(|(group_shard, _)| *group_shard == shard) {
+        return index;
+    }
+    groups.push((shard, Vec::new()));
+    groups.len() - 1
+}
+
+/// Adds an item to the group of a shard, and returns the index of that group.
+fn add_to_group<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId, item: T) -> usize {
+    let index = group_of(groups, shard);
+    let (_, items) = &mut groups[index];
+    items.push(item);
+    index
 }
 
 /// Splits a read whose items are on these shards. The parts share both byte limits equally: if all
@@ -44,10 +53,10 @@ pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
     let mut groups = Vec::new();
     let mut positions = Vec::with_capacity(items.len());
     for (item, shard) in items.into_iter().zip(shards) {
-        let at = group_of(&mut groups, *shard);
-        groups[at].1.push(item.clone());
-        positions.push((item, at));
+        let part = add_to_group(&mut groups, *shard, item.clone());
+        positions.push((item, part));
     }
+
     let count = groups.len().max(1);
     let part = |(shard, items)| {
         let min_bytes = min_bytes.div_ceil(count);
@@ -63,6 +72,7 @@ pub(crate) fn merge_read(
     max_bytes: usize,
     replies: Vec<Reply>,
 ) -> Reply {
+    // Each part has its outcomes in the order of its items, and an error for the items without one.
     let outcomes_of = |reply| {
         if let Reply::Read(outcomes) = reply {
             (outcomes.into_iter(), RequestError::ShardUnavailable)
@@ -71,8 +81,10 @@ pub(crate) fn merge_read(
         }
     };
     let mut parts: Vec<_> = replies.into_iter().map(outcomes_of).collect();
-    let mut bytes = 0;
-    let merge = |(item, part): (ReadItem, usize)| {
+
+    let mut reply_bytes = 0;
+    let mut merged = Vec::with_capacity(items.len());
+    for (item, part) in items {
         let (outcomes, error) = &mut parts[part];
         let mut outcome = outcomes.next().unwrap_or_else(|| ReadOutcome {
             stream: item.stream,
@@ -83,16 +95,19 @@ pub(crate) fn merge_read(
             start: 0,
             batches: Vec::new(),
         });
-        let fits = |batch: &&Bytes| {
-            let fits = bytes == 0 || bytes + batch.len() <= max_bytes;
-            bytes += if fits { batch.len() } else { 0 };
-            fits
-        };
-        let count = outcome.batches.iter().take_while(fits).count();
-        outcome.batches.truncate(count);
-        outcome
-    };
-    Reply::Read(items.into_iter().map(merge).collect())
+
+        let mut kept_batches = 0;
+        for batch in &outcome.batches {
+            if reply_bytes > 0 && reply_bytes + batch.len() > max_bytes {
+                break;
+            }
+            reply_bytes += batch.len();
+            kept_batches += 1;
+        }
+        outcome.batches.truncate(kept_batches);
+        merged.push(outcome);
+    }
+    Reply::Read(merged)
 }
 
 /// Returns the error of a reply that is not the expected one.
@@ -112,15 +127,16 @@ pub(crate) fn is_unanswered(reply: &Reply) -> bool {
 /// Splits a tail request of a stream whose partitions are on these shards.
 pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, RequestError> {
     let shard_of = |partition: u32| shards.get(partition as usize).copied();
+    // Each shard that gets a part has a group. It stays empty unless the request lists offsets.
     let mut groups: Vec<(ShardId, Vec<PartitionOffset>)> = Vec::new();
     match &tail.from {
         StartPosition::Offsets(positions) => {
             for position in positions {
                 let shard = shard_of(position.partition).ok_or(RequestError::NotFound)?;
-                let at = group_of(&mut groups, shard);
-                groups[at].1.push(*position);
+                add_to_group(&mut groups, shard, *position);
             }
         }
+        // An offset without a partition is ambiguous if the stream has several.
         StartPosition::Offset(None, _) if shards.len() > 1 => {
             return Err(RequestError::InvalidNumber);
         }
@@ -137,6 +153,7 @@ pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, Reque
             }
         }
     }
+
     let part = |(shard, positions): (ShardId, Vec<PartitionOffset>)| {
         let from = if positions.is_empty() {
             tail.from.clone()
@@ -162,39 +179,54 @@ pub(crate) fn merge_tail(
     let mut is_complete = true;
     for (shard, reply) in replies {
         if let Reply::TailBatch(batch) = reply {
-            let is_own = |position: &PartitionOffset| {
+            let is_on_shard = |position: &PartitionOffset| {
                 shards.get(position.partition as usize) == Some(&shard)
             };
-            next_offsets.extend(batch.next_offsets.into_iter().filter(is_own));
+            next_offsets.extend(batch.next_offsets.into_iter().filter(is_on_shard));
             messages.extend(batch.messages);
         } else if is_unanswered(&reply) || matches!(reply, Reply::Done) {
+            // `Done` is the reply of a part that was told to stop waiting.
             is_complete = false;
         } else {
             return Some(reply);
         }
     }
+
+    // A poll can report the result of some shards. A start needs the offsets of all of them.
     if let StartPosition::Offsets(positions) = &tail.from {
         if next_offsets.is_empty() {
             return None;
         }
-        let mut answered: Vec<u32> =
-            next_offsets.iter().map(|position| position.partition).collect();
-        answered.sort_unstable();
-        // An added partition can be on a shard that got no part of the request.
-        let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
-        let added = tail.known_partitions.unwrap_or(count)..count;
-        let rest = positions
-            .iter()
-            .copied()
-            .chain(added.map(|partition| PartitionOffset { partition, offset: 0 }))
-            .filter(|position| answered.binary_search(&position.partition).is_err());
-        next_offsets.extend(rest);
+        add_unanswered_offsets(&mut next_offsets, positions, tail.known_partitions, shards.len());
     } else if is_complete {
         next_offsets.sort_unstable_by_key(|position| position.partition);
     } else {
         return None;
     }
+
     Some(Reply::TailBatch(TailBatch { number: tail.number, messages, next_offsets }))
+}
+
+/// Completes the offsets of a poll: a partition without an answer keeps its requested offset, and
+/// one that was added to the stream starts at 0.
+fn add_unanswered_offsets(
+    next_offsets: &mut Vec<PartitionOffset>,
+    requested: &[PartitionOffset],
+    known_partitions: Option<u32>,
+    partition_count: usize,
+) {
+    let mut answered: Vec<u32> = next_offsets.iter().map(|position| position.partition).collect();
+    answered.sort_unstable();
+
+    // An added partition can be on a shard that got no part of the request.
+    let count = u32::try_from(partition_count).unwrap_or(u32::MAX);
+    let added = known_partitions.unwrap_or(count)..count;
+    let unanswered = requested
+        .iter()
+        .copied()
+        .chain(added.map(|partition| PartitionOffset { partition, offset: 0 }))
+        .filter(|position| answered.binary_search(&position.partition).is_err());
+    next_offsets.extend(unanswered);
 }
 
 /// Asks for the contents of the partitions on a page for which `shard_of` returns another shard.
@@ -204,16 +236,14 @@ pub(crate) fn split_contents(
 ) -> (Merge, Parts) {
     let mut positions = Vec::new();
     let mut parts = Vec::new();
-    for (at, details) in page.partitions.iter().enumerate() {
+    for (position, details) in page.partitions.iter().enumerate() {
         let name = &details.declaration.name;
         if let Some(shard) = shard_of(name, details.partition) {
             let selector = StreamSelector::One(StreamRef::Name(name.clone()), details.partition);
             let detail = StreamDetail::Contents { subjects: None, deleted: false };
-            positions.push(at);
-            parts.push((
-                shard,
-                Request::Read(ReadRequest::Inspect(InspectStreams { selector, detail })),
-            ));
+            let inspect = ReadRequest::Inspect(InspectStreams { selector, detail });
+            positions.push(position);
+            parts.push((shard, Request::Read(inspect)));
         }
     }
     (Merge::Contents(page, positions), parts)
@@ -225,11 +255,11 @@ pub(crate) fn merge_contents(
     positions: &[usize],
     replies: Vec<Reply>,
 ) -> Reply {
-    for (at, reply) in positions.iter().zip(replies) {
-        if let Reply::StreamDetails(mut one) = reply
-            && let Some(details) = one.partitions.pop()
+    for (position, reply) in positions.iter().zip(replies) {
+        if let Reply::StreamDetails(mut part_page) = reply
+            && let Some(details) = part_page.partitions.pop()
         {
-            page.partitions[*at].contents = details.contents;
+            page.partitions[*position].contents = details.contents;
         }
     }
     Reply::StreamDetails(page)
@@ -239,13 +269,8 @@ pub(crate) fn merge_contents(
 pub(crate) fn split_usage(page: StreamPage, shards: &[ShardId]) -> (Merge, Parts) {
     let part = |shard: &ShardId| {
         let selector = StreamSelector::Page { overlapping: None, skip: 0, limit: 0 };
-        (
-            *shard,
-            Request::Read(ReadRequest::Inspect(InspectStreams {
-                selector,
-                detail: StreamDetail::Usage,
-            })),
-        )
+        let inspect = InspectStreams { selector, detail: StreamDetail::Usage };
+        (*shard, Request::Read(ReadRequest::Inspect(inspect)))
     };
     (Merge::Usage(page), shards.iter().map(part).collect())
 }

@@ -144,7 +144,8 @@ impl FrameTransport {
     /// Asks the other end to confirm the live messages that are in the output or were sent.
     pub(crate) fn request_receipt(&mut self) {
         let queued = self.live.queued;
-        if std::mem::replace(&mut self.live.announced, queued) < queued {
+        if self.live.announced < queued {
+            self.live.announced = queued;
             self.send(Target::LIVE_COUNT, &queued);
         }
     }
@@ -209,10 +210,12 @@ impl FrameTransport {
         if self.backlog() > BACKLOG_BYTES_MAX {
             return Err(ShardConnectionError::Backlog);
         }
+
         if self.receipt_deadline().is_some_and(|at| now >= at) {
             self.receipt_at = now + RECEIPT_INTERVAL;
             self.request_receipt();
         }
+
         if now >= self.keep_alive_at {
             // The keep-alives of all nodes are due together, so that an idle worker wakes less often.
             let rest_ms = KEEP_ALIVE_MS - unix_ms.unsigned_abs() % KEEP_ALIVE_MS;

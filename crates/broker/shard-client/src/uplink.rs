@@ -91,7 +91,8 @@ impl Uplink {
         self.transport.send(Target::of(conn), &ToLeader::Connect(Box::new(client)));
     }
 
-    /// Returns `false` if the request is dropped, as that of a connection of an earlier leader is.
+    /// Queues a request, and suspends its connection if that uses up its credit. Returns `false` if
+    /// the request is dropped: it is too large, or its connection has failed or had another leader.
     pub(crate) fn request(
         &mut self,
         conn: ConnId,
@@ -104,6 +105,7 @@ impl Uplink {
         else {
             return false;
         };
+
         let is_live = is_unacknowledged(&request);
         let frame = ToLeader::Request(id, request);
         let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), &frame) else {
@@ -113,6 +115,7 @@ impl Uplink {
         if is_live {
             self.transport.count_live();
         }
+
         let had_credit = linked.owed < CONNECTION_WINDOW;
         linked.owed += request_cost(bytes);
         self.owed += request_cost(bytes);
@@ -137,8 +140,9 @@ impl Uplink {
     /// Closes one connection, because a frame of it cannot cross the shard connection.
     fn fail(&mut self, conn: ConnId, cause: &dyn std::fmt::Display, host: &mut dyn Host) {
         if let Some(linked) = self.connections.get_mut(&conn)
-            && !std::mem::replace(&mut linked.has_failed, true)
+            && !linked.has_failed
         {
+            linked.has_failed = true;
             tracing::warn!(
                 "closing a client connection that uses the shard connection to the leader: {cause}"
             );
@@ -158,11 +162,15 @@ impl Uplink {
                 Target::SHARD_CONNECTION => self.on_shard_conn_frame(decode(body)?, host)?,
                 Target::MESSAGE => {
                     let bytes = body.len();
+                    // A message that cannot be decoded keeps its number, and fails its receivers.
                     let mut message = decode::<Message>(body).ok();
-                    message.iter_mut().for_each(mark_publisher);
+                    if let Some(message) = &mut message {
+                        mark_publisher(message);
+                    }
                     self.messages.push(message, bytes)?;
                 }
                 Target::BULK => {
+                    // The bodies of these frames form a second stream of frames.
                     let mut chunk = &*body;
                     while let Some((target, body)) = self.bulk.next(&mut chunk)? {
                         self.on_connection_frame(target.conn(self.worker), body, host)?;
@@ -174,6 +182,7 @@ impl Uplink {
         Ok(())
     }
 
+    /// Handles a frame that names no client connection.
     fn on_shard_conn_frame(
         &mut self,
         frame: ToBroker,
@@ -182,6 +191,7 @@ impl Uplink {
         match frame {
             ToBroker::Welcome { epoch: _ } => self.transport.is_open = true,
             ToBroker::KeepAlive => {
+                // Keep-alives are periodic, so they also remove unused accounts without a quota.
                 self.accounts.retain(|_, account| {
                     Arc::strong_count(account) > 1 || account.quota() < account.limit()
                 });
@@ -195,9 +205,10 @@ impl Uplink {
             ToBroker::Describe(query, targets) => {
                 let describe =
                     |target: Target| Some((target, host.describe(target.conn(self.worker))?));
-                let found = targets.into_iter().filter_map(describe).collect();
-                self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Described(query, found));
+                let details = targets.into_iter().filter_map(describe).collect();
+                self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Described(query, details));
             }
+
             ToBroker::Refused
             | ToBroker::Reply(..)
             | ToBroker::Notice(_)
@@ -226,6 +237,7 @@ impl Uplink {
         body: Cow<'_, [u8]>,
         host: &mut dyn Host,
     ) -> Result<(), ShardConnectionError> {
+        // The connection can have closed while the frame was in flight.
         let Some(linked) = self.connections.get_mut(&conn) else { return Ok(()) };
         let frame = match decode(body) {
             Ok(frame) => frame,
@@ -234,11 +246,14 @@ impl Uplink {
                 return Ok(());
             }
         };
+
         match frame {
             ToBroker::Reply(id, reply) => host.reply(conn, id, reply),
             ToBroker::Notice(notice) => host.notice(conn, notice),
             ToBroker::Delivery(mut delivery) => {
-                Arc::get_mut(&mut delivery.message).into_iter().for_each(mark_publisher);
+                if let Some(message) = Arc::get_mut(&mut delivery.message) {
+                    mark_publisher(message);
+                }
                 host.deliver(conn, delivery);
             }
             ToBroker::Credit(cost) => {
@@ -258,6 +273,7 @@ impl Uplink {
             }
             ToBroker::Pace => host.pace(conn),
             ToBroker::Overflow => host.on_overflow(conn),
+
             ToBroker::Welcome { .. }
             | ToBroker::KeepAlive
             | ToBroker::Deliveries(_)

@@ -132,7 +132,28 @@ pub struct View {
     pub log: u64,
 }
 
-type BindingId = (BindTarget, Exchange, Bytes);
+/// The key of a binding, which sorts by target first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct BindingId {
+    target: BindTarget,
+    source: Exchange,
+    identity: Bytes,
+}
+
+impl BindingId {
+    /// Returns the lowest key that a binding from `source` to `target` can have.
+    fn lowest(target: &BindTarget, source: Exchange) -> Self {
+        Self { target: target.clone(), source, identity: Bytes::new() }
+    }
+}
+
+/// A [`BindingId`] that sorts by source first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SourceKey {
+    source: Exchange,
+    target: BindTarget,
+    identity: Bytes,
+}
 
 /// A changed row: its key, and its new value or `None` if the row was removed.
 pub type RowChange = (Bytes, Option<Bytes>);
@@ -155,7 +176,7 @@ pub struct Catalog {
     /// Keyed by target first, so that the bindings of a deleted queue form one range.
     bindings: BTreeMap<BindingId, Binding>,
     /// The keys of `bindings` with the source first.
-    by_source: BTreeSet<(Exchange, BindTarget, Bytes)>,
+    by_source: BTreeSet<SourceKey>,
     /// The names of the streams that have only filters without wildcards, by captured subject.
     literal_streams: SubjectTree<Bytes>,
     /// The names of the other streams.
@@ -274,10 +295,12 @@ impl Catalog {
         stream.filters.iter().all(Filter::is_literal) && !is_site_buffer(&stream.name)
     }
 
+    /// Adds or replaces a stream and its entries in all indexes.
     fn insert_stream(&mut self, mut stream: Stream) {
         self.options.share(&mut stream.options);
         self.take_stream(&stream.name);
         self.memory += stream.memory();
+
         self.by_id.insert(stream.id, stream.name.clone());
         if Self::owns_only_literals(&stream) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
@@ -289,13 +312,18 @@ impl Catalog {
         if stream.options.transform.is_some() || !stream.former_filters.is_empty() {
             self.transforming.extend(stream.logs.iter().map(|log| (*log, stream.name.clone())));
         }
-        self.mirrors.extend(Self::mirror_entry(&stream));
+        if let Some(entry) = Self::mirror_entry(&stream) {
+            self.mirrors.insert(entry);
+        }
+
         self.streams.insert(stream.name.clone(), Box::new(stream));
     }
 
+    /// Removes a stream and its entries in all indexes.
     fn take_stream(&mut self, name: &[u8]) -> Option<Stream> {
         let stream = *self.streams.remove(name)?;
         self.memory -= stream.memory();
+
         self.by_id.remove(&stream.id);
         self.wildcard_streams.remove(&stream.name, &stream.filters);
         if let Some(entry) = Self::mirror_entry(&stream) {
@@ -344,10 +372,12 @@ impl Catalog {
 
     /// Records that another catalog has allocated this log id. Returns the change, if there is one.
     pub fn reserve_log_id(&mut self, log: u64) -> Option<RowChange> {
-        (log >= self.next_log).then(|| {
-            self.next_log = log;
-            self.allocate_log_id().1
-        })
+        if log < self.next_log {
+            return None;
+        }
+        self.next_log = log;
+        let (_, change) = self.allocate_log_id();
+        Some(change)
     }
 
     /// Returns all streams in name order.
@@ -384,7 +414,8 @@ impl Catalog {
 
     /// Returns a bound on the levels that [`Self::streams_overlapping`] compares with these streams.
     fn overlap_steps(&self, filter: &Filter) -> usize {
-        let filters: usize = self.wildcard_candidates(filter).map(|it| it.filters.len()).sum();
+        let filters: usize =
+            self.wildcard_candidates(filter).map(|stream| stream.filters.len()).sum();
         filters * filter.tokens().count()
     }
 
@@ -514,13 +545,17 @@ impl Catalog {
         if declaration.partitions > PARTITIONS_MAX || !declaration.retention.is_valid() {
             return Err(RequestError::InvalidNumber);
         }
+        // The name of a plain view is not taken, because a new stream replaces that view.
         if self.streams.contains_key(name) || self.filter_views.contains_key(name) {
             return Err(RequestError::Exists);
         }
         check_options(&declaration.options)?;
+
         if declaration.options.no_capture {
-            let is_valid = declaration.filters.is_empty();
-            return is_valid.then(Vec::new).ok_or(RequestError::InvalidNumber);
+            if !declaration.filters.is_empty() {
+                return Err(RequestError::InvalidNumber);
+            }
+            return Ok(Vec::new());
         }
         self.check_filters(name, &declaration.filters)
     }
@@ -545,10 +580,16 @@ impl Catalog {
         } else {
             filters.to_vec()
         };
-        // The buffer of a site captures only the subjects that no other stream captures.
+
+        // The buffer of a site captures only the subjects that no other stream captures, so it
+        // conflicts with none.
+        if is_site_buffer(name) {
+            return Ok(filters);
+        }
         let conflicts = |other: &&Stream| other.name != name && !is_site_buffer(&other.name);
+
         let mut steps = 0;
-        for filter in filters.iter().filter(|_| !is_site_buffer(name)) {
+        for filter in &filters {
             steps += self.overlap_steps(filter);
             if steps > OVERLAP_STEPS_MAX {
                 return Err(RequestError::Limit(Limit::FilterComparisons));
@@ -668,7 +709,7 @@ impl Catalog {
     ) -> impl Iterator<Item = &Binding> {
         let from = match (after, first) {
             (Some(after), _) => Bound::Excluded(binding_id(after)),
-            (None, Some(first)) => Bound::Included((first.clone(), Exchange::SHARED, Bytes::new())),
+            (None, Some(first)) => Bound::Included(BindingId::lowest(first, Exchange::SHARED)),
             (None, None) => Bound::Unbounded,
         };
         self.bindings.range((from, Bound::Unbounded)).map(|(_, binding)| binding)
@@ -676,7 +717,7 @@ impl Catalog {
 
     /// Returns the bindings to a target.
     pub fn bindings_to(&self, target: &BindTarget) -> impl Iterator<Item = &Binding> {
-        let from = (target.clone(), Exchange::SHARED, Bytes::new());
+        let from = BindingId::lowest(target, Exchange::SHARED);
         self.bindings.range(from..).map(|(_, b)| b).take_while(move |b| b.target == *target)
     }
 
@@ -684,8 +725,7 @@ impl Catalog {
     /// the number of bindings between the two.
     pub fn sources_of(&self, target: &BindTarget) -> impl Iterator<Item = &Exchange> {
         let first_from = move |source: Exchange| {
-            let (_, binding) =
-                self.bindings.range((target.clone(), source, Bytes::new())..).next()?;
+            let (_, binding) = self.bindings.range(BindingId::lowest(target, source)..).next()?;
             (binding.target == *target).then_some(&binding.source)
         };
         std::iter::successors(first_from(Exchange::SHARED), move |source| {
@@ -697,13 +737,13 @@ impl Catalog {
 
     /// Returns the bindings from an exchange.
     pub fn bindings_from(&self, source: Exchange) -> impl Iterator<Item = &Binding> {
-        let from = (source.clone(), BindTarget::Queue(Bytes::new()), Bytes::new());
-        let keys = self
-            .by_source
-            .range(from..)
-            .take_while(move |(bound_source, ..)| *bound_source == source);
-        keys.filter_map(|(source, target, identity)| {
-            self.bindings.get(&(target.clone(), source.clone(), identity.clone()))
+        let lowest_target = BindTarget::Queue(Bytes::new());
+        let from =
+            SourceKey { source: source.clone(), target: lowest_target, identity: Bytes::new() };
+        let keys = self.by_source.range(from..).take_while(move |key| key.source == source);
+        keys.filter_map(|key| {
+            let SourceKey { source, target, identity } = key.clone();
+            self.bindings.get(&BindingId { target, source, identity })
         })
     }
 
@@ -760,11 +800,16 @@ fn values_after<'a, T>(all: &'a BTreeMap<Bytes, T>, after: &[u8]) -> impl Iterat
 }
 
 fn binding_id(binding: &Binding) -> BindingId {
-    (binding.target.clone(), binding.source.clone(), binding.identity.clone())
+    BindingId {
+        target: binding.target.clone(),
+        source: binding.source.clone(),
+        identity: binding.identity.clone(),
+    }
 }
 
-fn source_key(binding: &Binding) -> (Exchange, BindTarget, Bytes) {
-    (binding.source.clone(), binding.target.clone(), binding.identity.clone())
+fn source_key(binding: &Binding) -> SourceKey {
+    let BindingId { target, source, identity } = binding_id(binding);
+    SourceKey { source, target, identity }
 }
 
 /// Returns `true` if a stream or view can have this name.

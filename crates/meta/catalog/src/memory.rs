@@ -86,6 +86,7 @@ pub fn binding_memory(binding: &Binding) -> usize {
             + heap_bytes(name.len())
             + heap_bytes(value.as_ref().map_or(0, Bytes::len))
     };
+
     slot_bytes::<Binding>()
         + 3 * KEY
         + binding.source.memory()
@@ -113,8 +114,11 @@ pub fn detach_exchange(exchange: &mut ExchangeDeclaration) {
 /// Copies the fields of a queue so that it does not keep a read buffer alive.
 pub fn detach_queue(queue: &mut QueueDeclaration) {
     [&mut queue.name, &mut queue.arguments].into_iter().for_each(detach);
-    let dead_letter = queue.options.as_mut().and_then(|options| options.dead_letter.as_mut());
-    dead_letter.into_iter().for_each(detach_dead_letter);
+    if let Some(options) = &mut queue.options
+        && let Some(dead_letter) = &mut options.dead_letter
+    {
+        detach_dead_letter(dead_letter);
+    }
 }
 
 /// Copies a dead-letter destination so that it does not keep a read buffer alive.
@@ -132,6 +136,9 @@ pub fn detach_binding(binding: &mut Binding) {
     [target, &mut binding.identity].into_iter().for_each(detach);
     binding.filter = binding.filter.detached();
     for (name, value) in binding.headers.iter_mut().flat_map(|condition| &mut condition.headers) {
-        std::iter::once(name).chain(value).for_each(detach);
+        detach(name);
+        if let Some(value) = value {
+            detach(value);
+        }
     }
 }

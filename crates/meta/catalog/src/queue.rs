@@ -20,10 +20,15 @@ const QUEUE_TOKEN: &str = "_queue";
 /// Returns the subject under which a stream queue stores its messages. The name can be any text in
 /// one line.
 pub fn queue_subject(name: &[u8]) -> Option<Subject> {
-    render::stream_name::parse(name).ok().or_else(|| {
-        let name = std::str::from_utf8(name).ok().filter(|name| !name.contains(['\r', '\n']))?;
-        Subject::from_tokens([QUEUE_TOKEN, name]).ok().filter(|_| !name.is_empty())
-    })
+    if let Ok(subject) = render::stream_name::parse(name) {
+        return Some(subject);
+    }
+
+    let name = std::str::from_utf8(name).ok()?;
+    if name.is_empty() || name.contains(['\r', '\n']) {
+        return None;
+    }
+    Subject::from_tokens([QUEUE_TOKEN, name]).ok()
 }
 
 /// Reverses [`queue_subject`] for a name that is not a stream name.

@@ -1,6 +1,6 @@
 //! The decisions of the Meta leader about data shards. They depend only on the table and the view.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 
 use crate::disk::DiskSpace;
 use crate::health::Isolation;
@@ -23,6 +23,22 @@ const RATE_UNIT: u64 = 1 << 20;
 /// Returns `true` if moving `load` between two nodes clearly narrows the gap between them.
 fn narrows(gap: u64, load: u64) -> bool {
     load > 0 && gap > load + load / 2
+}
+
+/// The rank of a replica move. The fields are compared in order, and the lowest cost wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MoveCost {
+    /// `false` if the source node is draining or has lost the engine role.
+    can_stay: bool,
+    /// How the target compares with the source in the shard's other replicas in its zone.
+    zone_peers: Ordering,
+    source_has_space: bool,
+    /// The number of replicas that the source has more than the target.
+    excess_replicas: Reverse<usize>,
+    /// The difference between the sizes of the two nodes after the move, in [`SIZE_UNIT`].
+    remaining_gap: u64,
+    moves_leader: bool,
+    shard_bytes: u64,
 }
 
 /// Changes a copy of the table.
@@ -113,7 +129,8 @@ impl<'a> Planner<'a> {
     /// Returns `true` if a node has space for a shard, and for those that it is still copying.
     fn fits(&self, node: &str, shard: &ShardView) -> bool {
         let is_copying = |plan: &&ShardPlan| {
-            plan.includes(node) && self.view.shard(plan.id).is_some_and(|it| !it.has_voter(node))
+            plan.includes(node)
+                && self.view.shard(plan.id).is_some_and(|other| !other.has_voter(node))
         };
         let arriving: u64 =
             self.table.plans().filter(is_copying).map(|plan| self.load(plan).disk_bytes).sum();
@@ -166,25 +183,31 @@ impl<'a> Planner<'a> {
         let replica_of = |name: &str| {
             self.view.node(name).filter(|node| node.is_online).and_then(|node| node.replica_of(id))
         };
-        let first = plan.nodes.first().cloned().unwrap_or_default();
+        let first_node = plan.nodes.first().cloned().unwrap_or_default();
+
         if plan.founder.is_none() && plan.phase == Phase::Recovering {
-            let has_copy = |node: &&&str| replica_of(node).is_some_and(|own| own.is_detached);
-            if let Some(node) = self.eligible.iter().find(has_copy) {
-                plan.founder = replica_of(node).and_then(|own| own.id);
-                plan.nodes = vec![(*node).to_owned()];
+            // Only a node that has a detached copy of the data can found the shard again.
+            let has_copy = |node: &str| replica_of(node).is_some_and(|replica| replica.is_detached);
+            if let Some(node) = self.eligible.iter().copied().find(|node| has_copy(node)) {
+                plan.founder = replica_of(node).and_then(|replica| replica.id);
+                plan.nodes = vec![node.to_owned()];
             }
         } else if plan.founder.is_none() {
-            let is_usable = self.eligible.contains(&&*first);
-            plan.founder = replica_of(&first).filter(|_| is_usable).and_then(|own| own.id);
+            // The first node founds a new shard, once it has reported the id of its replica.
+            if self.eligible.contains(&first_node.as_str()) {
+                plan.founder = replica_of(&first_node).and_then(|replica| replica.id);
+            }
         } else if shard.leader.is_some() {
             // The clients of existing data do not wait until it has been copied.
-            if plan.phase == Phase::Recovering || plan.nodes.iter().all(|it| shard.has_voter(it)) {
+            let has_all_voters = plan.nodes.iter().all(|node| shard.has_voter(node));
+            if plan.phase == Phase::Recovering || has_all_voters {
                 plan.phase = Phase::Active;
             }
         } else if plan.phase == Phase::Forming && id != FIRST_SHARD {
-            let reported = replica_of(&first).and_then(|own| own.id);
-            let is_wiped = reported.is_some() && reported != plan.founder;
-            if is_wiped || self.table.leaving.contains(&first) {
+            // The founder is chosen only once, so the shard cannot form without that replica.
+            let reported_id = replica_of(&first_node).and_then(|replica| replica.id);
+            let is_wiped = reported_id.is_some() && reported_id != plan.founder;
+            if is_wiped || self.table.leaving.contains(&first_node) {
                 plan.phase = Phase::Abandoned;
                 plan.nodes = Vec::new();
             }
@@ -198,6 +221,8 @@ impl<'a> Planner<'a> {
         if plan.phase == Phase::Abandoned || is_waiting {
             return;
         }
+
+        // While a founded shard has no leader, any of its nodes might be a voter.
         let are_members_known = shard.leader.is_some() || plan.founder.is_none();
         let is_leaving = |node: &str| self.table.leaving.iter().any(|name| name == node);
         let stays = |node: &&String| {
@@ -207,14 +232,20 @@ impl<'a> Planner<'a> {
                     || !are_members_known)
         };
         let mut nodes: Vec<String> = plan.nodes.iter().filter(stays).cloned().collect();
+
         while nodes.len() < self.replication_factor {
             // A voter that was about to be replaced has the data already.
             let mut voters = shard.members.iter().filter(|member| member.is_voter);
-            let former = voters.find(|it| !is_leaving(&it.node) && !nodes.contains(&it.node));
-            let spare = || self.best_spare(&nodes, &nodes, |node| self.fits(node, shard));
-            let Some(node) = former.map(|member| &*member.node).or_else(spare) else { break };
+            let former =
+                voters.find(|voter| !is_leaving(&voter.node) && !nodes.contains(&voter.node));
+            let replacement = match former {
+                Some(voter) => Some(&*voter.node),
+                None => self.best_spare(&nodes, &nodes, |node| self.fits(node, shard)),
+            };
+            let Some(node) = replacement else { break };
             nodes.push(node.to_owned());
         }
+
         if !nodes.is_empty() {
             plan.nodes = nodes;
         }
@@ -224,9 +255,11 @@ impl<'a> Planner<'a> {
     /// copy its data, and waits for its own nodes.
     fn replace_lost_nodes(&self, plan: &mut ShardPlan, shard: &ShardView) {
         for slot in 0..plan.nodes.len() {
-            let is_lost = self.view.node(&plan.nodes[slot]).is_some_and(|node| node.is_lost);
-            let is_stuck = shard.members.iter().any(|it| it.is_lost && it.node == plan.nodes[slot]);
-            if (is_lost || is_stuck)
+            let name = &plan.nodes[slot];
+            let is_node_lost = self.view.node(name).is_some_and(|node| node.is_lost);
+            let is_replica_lost =
+                shard.members.iter().any(|member| member.is_lost && member.node == *name);
+            if (is_node_lost || is_replica_lost)
                 && shard.leader.is_some()
                 && let Some(spare) =
                     self.best_spare(&plan.nodes, &other_nodes(plan, slot), |node| {
@@ -240,18 +273,23 @@ impl<'a> Planner<'a> {
 
     /// Plans a new shard on the least loaded nodes, and returns its id.
     pub(crate) fn add_shard(&mut self) -> Result<u16, String> {
-        let last = self.table.shards.last().map_or(0, |plan| plan.id);
-        let has_room = self.table.plans().count() < usize::from(DATA_SHARDS_MAX);
-        let Some(id) = last.checked_add(1).filter(|_| has_room) else {
+        let last_id = self.table.shards.last().map_or(0, |plan| plan.id);
+        if self.table.plans().count() >= usize::from(DATA_SHARDS_MAX) || last_id == u16::MAX {
             return Err(format!("the cluster has reached its limit of {DATA_SHARDS_MAX} shards"));
-        };
-        // The first shard is never abandoned, so it depends on no other founder than the cluster does.
-        let is_avoided =
-            |node: &str| (self.view.leader.as_deref() == Some(node)) != (id == FIRST_SHARD);
-        let load =
-            |node: &&str| (self.leader_count(node), is_avoided(node), self.replica_count(node));
-        let mut nodes = Vec::from_iter(self.spares(&[]).min_by_key(load).map(str::to_owned));
-        while nodes.len() < self.eligible.len().clamp(1, self.replication_factor) {
+        }
+        let id = last_id + 1;
+
+        // The first node founds the shard. The first shard is never abandoned, so it prefers the
+        // leader of shard 0, on which the cluster depends anyway. Other shards avoid that node.
+        let founder = self.spares(&[]).min_by_key(|&node| {
+            let is_meta_leader = self.view.leader.as_deref() == Some(node);
+            let is_avoided = if id == FIRST_SHARD { !is_meta_leader } else { is_meta_leader };
+            (self.leader_count(node), is_avoided, self.replica_count(node))
+        });
+
+        let replicas = self.eligible.len().clamp(1, self.replication_factor);
+        let mut nodes = Vec::from_iter(founder.map(str::to_owned));
+        while nodes.len() < replicas {
             let Some(node) = self.best_spare(&nodes, &nodes, |_| true) else {
                 return Err(format!(
                     "too few healthy nodes with the engine role have room for another shard; a \
@@ -260,6 +298,7 @@ impl<'a> Planner<'a> {
             };
             nodes.push(node.to_owned());
         }
+
         let plan = ShardPlan { id, phase: Phase::Forming, founder: None, nodes, version: 0 };
         self.table.shards.push(plan);
         Ok(id)
@@ -279,6 +318,7 @@ impl<'a> Planner<'a> {
         if self.table.removed.iter().any(|(removed, _)| *removed == id) {
             return Ok(());
         }
+
         let count = self.table.plans().count();
         let reason = match self.view.shard(id).filter(|shard| shard.is_active) {
             None => "it is not an active data shard; `robust-ctl cluster status` lists them",
@@ -311,7 +351,8 @@ impl<'a> Planner<'a> {
                 && shard.load.released == self.table.retiring
                 && shard.planned.iter().all(is_online)
         };
-        self.table.retiring.filter(|_| self.view.shards.iter().all(agrees))
+        let retiring = self.table.retiring?;
+        self.view.shards.iter().all(agrees).then_some(retiring)
     }
 
     /// Makes the nodes delete the shard that [`Self::released_shard`] has returned.
@@ -326,9 +367,12 @@ impl<'a> Planner<'a> {
 
     /// Adds the shards that are missing.
     pub(crate) fn grow(&mut self, configured: u16) {
-        while self.table.plans().count() < self.wanted_shards(configured)
-            && self.add_shard().is_ok()
-        {}
+        while self.table.plans().count() < self.wanted_shards(configured) {
+            if self.add_shard().is_err() {
+                break;
+            }
+        }
+
         let is_pending = |plan: &ShardPlan| {
             let can_found = plan.nodes.first().is_some_and(|node| self.eligible.contains(&&**node));
             plan.phase != Phase::Active && (can_found || plan.id == FIRST_SHARD)
@@ -352,83 +396,105 @@ impl<'a> Planner<'a> {
         if !self.table.plans().filter(has_leader).all(|plan| self.is_settled(plan)) {
             return;
         }
+
         let mut moves = Vec::new();
         for (index, plan) in self.table.shards.iter().enumerate() {
-            let Some(shard) = self.view.shard(plan.id).filter(|_| self.is_settled(plan)) else {
-                continue;
-            };
-            if !shard.members.iter().all(|member| member.is_in_sync) {
+            let Some(shard) = self.view.shard(plan.id) else { continue };
+            if !self.is_settled(plan) || !shard.members.iter().all(|member| member.is_in_sync) {
                 continue;
             }
-            for (slot, source) in plan.nodes.iter().enumerate() {
-                let others = other_nodes(plan, slot);
-                let Some(node) = self.view.node(source) else { continue };
-                let has_room = |node: &str| {
-                    self.disk(node).is_none_or(|disk| disk.room_bytes() > shard.load.disk_bytes)
-                };
-                let Some(target) = self.best_spare(&plan.nodes, &others, has_room) else {
-                    continue;
-                };
-                let must_go = node.is_online && (node.is_draining || !node.roles.engine);
-                let spread =
-                    self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
-                let excess = self.replica_count(source).saturating_sub(self.replica_count(target));
-                let size = shard.load.disk_bytes / SIZE_UNIT;
-                let is_full = self.is_nearly_full(source);
-                let gap = self.size_on(source).saturating_sub(self.size_on(target));
-                let is_uneven = is_full || excess >= 2 || (excess == 1 && narrows(gap, size));
-                if must_go || spread.is_lt() || (spread.is_eq() && is_uneven) {
-                    let leads = shard.leader.as_ref() == Some(source);
-                    let cost = (
-                        !must_go,
-                        spread,
-                        !is_full,
-                        Reverse(excess),
-                        gap.abs_diff(2 * size),
-                        leads,
-                        shard.load.bytes,
-                    );
+            for slot in 0..plan.nodes.len() {
+                if let Some((cost, target)) = self.useful_move(plan, shard, slot) {
                     moves.push((cost, index, slot, target));
                 }
             }
         }
+
         if let Some((_, index, slot, target)) = moves.into_iter().min() {
             target.clone_into(&mut self.table.shards[index].nodes[slot]);
         }
     }
 
-    /// Returns the shards whose leader has two more than one of its voters, or one more and much more
-    /// traffic, each with that voter. The most useful transfer is first.
+    /// Returns the cost and the best target of a move of the replica at a position of a plan, or
+    /// `None` if no move of it is possible and useful.
+    fn useful_move(
+        &self,
+        plan: &ShardPlan,
+        shard: &ShardView,
+        slot: usize,
+    ) -> Option<(MoveCost, &'a str)> {
+        let source = &plan.nodes[slot];
+        let source_node = self.view.node(source)?;
+        let others = other_nodes(plan, slot);
+        let has_room = |node: &str| {
+            self.disk(node).is_none_or(|disk| disk.room_bytes() > shard.load.disk_bytes)
+        };
+        let target = self.best_spare(&plan.nodes, &others, has_room)?;
+
+        // With one replica more, a move only swaps the counts, so it must even out the sizes.
+        let excess = self.replica_count(source).saturating_sub(self.replica_count(target));
+        let size = shard.load.disk_bytes / SIZE_UNIT;
+        let size_gap = self.size_on(source).saturating_sub(self.size_on(target));
+        let is_full = self.is_nearly_full(source);
+        let is_uneven = is_full || excess >= 2 || (excess == 1 && narrows(size_gap, size));
+
+        // The spread over the zones matters more than an even load.
+        let must_go =
+            source_node.is_online && (source_node.is_draining || !source_node.roles.engine);
+        let zone_peers = self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
+        let is_useful = must_go || zone_peers.is_lt() || (zone_peers.is_eq() && is_uneven);
+        if !is_useful {
+            return None;
+        }
+
+        let cost = MoveCost {
+            can_stay: !must_go,
+            zone_peers,
+            source_has_space: !is_full,
+            excess_replicas: Reverse(excess),
+            remaining_gap: size_gap.abs_diff(2 * size),
+            moves_leader: shard.leader.as_ref() == Some(source),
+            shard_bytes: shard.load.bytes,
+        };
+        Some((cost, target))
+    }
+
+    /// Returns the useful transfers of leadership as pairs of shard and new leader, best first.
+    /// The old leader must lead two shards more than the new one, or one more with much more
+    /// traffic.
     pub(crate) fn transfers(&self) -> Vec<(u16, &'a str)> {
-        let mut all = Vec::new();
+        let mut transfers = Vec::new();
         for plan in self.table.plans().filter(|plan| self.is_settled(plan)) {
             let Some(shard) = self.view.shard(plan.id) else { continue };
             let Some(leader) = &shard.leader else { continue };
+
             // A node with worse connections would hand the leadership back.
             let isolation = Isolation::of(self.view, leader);
-            let can_lead = |it: &&ShardMember| {
-                it.is_in_sync && Isolation::of(self.view, &it.node) <= isolation
+            let can_lead = |member: &&ShardMember| {
+                member.is_in_sync && Isolation::of(self.view, &member.node) <= isolation
             };
+
             for member in shard.members.iter().filter(can_lead) {
-                let from = self.leader_count(leader);
-                let to = self.leader_count(&member.node);
-                let rates = self.rate_on(leader).zip(self.rate_on(&member.node));
-                let gap = rates.map_or(0, |(from, to)| from.saturating_sub(to));
+                let target = &*member.node;
+                let excess = self.leader_count(leader).saturating_sub(self.leader_count(target));
                 let rate = shard.load.write_rate.unwrap_or(0) / RATE_UNIT;
-                let is_uneven = from >= to + 2 || (from > to && narrows(gap, rate));
-                if is_uneven && self.eligible.contains(&&*member.node) {
-                    all.push((
-                        Reverse(from - to),
-                        gap.abs_diff(2 * rate),
-                        shard.load.bytes,
-                        plan.id,
-                        &*member.node,
-                    ));
+                let rate_gap = match (self.rate_on(leader), self.rate_on(target)) {
+                    (Some(on_leader), Some(on_target)) => on_leader.saturating_sub(on_target),
+                    (None, _) | (_, None) => 0,
+                };
+
+                let is_uneven = excess >= 2 || (excess == 1 && narrows(rate_gap, rate));
+                if is_uneven && self.eligible.contains(&target) {
+                    // One node loses the rate of the shard and the other gains it.
+                    let remaining_gap = rate_gap.abs_diff(2 * rate);
+                    let cost = (Reverse(excess), remaining_gap, shard.load.bytes);
+                    transfers.push((cost, plan.id, target));
                 }
             }
         }
-        all.sort_unstable();
-        all.into_iter().map(|(.., shard, node)| (shard, node)).collect()
+
+        transfers.sort_unstable();
+        transfers.into_iter().map(|(_, shard, node)| (shard, node)).collect()
     }
 }
 
@@ -567,7 +633,8 @@ mod tests {
         for (nodes, after) in [("abc", "abc"), ("abcde", "abe")] {
             let (table, mut view) = cluster(nodes, &["abc"]);
             set_zones(&mut view, "xyzxz");
-            (view.nodes[2].is_online, view.nodes[2].is_lost) = (false, true);
+            view.nodes[2].is_online = false;
+            view.nodes[2].is_lost = true;
             let mut planner = Planner::new(table, &view);
             planner.repair();
             planner.repair();
@@ -586,7 +653,8 @@ mod tests {
     fn move_is_undone_when_its_target_fails() {
         let (mut table, mut view) = cluster("abcd", &["abc"]);
         table.shards[0].nodes[2] = "d".to_owned();
-        (view.nodes[2].is_draining, view.nodes[3].is_online) = (true, false);
+        view.nodes[2].is_draining = true;
+        view.nodes[3].is_online = false;
         let mut planner = Planner::new(table, &view);
         planner.repair();
         assert_eq!(plans(&planner), ["abc"]);
@@ -602,7 +670,8 @@ mod tests {
         for (shard, phase, after) in cases {
             let (mut table, mut view) = cluster("abc", &["abc", "abc"]);
             let at = usize::from(shard) - 1;
-            (table.shards[at].phase, view.shards[at].leader) = (phase, None);
+            table.shards[at].phase = phase;
+            view.shards[at].leader = None;
             let wiped = ReplicaReport { shard, id: Some(2), ..ReplicaReport::default() };
             view.nodes[0].replicas.push(wiped);
             let mut planner = Planner::new(table, &view);

@@ -28,24 +28,27 @@ async fn update<T>(
 ) -> Result<T, OperationError> {
     let _planning = state.planning.lock().await;
     let leadership = state.leadership.borrow().clone();
-    let (engine, cluster_id) = leadership
-        .map(|leadership| leadership.engine())
-        .zip(state.dialer.cluster_id.get().copied())
-        .ok_or(OperationError::NoLeader)?;
+    let engine = leadership.ok_or(OperationError::NoLeader)?.engine();
+    let cluster_id = *state.dialer.cluster_id.get().ok_or(OperationError::NoLeader)?;
+
     let failed = |error| OperationError::Failed(format!("the list of shards: {error}"));
     let mut before = ShardTable::load(&*engine, cluster_id).map_err(failed)?;
     let mut table = before.clone();
+    // A table of another cluster comes from the detached directory that founded this one.
     if table.cluster_id != cluster_id {
         table.recover(cluster_id);
     }
     state.adopt_table(&before);
+
     // The nodes know a later version if shard 0 has dropped entries. They would ignore all changes,
     // so the committed table is stored again with a version above theirs.
     before.version = before.version.max(state.table.borrow().version);
+
     let view = state.publish_own_view();
     let mut planner = Planner::new(table, &view);
     planner.replication_factor = state.replication_factor;
     let output = change(&mut planner, &view).map_err(OperationError::Refused)?;
+
     let mut table = planner.table;
     if table != before {
         table.store(&*engine, &before).await.map_err(failed)?;
@@ -66,9 +69,27 @@ fn is_node_joining(view: &ClusterView) -> bool {
         && view.nodes.iter().any(|node| is_healthy_engine(node) && !is_member(&node))
 }
 
+/// The facts that must stay unchanged for [`QUIET_PERIOD`] before anything is moved or removed.
+#[derive(Default, PartialEq, Eq)]
+struct Observation {
+    eligible: Vec<String>,
+    leaders: Vec<Option<String>>,
+    released_shard: Option<u16>,
+}
+
+impl Observation {
+    fn of(planner: &Planner<'_>, view: &ClusterView) -> Self {
+        Self {
+            eligible: planner.eligible().iter().map(|&node| node.into()).collect(),
+            leaders: view.shards.iter().map(|shard| shard.leader.clone()).collect(),
+            released_shard: planner.released_shard(),
+        }
+    }
+}
+
 /// Balances the shards whenever this node leads shard 0.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let mut seen = (Vec::new(), Vec::new(), None);
+    let mut seen = Observation::default();
     let mut seen_since = Instant::now();
     let mut transferred = BTreeMap::<(u16, String), Instant>::new();
     let mut last_error = None;
@@ -79,29 +100,33 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             continue;
         }
         transferred.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
+
+        // This changes the table, and returns a shard with its new leader if one should move.
         let decide = |planner: &mut Planner<'_>, view: &ClusterView| {
-            let eligible: Vec<String> = planner.eligible().iter().map(|&it| it.into()).collect();
-            let leaders: Vec<_> = view.shards.iter().map(|shard| shard.leader.clone()).collect();
-            let current = (eligible, leaders, planner.released_shard());
+            let current = Observation::of(planner, view);
             if seen != current {
-                (seen, seen_since) = (current, Instant::now());
+                seen = current;
+                seen_since = Instant::now();
             }
             let is_quiet = seen_since.elapsed() >= QUIET_PERIOD;
+
             planner.table.numbers.record(&view.nodes);
             planner.repair();
             if is_quiet || !is_node_joining(view) {
                 planner.grow(state.data_shards);
             }
+
             if !is_quiet {
                 return Ok(None);
             }
-            if let Some(id) = seen.2 {
+            if let Some(id) = seen.released_shard {
                 planner.remove_shard(id);
             }
             planner.move_replica();
             let mut transfers = planner.transfers().into_iter().map(|(id, to)| (id, to.to_owned()));
             Ok(transfers.find(|transfer| !transferred.contains_key(transfer)))
         };
+
         let mut result = update(&state, decide).await;
         if let Ok(Some((shard, node))) = result.clone() {
             tracing::info!(shard, node, "moving the leader of a shard to balance the nodes");
@@ -109,8 +134,12 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             seen_since = Instant::now();
             transferred.insert((shard, node), seen_since);
         }
+
+        // An error that persists is logged only once.
         let error = result.err().filter(|error| *error != OperationError::NoLeader);
-        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+        if error != last_error
+            && let Some(error) = &error
+        {
             tracing::warn!("failed to balance the shards: {error}");
         }
         last_error = error;
@@ -123,15 +152,18 @@ pub(crate) async fn transfer(
     shard: u16,
     node: Option<String>,
 ) -> OperationResult {
-    if state.shard_epoch(shard).is_some() {
+    let leads_shard = state.shard_epoch(shard).is_some();
+    if leads_shard {
         return replicas::transfer(state, shard, node.as_deref()).await;
     }
+
     let view = state.current_view();
     let Some(known) = view.shard(shard) else {
         return Err(OperationError::Refused(format!(
             "shard {shard} does not exist; `robust-ctl cluster status` lists the shards"
         )));
     };
+
     let leader = known.leader.as_deref().ok_or(OperationError::NoLeader)?;
     let dialed = state.dial(leader, Service::Control).await;
     let mut stream = dialed.map_err(|_| OperationError::NoLeader)?;
@@ -148,8 +180,9 @@ async fn settles(state: &NodeState, is_met: impl Fn(&ClusterView) -> bool) -> bo
 
 /// Adds a data shard or keeps the retiring one, and waits until it is active.
 pub(crate) async fn add_shard(state: &NodeState) -> OperationResult {
-    let id = update(state, |planner, _| {
-        planner.table.retiring.take().map_or_else(|| planner.add_shard(), Ok)
+    let id = update(state, |planner, _| match planner.table.retiring.take() {
+        Some(retiring) => Ok(retiring),
+        None => planner.add_shard(),
     })
     .await?;
     if settles(state, |view| view.shard(id).is_some_and(|shard| shard.is_active)).await {
@@ -174,22 +207,25 @@ pub(crate) async fn remove_shard(state: &NodeState, id: u16) -> OperationResult 
 
 /// Moves all data shards away from a node, and waits until they have left it.
 pub(crate) async fn evacuate(state: &NodeState, node: &str) -> OperationResult {
-    let mark = |planner: &mut Planner<'_>, _: &ClusterView| {
+    let mark_leaving = |planner: &mut Planner<'_>, _: &ClusterView| {
         let has_successor = planner.eligible().iter().any(|other| *other != node);
         let table = &mut planner.table;
-        let only = table.plans().find(|plan| plan.phase != Phase::Forming && plan.nodes == [node]);
-        if let Some(plan) = only.filter(|_| !has_successor) {
+        let unreplicated =
+            table.plans().find(|plan| plan.phase != Phase::Forming && plan.nodes == [node]);
+        if !has_successor && let Some(plan) = unreplicated {
             return Err(format!(
                 "node \"{node}\" has the only replica of shard {}; add a node with the engine role",
                 plan.id
             ));
         }
+
         if !table.shards.is_empty() && !table.leaving.iter().any(|name| name == node) {
             table.leaving.push(node.to_owned());
         }
         Ok(())
     };
-    update(state, mark).await?;
+    update(state, mark_leaving).await?;
+
     let has_left = |view: &ClusterView| {
         view.shards.iter().all(|shard| {
             shard.planned.iter().all(|name| name != node)

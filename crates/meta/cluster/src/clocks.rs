@@ -102,6 +102,7 @@ impl SystemClocks {
 
     /// Records the answer of another node to a question that was sent at `asked`.
     pub(crate) fn record(&self, node: &str, reading: Option<ClockReading>, asked: Instant) {
+        // Only storage nodes state their time.
         let Some(reading) = reading else { return };
         let reading = self.at_start(reading);
         if asked.elapsed() <= ROUND_TRIP_MAX {
@@ -152,8 +153,10 @@ impl SystemClocks {
 
     fn update(&self, others: &BTreeMap<String, ClockReading>) {
         let mut readings: Vec<_> = others.values().copied().collect();
-        if !readings.is_empty() {
-            readings.extend(self.own().map(|own| self.at_start(own)));
+        if !readings.is_empty()
+            && let Some(own) = self.own()
+        {
+            readings.push(self.at_start(own));
         }
 
         let ahead = readings.iter().filter(|reading| reading.has_gone_ahead()).count();

@@ -49,11 +49,13 @@ impl Dialer {
         })
     }
 
+    /// Connects to a node with TLS and exchanges the greetings, all within the timeout.
     pub(crate) async fn dial(&self, address: &str, service: Service) -> io::Result<PeerStream> {
         let dialing = Box::pin(async {
             let socket = Socket::new(TcpStream::connect(address).await?)?;
             let server_name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
             let mut stream = PeerStream::new(self.tls.connect(server_name, socket).await?);
+
             let cluster_id = self.cluster_id.get().copied();
             let asked = Instant::now();
             stream
@@ -62,12 +64,15 @@ impl Dialer {
             let welcome: Welcome = stream.receive().await?;
             let Acceptance { name, levels, clock } = welcome.map_err(io::Error::other)?;
             check_common((&name, levels), (&self.name, LEVELS)).map_err(io::Error::other)?;
+
+            // An address can lead back to this node, whose clock must not count twice.
             if name != self.name {
                 self.clocks.record(&name, clock, asked);
             }
             stream.peer_name = name;
             Ok(stream)
         });
+
         within(self.timeout, dialing).await.map_err(|error| {
             let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
             let advice = if is_tls { "; check that both nodes have the same secret" } else { "" };

@@ -33,18 +33,22 @@ pub(crate) async fn run(state: Arc<NodeState>) {
         if leads || view.leader.as_ref().is_none_or(|leader| *leader == state.own.name) {
             view = state.publish_own_view();
         }
+
         let addresses = addresses(&state, &view);
-        probes
-            .extract_if(.., |address, _| !addresses.contains(address))
-            .for_each(|(_, task)| task.abort());
+        for (_, obsolete) in probes.extract_if(.., |address, _| !addresses.contains(address)) {
+            obsolete.abort();
+        }
         for address in addresses {
             let probe = probe(state.clone(), address.clone());
             probes.entry(address).or_insert_with(|| tasks.spawn(probe));
         }
+        // The set keeps an aborted task until it is joined.
         while tasks.try_join_next().is_some() {}
+
         let interval =
             if view.leader.is_some() { state.until_tick() } else { state.timing.retry() };
         if let Ok(Err(_)) = timeout(interval, leadership.changed()).await {
+            // The channel is closed and returns at once, so the loop needs another delay.
             sleep(interval).await;
         }
     }
@@ -62,12 +66,16 @@ fn addresses(state: &NodeState, view: &ClusterView) -> BTreeSet<String> {
 }
 
 /// Gives up the view of a leader when the task that has received it ends or fails.
-struct Following<'a>(&'a NodeState, u64);
+struct Following<'a> {
+    state: &'a NodeState,
+    /// The epoch of the leader.
+    epoch: u64,
+}
 
 impl Drop for Following<'_> {
     fn drop(&mut self) {
-        if self.0.current_view().epoch == self.1 {
-            self.0.publish_own_view();
+        if self.state.current_view().epoch == self.epoch {
+            self.state.publish_own_view();
         }
     }
 }
@@ -79,17 +87,22 @@ async fn probe(state: Arc<NodeState>, address: String) {
     let mut following = None::<Following<'_>>;
     let mut last_error = String::new();
     loop {
+        // The leader is at another address, so this task waits until it is lost.
         if following.is_none() && view.borrow_and_update().leader.is_some() {
             stream = None;
+            // This cannot fail, because `state` owns the sender.
             let _ = view.wait_for(|view| view.leader.is_none()).await;
         }
+
         let mut interval = state.timing.retry();
         match report(&state, &address, &mut stream).await {
             Ok(answer) => {
                 last_error.clear();
-                match (accept(&state, answer).await, &mut following) {
-                    (Some(epoch), Some(following)) => following.1 = epoch,
-                    (Some(epoch), None) => following = Some(Following(&state, epoch)),
+                let leader_epoch = accept(&state, answer).await;
+                match (leader_epoch, &mut following) {
+                    // Replacing the guard would drop the old one, which can give up the view.
+                    (Some(epoch), Some(following)) => following.epoch = epoch,
+                    (Some(epoch), None) => following = Some(Following { state: &state, epoch }),
                     (None, _) => following = None,
                 }
             }
@@ -107,6 +120,8 @@ async fn probe(state: Arc<NodeState>, address: String) {
                 }
             }
         }
+
+        // Reports stay frequent until every shard is active and has a leader.
         let is_changing = |shard: &ShardView| shard.leader.is_none() || !shard.is_active;
         if following.is_some() && !state.current_view().shards.iter().any(is_changing) {
             interval = state.until_tick();
@@ -134,17 +149,24 @@ async fn report(
 async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
     let ReportAnswer { report, cluster_id, voters, view, refusal, table, brokers } = answer;
     let own_id = state.dialer.cluster_id.get();
-    if own_id.is_some() && cluster_id.is_some() && own_id != cluster_id.as_ref() {
+    let is_other_cluster =
+        own_id.is_some() && cluster_id.is_some() && own_id != cluster_id.as_ref();
+    if is_other_cluster {
         return None;
     }
+
     let Some(view) = view else {
+        // The node does not lead, or has refused the report. It still knows other nodes, and the
+        // addresses at which the leader can be.
         state.adopt_table(&table);
         for node in brokers.into_iter().filter(|node| node.name != state.own.name) {
             lock(&state.registry).record_relayed(node, Instant::now());
         }
         if report.node.name != state.own.name {
+            // A report that conflicts with that of another node is ignored.
             let _ = lock(&state.registry).record(report, Instant::now());
         }
+
         let mut hints = lock(&state.hints);
         let space = HINTS_MAX.saturating_sub(hints.len());
         hints.extend(voters.into_iter().take(space));
@@ -153,6 +175,9 @@ async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
         }
         return None;
     };
+
+    // A leader has answered. A new replica joins its cluster, and an existing one checks that it is
+    // still a member.
     let cluster_id = *state.dialer.cluster_id.get_or_init(|| cluster_id.unwrap_or_default());
     state.adopt_table(&table);
     let joined = match &state.shard {
@@ -163,11 +188,13 @@ async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
         Some(shard) if shard.status().committed.is_some_and(|index| index <= view.commit_index) => {
             let is_member =
                 view.node(&state.own.name).is_some_and(|own| own.replica != ReplicaRole::None);
-            is_member.then_some(()).ok_or_else(|| REMOVED.to_owned())
+            if is_member { Ok(()) } else { Err(REMOVED.to_owned()) }
         }
         Some(_) | None => Ok(()),
     };
     state.set_refusal(joined.err());
+
+    // The view is obsolete if this node leads by now, or knows a later leader.
     if state.epoch().is_some() || view.epoch < state.current_view().epoch {
         return None;
     }

@@ -59,6 +59,7 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
     if let Some((shard, _)) = members_by_shard(view).find(|(_, all)| all.iter().any(is_needed)) {
         return Err(QuorumRisk::ChangingVoters(shard));
     }
+
     let stays = |node: &NodeView| node.is_online && !node.is_draining && !node.serving.is_stopping;
     for (shard, voters) in voters_by_shard(view) {
         let has_fault = |node: &NodeView| match shard {
@@ -68,6 +69,7 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
         let others = voters.iter().filter(|voter| voter.node != name && voter.is_in_sync);
         let nodes = others.filter_map(|voter| view.node(&voter.node));
         let remaining = nodes.filter(|node| stays(node) && !has_fault(node)).count();
+
         if remaining * 2 <= voters.len() && voters.iter().any(|voter| voter.node == name) {
             return Err(QuorumRisk::NoMajority { shard, voters: voters.len(), remaining });
         }
@@ -88,13 +90,17 @@ pub fn check_replicas(view: &ClusterView, name: &str) -> Result<(), String> {
                     cluster status`"
             .to_owned());
     }
+
     let is_copying = node.id.is_some() && (node.replica == ReplicaRole::None || !node.is_in_sync);
     // The leader of a data shard notices only after a lease that a replica has lost its data.
     let is_empty = |id| id != 0 && node.replica_of(id).is_none_or(|own| own.members.is_empty());
     let is_behind = |(id, voters): &(u16, Vec<&ShardMember>)| {
         voters.iter().any(|voter| voter.node == name && (!voter.is_in_sync || is_empty(*id)))
     };
-    match is_copying.then_some(0).or_else(|| Some(voters_by_shard(view).find(is_behind)?.0)) {
+    let lagging_shard =
+        if is_copying { Some(0) } else { voters_by_shard(view).find(is_behind).map(|(id, _)| id) };
+
+    match lagging_shard {
         Some(shard) => Err(format!("this node's replica of shard {shard} is not in sync")),
         None => Ok(()),
     }
@@ -186,7 +192,8 @@ mod tests {
     #[test]
     fn nodes_that_are_about_to_stop_do_not_count_for_a_quorum() {
         let mut view = cluster();
-        (view.nodes[0].is_draining, view.nodes[1].serving.is_stopping) = (true, true);
+        view.nodes[0].is_draining = true;
+        view.nodes[1].serving.is_stopping = true;
         let risk = QuorumRisk::NoMajority { shard: 0, voters: 5, remaining: 2 };
         assert_eq!(check_stoppable(&view, "c"), Err(risk));
     }

@@ -39,6 +39,7 @@ struct Acceptor {
     warned_at: Mutex<Option<Instant>>,
 }
 
+/// Accepts connections forever, and serves each one in its own task.
 pub(crate) async fn run(state: Arc<NodeState>, listener: TcpListener, tls: TlsAcceptor) {
     let acceptor = Arc::new(Acceptor {
         state,
@@ -46,6 +47,7 @@ pub(crate) async fn run(state: Arc<NodeState>, listener: TcpListener, tls: TlsAc
         handshakes: Mutex::default(),
         warned_at: Mutex::default(),
     });
+
     loop {
         match listener.accept().await {
             Ok((tcp, peer)) => {
@@ -61,16 +63,20 @@ pub(crate) async fn run(state: Arc<NodeState>, listener: TcpListener, tls: TlsAc
 }
 
 impl Acceptor {
+    /// Registers a handshake. The receiver completes if a newer handshake evicts this one.
     fn begin_handshake(&self, address: IpAddr) -> oneshot::Receiver<()> {
         let mut handshakes = lock(&self.handshakes);
         handshakes.retain(|(_, sender)| !sender.is_closed());
-        let is_own = |(other, _): &(IpAddr, _)| *other == address;
-        if handshakes.iter().filter(|one| is_own(one)).count() >= HANDSHAKES_PER_ADDRESS_MAX {
-            let oldest = handshakes.iter().position(is_own).unwrap_or_default();
+
+        let has_address = |(other, _): &(IpAddr, _)| *other == address;
+        let from_address = handshakes.iter().filter(|handshake| has_address(handshake)).count();
+        if from_address >= HANDSHAKES_PER_ADDRESS_MAX {
+            let oldest = handshakes.iter().position(has_address).unwrap_or_default();
             handshakes.remove(oldest);
         } else if handshakes.len() >= HANDSHAKES_MAX {
             handshakes.pop_front();
         }
+
         let (sender, evicted) = oneshot::channel();
         handshakes.push_back((address, sender));
         evicted
@@ -85,30 +91,37 @@ impl Acceptor {
         }
     }
 
+    /// Returns the connection and the requested service, or `None` if this node has refused it.
+    async fn handshake(&self, tcp: TcpStream) -> io::Result<Option<(PeerStream, Service)>> {
+        let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
+        let hello: Hello = stream.receive().await?;
+        if let Err(reason) =
+            check_common((&hello.name, hello.levels), (&self.state.own.name, LEVELS))
+        {
+            stream.send(&Welcome::Err(reason.clone())).await?;
+            return Err(io::Error::other(reason));
+        }
+
+        let welcome = welcome(&self.state, &hello);
+        stream.send(&welcome).await?;
+        stream.peer_name = hello.name;
+        if welcome.is_ok() { Ok(Some((stream, hello.service))) } else { Ok(None) }
+    }
+
+    /// Completes the handshake, and passes the connection to the service that the peer requests.
     async fn serve(
         self: Arc<Self>,
         tcp: TcpStream,
         peer: SocketAddr,
         evicted: oneshot::Receiver<()>,
     ) {
-        let handshake = Box::pin(async {
-            let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
-            let hello: Hello = stream.receive().await?;
-            if let Err(reason) =
-                check_common((&hello.name, hello.levels), (&self.state.own.name, LEVELS))
-            {
-                stream.send(&Welcome::Err(reason.clone())).await?;
-                return Err(io::Error::other(reason));
-            }
-            let welcome = welcome(&self.state, &hello);
-            stream.send(&welcome).await?;
-            stream.peer_name = hello.name;
-            Ok(welcome.ok().map(|_| (stream, hello.service)))
-        });
+        let handshake = Box::pin(self.handshake(tcp));
+
         let accepted = tokio::select! {
             accepted = within(HANDSHAKE_TIMEOUT, handshake) => accepted,
             _ = evicted => Err(io::Error::other("too many handshakes are in progress")),
         };
+
         let state = &self.state;
         match accepted {
             // The peer logs the refusal.
@@ -132,26 +145,31 @@ impl Acceptor {
     }
 }
 
+/// Decides whether this node accepts a connection for the requested service.
 fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     let own_id = state.dialer.cluster_id.get().copied();
     let is_same_cluster = own_id.is_some() && own_id == hello.cluster_id;
+    let has_handler = |purpose: Purpose| lock(&state.handlers).contains_key(&purpose);
+
     let refusal = match hello.service {
+        // A new node learns the id of its cluster on a control connection.
         Service::Control if own_id.is_none() || hello.cluster_id.is_none() => None,
-        Service::Handler(Purpose::Site, _) => (!lock(&state.handlers).contains_key(&Purpose::Site))
-            .then_some("is starting, or has no cluster.other_site"),
+        // A primary site and its standby are different clusters.
+        Service::Handler(Purpose::Site, _) if has_handler(Purpose::Site) => None,
+        Service::Handler(Purpose::Site, _) => Some("is starting, or has no cluster.other_site"),
         _ if !is_same_cluster => Some("belongs to another cluster, or to none"),
         Service::Control => None,
-        Service::Raft(shard, id) => {
-            let shard = state.any_shard(shard).filter(|shard| shard.id() == id);
-            shard.and_then(|shard| shard.cluster_id()).is_none().then_some("has another replica")
-        }
+        Service::Raft(shard, replica_id) => match state.any_shard(shard) {
+            Some(replica) if replica.id() == replica_id && replica.cluster_id().is_some() => None,
+            Some(_) | None => Some("has another replica"),
+        },
         Service::Handler(Purpose::Link, shard) if state.shard_epoch(shard).is_none() => {
             Some("is not the leader")
         }
-        Service::Handler(purpose, _) => {
-            (!lock(&state.handlers).contains_key(&purpose)).then_some("is starting")
-        }
+        Service::Handler(purpose, _) if has_handler(purpose) => None,
+        Service::Handler(..) => Some("is starting"),
     };
+
     match refusal {
         Some(reason) => Err(format!("node \"{}\" {reason}", state.own.name)),
         None => Ok(Acceptance {
@@ -184,17 +202,22 @@ async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
     }
 }
 
+/// Records the report of another node. Only the leader answers with a view or a refusal.
 fn answer_report(state: &NodeState, mut report: Report) -> ReportAnswer {
     // A replica without entries cannot tell that it has been a member.
     if report.wants_to_join && report.node.id.is_some_and(|id| is_removed(state, id)) {
         report.node.fault = Some(REMOVED.to_owned());
     }
     let recorded = lock(&state.registry).record(report, Instant::now());
+
     let leads = state.epoch().is_some();
     let view = if leads { state.publish_own_view() } else { state.current_view() };
+    let sends_view = leads && recorded.is_ok() && view.leader.is_some();
     let voters = view.nodes.iter().filter(|node| node.replica == ReplicaRole::Voter);
+    // Brokers without storage do not report to each other, so an answer without a view lists them.
     let is_relayed =
         |node: &&NodeView| !leads && !view.shards.is_empty() && node.is_online && node.id.is_none();
+
     let table = state.table.borrow().clone();
     ReportAnswer {
         table: (*table).clone(),
@@ -202,7 +225,7 @@ fn answer_report(state: &NodeState, mut report: Report) -> ReportAnswer {
         report: state.report(),
         cluster_id: state.dialer.cluster_id.get().copied(),
         voters: voters.map(|node| node.address.clone()).collect(),
-        view: (leads && recorded.is_ok() && view.leader.is_some()).then(|| (*view).clone()),
-        refusal: recorded.err().filter(|_| leads),
+        view: sends_view.then(|| (*view).clone()),
+        refusal: if leads { recorded.err() } else { None },
     }
 }

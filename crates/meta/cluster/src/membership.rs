@@ -39,44 +39,65 @@ pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
     if member.member != member_of(node) {
         return Some(Step::AddOrUpdate(id, member_of(node)));
     }
+
+    // A node that has lost its data is still a member under the id of its former replica.
     let is_former = |other: &&MemberStatus| other.id != id && other.member.name == node.name;
     let former = status.members.iter().find(is_former);
     if let Some(former) = former.filter(|former| !former.is_voter) {
         return Some(Step::Remove(former.id));
     }
+
     let mut voters = status.voters();
     if !node.roles.meta {
-        return voters.remove(&id).then_some(Step::SetVoters(voters));
+        let had_vote = voters.remove(&id);
+        return had_vote.then_some(Step::SetVoters(voters));
     }
+
     if let Some(former) = former {
         voters.remove(&former.id);
     }
     let may_vote = member.is_in_sync && node.fault.is_none() && voters.len() < VOTERS_MAX;
-    (may_vote && (voters.insert(id) || former.is_some())).then_some(Step::SetVoters(voters))
+    if !may_vote {
+        return None;
+    }
+
+    let is_new_voter = voters.insert(id);
+    if is_new_voter || former.is_some() { Some(Step::SetVoters(voters)) } else { None }
 }
 
-/// Returns the replicas that should vote in shard 0, whose leader is `own`.
-fn wanted_voters(status: &ShardStatus, view: &ClusterView, own: NodeId) -> BTreeSet<NodeId> {
-    let is_candidate = |member: &&MemberStatus| {
-        let node = view.node(&member.member.name);
-        if member.is_voter {
-            return node.is_none_or(|node| node.roles.meta);
-        }
-        let is_able = |node: &NodeView| {
-            node.id == Some(member.id) && node.roles.meta && node.is_online && node.fault.is_none()
-        };
-        member.is_in_sync && node.is_some_and(is_able) && !has_vote(status, &member.member.name)
+/// Returns the replicas that should vote in shard 0.
+fn wanted_voters(status: &ShardStatus, view: &ClusterView, leader: NodeId) -> BTreeSet<NodeId> {
+    let is_lost = |replica: &MemberStatus| {
+        let name = &replica.member.name;
+        view.node(name).is_some_and(|node| node.is_lost)
+            || view.members.iter().any(|member| member.is_lost && member.node == *name)
     };
-    let is_lost = |it: &MemberStatus| {
-        view.node(&it.member.name).is_some_and(|node| node.is_lost)
-            || view.members.iter().any(|own| own.is_lost && own.node == it.member.name)
-    };
-    let mut candidates: Vec<_> = status.members.iter().filter(is_candidate).collect();
-    candidates.sort_by_key(|it| (it.id != own, is_lost(it), !it.is_voter, !it.is_in_sync));
+    let mut candidates: Vec<_> =
+        status.members.iter().filter(|member| can_vote(member, status, view)).collect();
+
+    // The preferred candidates come first, because `false` sorts before `true`.
+    candidates.sort_by_key(|member| {
+        (member.id != leader, is_lost(member), !member.is_voter, !member.is_in_sync)
+    });
     // Two voters are no safer than three of which one is lost.
-    candidates.truncate(candidates.iter().filter(|it| !is_lost(it)).count().max(SAFE_VOTERS));
-    let zones: Vec<&str> = candidates.iter().map(|it| &*it.member.zone).collect();
-    choose_voters(&zones, VOTERS_MAX).into_iter().map(|at| candidates[at].id).collect()
+    let working_count = candidates.iter().filter(|member| !is_lost(member)).count();
+    candidates.truncate(working_count.max(SAFE_VOTERS));
+
+    let zones: Vec<&str> = candidates.iter().map(|candidate| &*candidate.member.zone).collect();
+    choose_voters(&zones, VOTERS_MAX).into_iter().map(|index| candidates[index].id).collect()
+}
+
+/// Returns `true` if a voter of shard 0 can keep its vote, or if a learner can get one.
+fn can_vote(member: &MemberStatus, status: &ShardStatus, view: &ClusterView) -> bool {
+    let node = view.node(&member.member.name);
+    if member.is_voter {
+        return node.is_none_or(|node| node.roles.meta);
+    }
+
+    let is_able = |node: &NodeView| {
+        node.id == Some(member.id) && node.roles.meta && node.is_online && node.fault.is_none()
+    };
+    member.is_in_sync && node.is_some_and(is_able) && !has_vote(status, &member.member.name)
 }
 
 fn has_vote(status: &ShardStatus, name: &str) -> bool {
@@ -98,8 +119,10 @@ fn meta_steps(state: &NodeState, status: &ShardStatus, own: NodeId) -> Vec<(Stri
         };
         Some((format!("{action} node \"{name}\""), step))
     };
+
     let mut steps: Vec<_> =
         lock(&state.registry).online(Instant::now()).filter_map(of_report).collect();
+
     let voters = wanted_voters(status, &state.current_view(), own);
     if voters != status.voters() {
         let names = voters.iter().filter_map(|id| Some(&*status.member(*id)?.member.name));
@@ -130,13 +153,14 @@ pub(crate) fn successors<'a>(
     let can_lead = |member: &&MemberStatus| {
         member.id != own && member.is_voter && member.is_in_sync && !member.is_full
     };
-    let mut all: Vec<_> = status.members.iter().filter(can_lead).collect();
-    all.retain(|member| !is_draining(member.id));
-    all.sort_by_key(|member| std::cmp::Reverse((member.member.is_engine, member.matched)));
-    all
+    let mut voters: Vec<_> = status.members.iter().filter(can_lead).collect();
+    voters.retain(|member| !is_draining(member.id));
+    voters.sort_by_key(|member| std::cmp::Reverse((member.member.is_engine, member.matched)));
+    voters
 }
 
-/// Makes one change at a time while this node leads.
+/// Makes one change at a time while this node leads. It hands the leadership over instead if this
+/// node is draining, or if most voters have been unable to connect to it for two leases.
 pub(crate) async fn run(state: Arc<NodeState>) {
     let lease = state.timing.lease();
     let mut reachable_at = Instant::now();
@@ -146,12 +170,14 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             reachable_at = Instant::now();
             continue;
         };
+
         let _changing = state.changing.lock().await;
         let status = shard.status();
         let view = state.current_view();
         if !is_unreachable(&status, &view, lease) {
             reachable_at = Instant::now();
         }
+
         let is_cut_off = reachable_at.elapsed() >= lease * 2;
         if is_cut_off || *state.is_draining.borrow() {
             // A voter without the engine role would hand the leadership back.
@@ -166,11 +192,13 @@ pub(crate) async fn run(state: Arc<NodeState>) {
                          check its cluster port"
                     );
                 }
+                // After a failure, a later round tries again.
                 let _ = shard.transfer_leadership(best.id).await;
                 reachable_at = Instant::now();
                 continue;
             }
         }
+
         for (action, step) in meta_steps(&state, &status, shard.id()) {
             let changed = match step {
                 Step::AddOrUpdate(id, member) => shard.add_learner(id, member).await,

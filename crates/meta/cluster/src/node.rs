@@ -117,23 +117,31 @@ impl Node {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let never_leads = watch::Sender::new(None);
-        let (report, started) = mpsc::channel();
+        let (start_result, started) = mpsc::channel();
         let (stop, stopped) = oneshot::channel();
         let no_leadership = never_leads.subscribe();
+
         let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(move || {
-            let ended = runtime.block_on(async {
-                let state = start_tasks(options, no_leadership).await;
-                let running = state.as_ref().ok().cloned();
-                let _ = report.send(state);
+            let stopped_state = runtime.block_on(async {
+                let result = start_tasks(options, no_leadership).await;
+                let running = result.as_ref().ok().cloned();
+                let _ = start_result.send(result);
                 let state = running?;
+
+                // The signal is the drop of the sender, so the result is always an error.
                 let _ = stopped.await;
                 leave(&state).await;
                 Some(state)
             });
-            ended.into_iter().for_each(|state| state.threads.shut_down());
+
+            // A runtime cannot be shut down from inside a task.
+            if let Some(state) = stopped_state {
+                state.threads.shut_down();
+            }
             // A name lookup in progress must not delay the shutdown.
             runtime.shutdown_background();
         })?;
+
         let state = started.recv().map_err(io::Error::other)??;
         let thread = Arc::new(Mutex::new(Some((stop, thread))));
         Ok(Self { state, runtime: handle, thread, _never_leads: never_leads })
@@ -292,6 +300,29 @@ impl Node {
     }
 }
 
+/// Starts the replica of shard 0, and gives its clock and its cluster id to the dialer.
+async fn start_meta_shard(
+    replica: Arc<dyn Replica>,
+    dialer: &Dialer,
+    timing: Timing,
+) -> Result<Shard, StartError> {
+    dialer.clocks.set_trusted(replica.clocks().wall_ms);
+    let new_id = getrandom::u64().map_err(io::Error::other)?;
+    let transport = Arc::new(dialer.clone());
+    let shard = Shard::start(ShardOptions { replica, transport, timing, new_id }).await?;
+
+    if let Err(error) = shard.check_owner(&dialer.name) {
+        shard.shutdown().await;
+        return Err(error.into());
+    }
+    if let Some(cluster_id) = shard.cluster_id() {
+        dialer.cluster_id.get_or_init(|| cluster_id.to_be_bytes());
+    }
+    Ok(shard)
+}
+
+/// Creates the state of a node and spawns its tasks. A node without a replica of shard 0 uses
+/// `no_leadership`, which always holds `None`.
 async fn start_tasks(
     options: NodeOptions,
     no_leadership: watch::Receiver<Option<Leadership>>,
@@ -301,6 +332,7 @@ async fn start_tasks(
         tls::configs(&options.secrets).map_err(|error| StartError::Secret(error.to_string()))?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
+
     let dialer = Dialer {
         name: name.clone(),
         shard: 0,
@@ -310,21 +342,11 @@ async fn start_tasks(
         counters: Arc::default(),
         clocks: Arc::default(),
     };
-    let mut shard = None;
-    if let Some(replica) = replica.clone() {
-        dialer.clocks.set_trusted(replica.clocks().wall_ms);
-        let new_id = getrandom::u64().map_err(io::Error::other)?;
-        let transport = Arc::new(dialer.clone());
-        let started = Shard::start(ShardOptions { replica, transport, timing, new_id }).await?;
-        if let Err(error) = started.check_owner(&name) {
-            started.shutdown().await;
-            return Err(error.into());
-        }
-        if let Some(cluster_id) = started.cluster_id() {
-            dialer.cluster_id.get_or_init(|| cluster_id.to_be_bytes());
-        }
-        shard = Some(started);
-    }
+    let shard = match replica.clone() {
+        Some(replica) => Some(start_meta_shard(replica, &dialer, timing).await?),
+        None => None,
+    };
+
     let own = NodeView {
         name,
         id: shard.as_ref().map(Shard::id),
@@ -362,6 +384,7 @@ async fn start_tasks(
         serving: Mutex::default(),
         loss_timer: Mutex::new(LossTimer::new(options.replace_after)),
     });
+
     if let Some(storage) = options.shard_storage {
         // An unreadable copy is replaced by that of another node.
         if let Some(Ok(table)) = storage.load_table().as_ref().map(ShardTable::decode) {
@@ -371,6 +394,7 @@ async fn start_tasks(
         tokio::spawn(replicas::run(state.clone(), storage, stored));
         tokio::spawn(balancer::run(state.clone()));
     }
+
     state.publish_own_view();
     tokio::spawn(listener::run(state.clone(), listener, tls.server.into()));
     tokio::spawn(discovery::run(state.clone()));
@@ -381,12 +405,16 @@ async fn start_tasks(
     Ok(state)
 }
 
+/// Hands over the leaderships of this node and stops its replicas, for all shards concurrently.
 async fn leave(state: &Arc<NodeState>) {
     lock(&state.handlers).clear();
+
     let ids: Vec<u16> = lock(&state.replicas).keys().copied().chain([0]).collect();
     let mut tasks = JoinSet::new();
     for id in ids {
-        let (state, Some(shard)) = (state.clone(), state.any_shard(id)) else { continue };
+        // The node can have no replica of shard 0, and that of a data shard can fail to open.
+        let Some(shard) = state.any_shard(id) else { continue };
+        let state = state.clone();
         tasks.spawn(async move {
             let handing_over = async {
                 match id {

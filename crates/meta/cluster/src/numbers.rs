@@ -28,12 +28,14 @@ impl NodeNumbers {
         for node in &mut *nodes {
             node.number = known.get(node.name.as_str()).copied().unwrap_or(0);
         }
+
         let mut taken: BTreeSet<i32> = nodes.iter().map(|node| node.number).collect();
         let fitting = 1..=i32::try_from(nodes.len()).unwrap_or(i32::MAX).max(USUAL_NODES);
         for node in nodes.iter_mut().filter(|node| node.number == 0) {
             let digits = node.name.rsplit(|one: char| !one.is_ascii_digit()).next();
             let named = digits.and_then(|digits| digits.parse::<i32>().ok());
             let named = named.filter(|number| node.roles.broker && fitting.contains(number));
+
             let first = if node.roles.broker { 1 } else { FIRST_WITHOUT_CLIENTS };
             let mut candidates = named.into_iter().chain(first..i32::MAX);
             node.number = candidates.find(|number| taken.insert(*number)).unwrap_or(i32::MAX);
@@ -57,7 +59,8 @@ mod tests {
     fn list(numbers: &mut NodeNumbers, names: &[&str]) -> Vec<i32> {
         let mut nodes = vec![NodeView::default(); names.len()];
         for (node, name) in nodes.iter_mut().zip(names) {
-            (node.name, node.roles.broker) = ((*name).to_owned(), !name.starts_with("meta"));
+            node.name = (*name).to_owned();
+            node.roles.broker = !name.starts_with("meta");
         }
         numbers.assign(&mut nodes);
         numbers.record(&nodes);

@@ -40,6 +40,7 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
     if let Operation::Join { address } = operation {
         return join(state, address).await;
     }
+
     let mut deadline = None;
     loop {
         let result = if let Operation::TransferShard { shard, node } = &operation {
@@ -49,8 +50,10 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
         } else {
             forward(state, &operation).await
         };
-        // This error means that nothing has changed, so the operation can be repeated.
+
+        // The wait for a leader begins after the first attempt, which can itself take long.
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + leader_timeout(state));
+        // This error means that nothing has changed, so the operation can be repeated.
         if result != Err(OperationError::NoLeader) || Instant::now() >= deadline {
             state.refresh.notify_waiters();
             return result;
@@ -80,19 +83,25 @@ async fn check_peers(state: &NodeState) -> OperationResult {
     let has_data = state.replica.as_ref().is_some_and(|replica| replica.state().has_data);
     let mut answers = 1;
     let deadline = Instant::now() + leader_timeout(state);
+
     loop {
         for address in silent.clone() {
             let Ok(answer) = ask(state, &address).await else { continue };
             silent.remove(&address);
             let name = answer.report.node.name;
-            if name != state.own.name && answer.cluster_id.is_some() {
+            // The list can have this node under another address.
+            if name == state.own.name {
+                continue;
+            }
+            if answer.cluster_id.is_some() {
                 return refused(format!(
                     "node \"{name}\" already belongs to a cluster, which this node joins when it \
                      has a leader"
                 ));
             }
-            answers += usize::from(name != state.own.name);
+            answers += 1;
         }
+
         if has_data || answers > silent.len() {
             return Ok(());
         }
@@ -108,14 +117,17 @@ async fn check_peers(state: &NodeState) -> OperationResult {
 }
 
 async fn initialize(state: &NodeState) -> OperationResult {
-    let Some(shard) = state.shard.as_ref().filter(|_| state.own.roles.meta) else {
-        return refused("only a node with the meta role can found a cluster");
+    let shard = match &state.shard {
+        Some(shard) if state.own.roles.meta => shard,
+        Some(_) | None => return refused("only a node with the meta role can found a cluster"),
     };
+
     let changing = state.changing.lock().await;
     if shard.status().last.is_some() || state.current_view().epoch > 0 {
         return refused("this node already belongs to a cluster");
     }
     check_peers(state).await?;
+
     let mut fresh = [0; 16];
     getrandom::fill(&mut fresh).map_err(failed)?;
     let cluster_id = *state.dialer.cluster_id.get_or_init(|| fresh);
@@ -135,10 +147,12 @@ async fn join(state: &NodeState, address: String) -> OperationResult {
             "the node at {address} belongs to no cluster; run `robust-ctl cluster init` there first"
         ));
     }
+
     let is_new = state.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_none());
     if is_new && state.replica.as_ref().is_some_and(|replica| replica.state().has_data) {
         return refused("the data directory of this node is not empty, and joining would erase it");
     }
+
     lock(&state.seeds).insert(address);
     await_leader(state).await
 }
@@ -173,6 +187,7 @@ pub(crate) async fn execute_as_leader(state: &NodeState, operation: &Operation) 
         | Operation::TransferLeadership { .. }
         | Operation::TransferShard { .. } => change_meta(state, operation).await,
     }?;
+
     tracing::info!(?operation, "executed a cluster operation");
     Ok(())
 }
@@ -180,7 +195,7 @@ pub(crate) async fn execute_as_leader(state: &NodeState, operation: &Operation) 
 fn check_known(state: &NodeState, name: &str) -> OperationResult {
     state.epoch().ok_or(OperationError::NoLeader)?;
     let is_known = state.publish_own_view().node(name).is_some();
-    is_known.then_some(()).ok_or_else(|| OperationError::NotFound(name.to_owned()))
+    if is_known { Ok(()) } else { Err(OperationError::NotFound(name.to_owned())) }
 }
 
 /// Repeats an operation while it waits for other nodes, which can change the members in between.
@@ -261,17 +276,21 @@ impl Leader<'_> {
         Ok(())
     }
 
+    /// Checks that every shard keeps its quorum without a node. The error is `Pending` if waiting
+    /// can help.
     async fn check_stoppable(&self, name: &str) -> OperationResult {
         // A node that has just failed still counts as in sync, so the others must answer anew.
         let interval = self.state.timing.heartbeat_round();
         tokio::time::sleep(interval).await;
         self.check_known(name)?;
+
         let status = self.shard.status();
         let mut view = ClusterView::clone(&self.state.current_view());
         for node in view.nodes.iter_mut().filter(|node| node.replica != ReplicaRole::None) {
             let silence = node.id.and_then(|id| status.member(id)?.silence);
             node.is_online &= silence.is_some_and(|silence| silence <= interval);
         }
+
         let Err(risk) = check_stoppable(&view, name) else { return Ok(()) };
         let text = format!("node \"{name}\" cannot be stopped without losing a quorum: {risk}");
         Err(match risk {
@@ -304,9 +323,11 @@ impl Leader<'_> {
         Err(OperationError::NoLeader)
     }
 
+    /// Removes the replicas of shard 0 that a node has, and prevents them from joining again.
     async fn remove(&self, name: &str) -> OperationResult {
         self.check_known(name)?;
         self.step_aside(name).await?;
+
         if let Some(node) = self.state.current_view().node(name).filter(|node| node.is_online)
             && self.replicas(name).next().is_none()
         {
@@ -316,12 +337,14 @@ impl Leader<'_> {
             }
             return refused(format!("node \"{name}\" has no replica; it leaves when you stop it"));
         }
+
         for replica in self.replicas(name) {
             let recorded = removal::record(self.state, replica.id).await;
             recorded
                 .map_err(|error| failed(format!("node \"{name}\" was not removed: {error}")))?;
             self.shard.remove(replica.id).await?;
         }
+
         lock(&self.state.registry).forget(name, Instant::now());
         self.state.publish_own_view();
         Ok(())
@@ -333,19 +356,26 @@ impl Leader<'_> {
         let Some(successor) = self.replicas(new).find(|replica| replica.is_in_sync) else {
             return refused(format!("node \"{new}\" is not in sync; wait until it has caught up"));
         };
+
         let mut voters = self.status.voters();
-        let had_vote = self.replicas(old).filter(|replica| voters.remove(&replica.id)).count() > 0;
+        let mut had_vote = false;
+        for replica in self.replicas(old) {
+            had_vote |= voters.remove(&replica.id);
+        }
         let can_vote = self.state.current_view().node(new).is_some_and(|node| node.roles.meta);
         if had_vote && !can_vote {
             return refused(format!("node \"{new}\" cannot vote, because it lacks the meta role"));
         }
+
         self.step_aside(old).await?;
-        if had_vote && voters.insert(successor.id) {
+        if had_vote && !voters.contains(&successor.id) {
+            voters.insert(successor.id);
             self.shard.set_voters(voters).await?;
         }
         self.remove(old).await
     }
 
+    /// Hands the leadership of shard 0 to the named node, or to the best successor.
     async fn transfer(&self, name: Option<&str>) -> OperationResult {
         if let Some(name) = name {
             self.check_known(name)?;
@@ -353,15 +383,19 @@ impl Leader<'_> {
                 return Ok(());
             }
         }
+
         let successors = successors(&self.status, &self.state.current_view(), self.shard.id());
         let is_named = |member: &&&MemberStatus| name.is_none_or(|name| member.member.name == name);
         let Some(successor) = successors.iter().find(is_named) else {
-            let subject =
-                name.map_or("no other node can".to_owned(), |name| format!("\"{name}\" cannot"));
+            let subject = match name {
+                Some(name) => format!("\"{name}\" cannot"),
+                None => "no other node can".to_owned(),
+            };
             return refused(format!(
                 "{subject} lead: a leader must be a voter that is in sync, has disk space and is not draining"
             ));
         };
+
         if name.is_some() && !successor.member.is_engine && self.state.own.roles.engine {
             return refused("a node without the engine role leads only if no other voter can");
         }

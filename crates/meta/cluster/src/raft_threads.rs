@@ -29,6 +29,7 @@ impl RaftThreads {
         let Some(slot) = index.checked_sub(1).and_then(|index| others.get_mut(index)) else {
             return self.first.clone();
         };
+
         if slot.is_none() {
             let mut builder = Builder::new_multi_thread();
             match builder
@@ -41,6 +42,8 @@ impl RaftThreads {
                 Err(error) => tracing::warn!(shard, %error, "failed to start a thread for Raft"),
             }
         }
+
+        // If its thread has failed to start, the shard runs on the first one.
         slot.as_ref().map_or(&self.first, Runtime::handle).clone()
     }
 

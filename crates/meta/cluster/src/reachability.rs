@@ -28,16 +28,18 @@ pub(crate) async fn run(state: Arc<NodeState>) {
 
         let is_tested =
             |node: &&NodeView| node.replica != ReplicaRole::None && node.name != state.own.name;
-        let can_lead = |name: &str| {
-            !view.shards.is_empty() && view.node(name).is_some_and(|node| node.roles.engine)
-        };
         let mut pings = JoinSet::new();
         for NodeView { name, address, .. } in view.nodes.iter().filter(is_tested) {
             let pinging = ping(state.clone(), address.clone(), streams.remove(name));
             let name = name.clone();
             pings.spawn(async move { (name, pinging.await) });
         }
+        // The remaining connections belong to nodes that are no longer tested.
         streams.clear();
+
+        let can_lead = |name: &str| {
+            !view.shards.is_empty() && view.node(name).is_some_and(|node| node.roles.engine)
+        };
         let mut unreachable = Vec::new();
         for (name, result) in pings.join_all().await {
             match result {
@@ -46,6 +48,7 @@ pub(crate) async fn run(state: Arc<NodeState>) {
                 Err(_) => {}
             }
         }
+
         unreachable.sort_unstable();
         let before = std::mem::replace(&mut *lock(&state.unreachable), unreachable.clone());
         if before != unreachable {
@@ -54,6 +57,7 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     }
 }
 
+/// Asks a node for its clock, and returns the connection for the next test.
 async fn ping(
     state: Arc<NodeState>,
     address: String,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use consensus::{MemberStatus, ShardStatus};
 
 use crate::message::Report;
-use crate::shard_view::{ReplicaReport, ShardMember, ShardView};
+use crate::shard_view::{ReplicaReport, ShardView};
 use crate::table::{Phase, ShardPlan};
 use crate::view::{ClusterView, NodeView, ReplicaRole, Roles};
 
@@ -34,15 +34,14 @@ impl Registry {
     pub(crate) fn record(&mut self, mut report: Report, now: Instant) -> Result<(), String> {
         let new = &report.node;
         let has_same_name =
-            |other: &&NodeView| other.name == new.name && other.address != new.address;
-        let mut online = self.online(now).map(|report| &report.node);
-        if let Some(other) = online.find(has_same_name) {
+            |other: &NodeView| other.name == new.name && other.address != new.address;
+        if let Some(other) = self.online(now).find(|other| has_same_name(&other.node)) {
             return Err(format!(
                 "node \"{}\" at {} has the same name; change node.name",
-                other.name, other.address
+                other.node.name, other.node.address
             ));
         }
-        drop(online);
+
         // Two nodes with one replica id would share a vote, and each would have only some entries.
         let is_copy =
             |other: &NodeView| new.id.is_some() && other.id == new.id && other.name != new.name;
@@ -53,11 +52,13 @@ impl Registry {
                 other.node.name
             ));
         }
-        // The node was renamed.
+
+        // An offline node with the same replica is this node under its former name.
         self.reports.retain(|_, (_, other)| !is_copy(&other.node));
         if self.reports.len() >= NODES_MAX && !self.reports.contains_key(&new.name) {
             return Err(format!("the cluster has reached its limit of {NODES_MAX} nodes"));
         }
+
         // A node does not report its own part in the Raft group, so the last known one stays.
         let known = self.reports.get(&new.name).filter(|(_, known)| known.node.id == new.id);
         report.node.replica = known.map_or(new.replica, |(_, known)| known.node.replica);
@@ -110,10 +111,11 @@ impl Registry {
     pub(crate) fn nodes(&mut self, shard: Option<&ShardStatus>, now: Instant) -> Vec<NodeView> {
         let shard = shard.filter(|shard| !shard.members.is_empty());
         let mut nodes = BTreeMap::new();
-        self.reports.retain(|name, (at, report)| {
+        self.reports.retain(|name, (reported_at, report)| {
+            let silence = now - *reported_at;
             let mut node = report.node.clone();
-            node.silent_ms = millis(now - *at);
-            node.is_online = now - *at < self.offline_after;
+            node.silent_ms = millis(silence);
+            node.is_online = silence < self.offline_after;
             node.is_in_sync = false;
             node.lag = None;
             if let Some(shard) = shard {
@@ -122,10 +124,16 @@ impl Registry {
                     add_replication(&mut node, member, shard);
                 }
             }
-            let is_listed = node.replica != ReplicaRole::None || now - *at < FORGET_AFTER;
-            nodes.extend(is_listed.then(|| (name.clone(), node)));
+
+            // A node that is no longer listed is also forgotten.
+            let is_listed = node.replica != ReplicaRole::None || silence < FORGET_AFTER;
+            if is_listed {
+                nodes.insert(name.clone(), node);
+            }
             is_listed
         });
+
+        // The members without a report are listed too, as offline nodes.
         let Some(shard) = shard else { return nodes.into_values().collect() };
         for member in &shard.members {
             nodes.entry(member.member.name.clone()).or_insert_with(|| {
@@ -176,11 +184,12 @@ impl LossTimer {
 
     /// Sets [`NodeView::is_lost`]. `epoch` is `None` unless this node leads.
     pub(crate) fn mark(&mut self, nodes: &mut [NodeView], epoch: Option<u64>, now: Instant) {
-        let current = self.epoch.filter(|(known, _)| Some(*known) == epoch);
-        if current.is_none() {
+        let is_same_epoch = self.epoch.is_some_and(|(known, _)| Some(known) == epoch);
+        if !is_same_epoch {
             self.stuck.clear();
+            self.epoch = epoch.map(|epoch| (epoch, now));
         }
-        self.epoch = current.or(epoch.map(|epoch| (epoch, now)));
+
         let led_for = self.epoch.map(|(_, since)| now - since);
         for node in nodes {
             let silence = led_for.map(|led_for| led_for.min(Duration::from_millis(node.silent_ms)));
@@ -189,24 +198,32 @@ impl LossTimer {
         }
     }
 
-    /// Sets [`ShardMember::is_lost`] for the voters that are not in sync and get no further entries.
+    /// Sets `is_lost` for the voters that are not in sync and get no further entries.
     /// This must follow [`Self::mark`].
     pub(crate) fn mark_replicas(&mut self, view: &mut ClusterView, now: Instant) {
-        let before = std::mem::take(&mut self.stuck);
-        let delay = self.delay.filter(|_| self.epoch.is_some());
-        let data =
-            view.shards.iter_mut().map(|it| (it.id, &it.leader, it.commit_index, &mut it.members));
+        let stuck_before = std::mem::take(&mut self.stuck);
+        // Only the leader of shard 0 declares replicas lost.
+        let delay = if self.epoch.is_some() { self.delay } else { None };
+        let data = view
+            .shards
+            .iter_mut()
+            .map(|shard| (shard.id, &shard.leader, shard.commit_index, &mut shard.members));
         let meta = (0, &view.leader, view.commit_index, &mut view.members);
+
         for (shard, leader, commit_index, members) in data.chain([meta]) {
             let learners = members.iter().filter(|member| !member.is_voter);
             let learners: Vec<_> = learners.map(|member| member.node.clone()).collect();
             for member in members {
                 member.is_lost = false;
-                let ShardMember { is_voter: true, is_in_sync: false, .. } = member else {
+                let Some(delay) = delay else { continue };
+                // Without a leader, no replica of the shard can make progress.
+                if !member.is_voter || member.is_in_sync || leader.is_none() {
+                    continue;
+                }
+                let Some(node) = view.nodes.iter().find(|node| node.name == member.node) else {
                     continue;
                 };
-                let node = view.nodes.iter().find(|node| node.name == member.node);
-                let (Some(node), Some(delay), Some(_)) = (node, delay, leader) else { continue };
+
                 let fault = match shard {
                     0 => node.fault.as_ref(),
                     _ => node.replica_of(shard).and_then(|replica| replica.fault.as_ref()),
@@ -215,12 +232,16 @@ impl LossTimer {
                 if fault.is_none() && learners.contains(&node.name) {
                     continue;
                 }
+
+                // The timer restarts whenever the number of the voter's entries changes.
                 let key = (shard, node.name.clone());
                 let entries = member.lag.map_or(0, |lag| (commit_index + 1).saturating_sub(lag));
-                let known = before.get(&key).filter(|known| known.entries == entries);
-                let since = known.map_or(now, |known| known.since);
+                let unchanged = stuck_before.get(&key).filter(|voter| voter.entries == entries);
+                let since = unchanged.map_or(now, |voter| voter.since);
                 member.is_lost = now - since >= delay;
-                if member.is_lost && node.is_online && known.is_none_or(|known| !known.is_lost) {
+
+                let was_lost = unchanged.is_some_and(|voter| voter.is_lost);
+                if member.is_lost && !was_lost && node.is_online {
                     tracing::warn!(
                         shard,
                         node = node.name,
@@ -255,24 +276,31 @@ pub(crate) fn shard_view(
 ) -> ShardView {
     let reports = || nodes.iter().filter_map(|node| Some((node, node.replica_of(plan.id)?)));
     let mut view = before.cloned().unwrap_or_default();
+
     // The last report of a deposed leader stays until that node is offline.
     let leads = |(node, report): &(&NodeView, &ReplicaReport)| {
         node.is_online && report.epoch >= Some(view.epoch)
     };
     let leader = reports().filter(leads).max_by_key(|(_, report)| report.epoch);
-    let newest = leader.or_else(|| reports().max_by_key(|(_, report)| report.commit_index));
-    if let Some((_, report)) = newest
-        && (leader.is_some() || report.commit_index > view.commit_index)
-    {
+
+    if let Some((_, report)) = leader {
         view.commit_index = report.commit_index;
         view.members = report.members.clone();
-    }
-    if leader.is_none() {
-        view.members.iter_mut().for_each(|member| {
+    } else {
+        let newest = reports().max_by_key(|(_, report)| report.commit_index);
+        if let Some((_, report)) = newest
+            && report.commit_index > view.commit_index
+        {
+            view.commit_index = report.commit_index;
+            view.members = report.members.clone();
+        }
+        // Only a leader knows the progress of the members.
+        for member in &mut view.members {
             member.is_in_sync = false;
             member.lag = None;
-        });
+        }
     }
+
     ShardView {
         id: plan.id,
         is_active: plan.phase == Phase::Active,
@@ -294,6 +322,7 @@ fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard_view::ShardMember;
 
     fn report(name: &str, address: &str) -> Report {
         let name = name.to_owned();

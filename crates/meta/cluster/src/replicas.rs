@@ -32,6 +32,7 @@ use crate::zones::is_same_zone;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs a task for each stored or planned replica, and keeps the node's copy of the table current.
+/// `ids` are the shards that have a directory at the start.
 pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, mut ids: Vec<u16>) {
     // The replicas prove their cluster with the id of shard 0.
     let cluster_id = loop {
@@ -40,9 +41,10 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
             None => sleep(state.timing.retry()).await,
         }
     };
+
     let mut tables = state.table.subscribe();
     let mut tasks = BTreeMap::<u16, JoinHandle<()>>::new();
-    let mut saved = 0;
+    let mut saved_version = 0;
     loop {
         let table = tables.borrow_and_update().clone();
         ids.extend(table.plans().filter(|plan| plan.includes(&state.own.name)).map(|plan| plan.id));
@@ -53,12 +55,15 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
             let task = ReplicaTask { state: state.clone(), storage: storage.clone(), id, group };
             tasks.entry(id).or_insert_with(|| state.threads.of(id).spawn(task.run()));
         }
-        if std::mem::replace(&mut saved, table.version) != table.version {
+
+        if table.version != saved_version {
+            saved_version = table.version;
             let storage = storage.clone();
             if let Err(error) = blocking(move || storage.save_table(&table.encode())).await {
                 tracing::warn!(%error, "failed to store this node's copy of the list of shards");
             }
         }
+
         // A replica can be planned again while it is being deleted.
         let _ = timeout(RETRY_DELAY, tables.changed()).await;
     }
@@ -68,6 +73,15 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// A plan that the leader has carried out, although its last change may not be committed yet.
+#[derive(Clone, Copy)]
+struct CompletedPlan {
+    epoch: u64,
+    version: u64,
+    /// The last index of the log when the members first matched the plan.
+    last_index: Option<u64>,
 }
 
 /// The life of one replica.
@@ -80,6 +94,7 @@ struct ReplicaTask {
 }
 
 impl ReplicaTask {
+    /// Opens the replica, publishes its epochs until it is obsolete, and then deletes it.
     async fn run(self) {
         let state = &*self.state;
         let id = self.id;
@@ -87,12 +102,14 @@ impl ReplicaTask {
         self.set_fault(None);
         lock(&state.replicas).entry(id).or_default().open = Some((shard.clone(), replica.clone()));
         state.report_soon();
+
         let published = state.shard_leadership(id);
         let mut leadership = shard.leadership();
         let publish = async {
             loop {
                 published.send_replace(leadership.borrow_and_update().clone());
                 state.report_soon();
+                // Only `follow_plan` may end the selection below, because the deletion follows.
                 if leadership.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -102,9 +119,11 @@ impl ReplicaTask {
             () = publish => {}
             () = self.follow_plan(&shard) => {}
         }
+
         published.send_replace(None);
         lock(&state.replicas).remove(&id);
         shard.shutdown().await;
+
         let storage = self.storage.clone();
         let removing = blocking(move || {
             replica.close();
@@ -126,13 +145,17 @@ impl ReplicaTask {
                 Ok(opened) => return opened,
                 Err(error) => error,
             };
-            if other_leader.is_lasting(state.current_view().leader_of(id))
-                && error.kind() == io::ErrorKind::InvalidData
-            {
+
+            let has_other_leader = other_leader.is_lasting(state.current_view().leader_of(id));
+            let is_damaged = error.kind() == io::ErrorKind::InvalidData;
+            if has_other_leader && is_damaged {
                 tracing::error!(shard = id, "{error}; copying the shard from its leader");
                 let storage = self.storage.clone();
-                error = blocking(move || storage.set_aside(id)).await.err().unwrap_or(error);
+                if let Err(failure) = blocking(move || storage.set_aside(id)).await {
+                    error = failure;
+                }
             }
+
             self.set_fault(Some(error.to_string()));
             sleep(RETRY_DELAY).await;
         }
@@ -141,7 +164,9 @@ impl ReplicaTask {
     fn set_fault(&self, fault: Option<String>) {
         let mut replicas = lock(&self.state.replicas);
         let own = replicas.entry(self.id).or_default();
-        if let Some(reason) = fault.as_ref().filter(|_| own.fault != fault) {
+        if own.fault != fault
+            && let Some(reason) = &fault
+        {
             tracing::error!(shard = self.id, "cannot use the replica: {reason}");
         }
         own.fault = fault;
@@ -159,6 +184,8 @@ impl ReplicaTask {
         Ok((started?, replica))
     }
 
+    /// Starts Raft on a replica. An empty one joins the group, and any other must belong to this
+    /// node.
     async fn start(&self, replica: Arc<dyn Replica>) -> io::Result<Shard> {
         let has_data = replica.state().has_data;
         let options = ShardOptions {
@@ -168,6 +195,7 @@ impl ReplicaTask {
             new_id: getrandom::u64().map_err(io::Error::other)?,
         };
         let shard = Shard::start(options).await.map_err(io::Error::other)?;
+
         let joined = match shard.cluster_id() {
             None if !has_data => shard.join(self.group).await.map_err(io::Error::other),
             Some(group) if group != self.group => Err(io::Error::other(
@@ -175,100 +203,141 @@ impl ReplicaTask {
             )),
             Some(_) | None => shard.check_owner(&self.state.own.name).map_err(io::Error::other),
         };
+
         if joined.is_err() {
             shard.shutdown().await;
         }
         joined.map(|()| shard)
     }
 
-    /// Returns when the replica can be deleted.
+    /// Does this replica's part of the plan of its shard. Returns when the replica can be deleted.
     async fn follow_plan(&self, shard: &Shard) {
         let state = &*self.state;
-        // The epoch and the version of a plan that is carried out once this entry is committed.
-        let mut pending = None;
-        let mut connected_at = Instant::now();
+        let mut completed = None;
+        let mut best_connected_at = Instant::now();
         loop {
             state.pause(state.timing.retry()).await;
-            let (table, view) = (state.table.borrow().clone(), state.current_view());
+            let table = state.table.borrow().clone();
+            let view = state.current_view();
             let epoch = state.shard_epoch(self.id);
             if epoch.is_none() {
-                connected_at = Instant::now();
-            } else if self.hand_over(shard, &view, &mut connected_at).await {
+                best_connected_at = Instant::now();
+            } else if self.hand_over(shard, &view, &mut best_connected_at).await {
                 continue;
             }
+
             // Without the leader of shard 0, the table and the reports can be outdated.
-            let is_current = view.state == ClusterState::Available;
-            let Some(plan) = table.plan(self.id).filter(|_| is_current) else { continue };
+            if view.state != ClusterState::Available {
+                continue;
+            }
+            let Some(plan) = table.plan(self.id) else { continue };
+
             let status = shard.status();
             let may_found = matches!(plan.phase, Phase::Forming | Phase::Recovering);
             if may_found && plan.founder == Some(shard.id()) && status.last.is_none() {
-                match shard.initialize(self.group, member_of(&state.own)).await {
-                    Ok(()) => tracing::info!(shard = self.id, "founded a shard"),
-                    Err(error) => {
-                        tracing::warn!(shard = self.id, %error, "failed to found a shard")
-                    }
-                }
-                self.set_fault(None);
+                self.found(shard).await;
             } else if shard.cluster_id().is_none() {
-                let is_candidate = plan.phase == Phase::Recovering && plan.founder.is_none();
-                let reason = "its directory has data that belongs to no cluster; stop the node and \
-                              move the directory away";
-                self.set_fault((!is_candidate).then(|| reason.to_owned()));
+                self.report_detached(plan);
             } else if is_obsolete(plan, &view, &state.own.name) {
                 match can_delete(shard, plan, &view).await {
-                    Some(true) => {
-                        let dropped = &state.dialer.counters.possibly_dropped_entries;
-                        dropped
-                            .fetch_add(shard.status().possibly_dropped_entries, Ordering::Relaxed);
-                        return;
-                    }
-                    // The replica has stopped, and reports its failure until an operator removes it.
+                    Some(true) => break,
+                    // The replica has stopped, and reports that until an operator removes it.
                     Some(false) => std::future::pending().await,
+                    // The leader cannot tell yet, so the next round asks again.
                     None => {}
                 }
             } else if let Some(epoch) = epoch {
-                let is_done = self.lead(shard, &status, plan, &view).await;
-                let goal = (epoch, plan.version);
-                let earlier = pending.take().filter(|(other, _)| *other == goal);
-                pending = is_done.then(|| earlier.unwrap_or((goal, status.last)));
-                let is_committed = pending.is_some_and(|(_, last)| status.committed >= last);
-                let settled = is_committed.then_some(goal);
-                let mut replicas = lock(&state.replicas);
-                let own = replicas.entry(self.id).or_default();
-                let has_changed = std::mem::replace(&mut own.settled, settled) != settled;
-                drop(replicas);
-                if has_changed {
-                    state.report_soon();
+                let is_as_planned = self.lead(shard, &status, plan, &view).await;
+                let version = plan.version;
+                let is_current =
+                    |done: CompletedPlan| done.epoch == epoch && done.version == version;
+                if !is_as_planned {
+                    completed = None;
+                } else if !completed.is_some_and(is_current) {
+                    completed = Some(CompletedPlan { epoch, version, last_index: status.last });
                 }
+                self.report_settled(completed, &status);
             }
+        }
+
+        // The node's counter must not decrease when the replica is gone.
+        let dropped = shard.status().possibly_dropped_entries;
+        state.dialer.counters.possibly_dropped_entries.fetch_add(dropped, Ordering::Relaxed);
+    }
+
+    /// Founds the Raft group, with this replica as its only voter.
+    async fn found(&self, shard: &Shard) {
+        match shard.initialize(self.group, member_of(&self.state.own)).await {
+            Ok(()) => tracing::info!(shard = self.id, "founded a shard"),
+            Err(error) => tracing::warn!(shard = self.id, %error, "failed to found a shard"),
+        }
+        self.set_fault(None);
+    }
+
+    /// Reports data without a cluster as a fault, unless the shard can still be founded from it.
+    fn report_detached(&self, plan: &ShardPlan) {
+        let can_become_founder = plan.phase == Phase::Recovering && plan.founder.is_none();
+        let reason = "its directory has data that belongs to no cluster; stop the node and \
+                      move the directory away";
+        self.set_fault(if can_become_founder { None } else { Some(reason.to_owned()) });
+    }
+
+    /// Reports whether the shard is settled: its plan is completed, and all changes are committed.
+    fn report_settled(&self, completed: Option<CompletedPlan>, status: &ShardStatus) {
+        let committed = completed.filter(|plan| status.committed >= plan.last_index);
+        let settled = committed.map(|plan| (plan.epoch, plan.version));
+
+        let mut replicas = lock(&self.state.replicas);
+        let before = std::mem::replace(&mut replicas.entry(self.id).or_default().settled, settled);
+        // A report takes the same lock.
+        drop(replicas);
+        if before != settled {
+            self.state.report_soon();
         }
     }
 
     /// Hands the leadership over if this node is draining, or if another voter has been better
     /// connected for two leases. Returns `true` if it has.
-    async fn hand_over(&self, shard: &Shard, view: &ClusterView, best_at: &mut Instant) -> bool {
+    async fn hand_over(
+        &self,
+        shard: &Shard,
+        view: &ClusterView,
+        best_connected_at: &mut Instant,
+    ) -> bool {
         let state = &*self.state;
         let id = self.id;
-        let own = Isolation::of(view, &state.own.name);
-        let is_better = |to: &MemberStatus| Isolation::of(view, &to.member.name) < own;
-        let better = (own > Isolation::default()).then(|| successor(shard, view, id, None));
-        let better = better.flatten().filter(is_better);
+        let better = self.better_connected_voter(shard, view);
         if better.is_none() {
-            *best_at = Instant::now();
+            *best_connected_at = Instant::now();
         }
-        if let Some(to) = better.filter(|_| best_at.elapsed() >= state.timing.lease() * 2) {
+
+        if let Some(better) = better
+            && best_connected_at.elapsed() >= state.timing.lease() * 2
+        {
             tracing::warn!(
                 shard = id,
-                to = to.member.name,
+                to = better.member.name,
                 "transferring the leadership: connections between this node and others fail; \
                  `robust-ctl cluster status -o wide` lists them"
             );
         } else if !*state.is_draining.borrow() {
             return false;
         }
+
         let result = transfer(state, id, None).await;
-        *best_at = Instant::now();
+        *best_connected_at = Instant::now();
         result.is_ok()
+    }
+
+    /// Returns the successor of this leader, if it is better connected than this node.
+    fn better_connected_voter(&self, shard: &Shard, view: &ClusterView) -> Option<MemberStatus> {
+        let own_isolation = Isolation::of(view, &self.state.own.name);
+        let is_fully_connected = own_isolation == Isolation::default();
+        if is_fully_connected {
+            return None;
+        }
+        successor(shard, view, self.id, None)
+            .filter(|voter| Isolation::of(view, &voter.member.name) < own_isolation)
     }
 
     /// Makes one change of the members. Returns `true` if they are as planned.
@@ -283,6 +352,7 @@ impl ReplicaTask {
         let can_hand_over = !plan.includes(&self.state.own.name)
             && successor(shard, view, self.id, None)
                 .is_some_and(|to| plan.includes(&to.member.name));
+
         for step in steps(status, plan, view, can_hand_over) {
             let removes_own_vote = match &step {
                 Step::AddOrUpdate(..) => false,
@@ -294,6 +364,7 @@ impl ReplicaTask {
                 let _ = transfer(&self.state, self.id, None).await;
                 return false;
             }
+
             let changed = match step {
                 Step::AddOrUpdate(id, member) => shard.add_learner(id, member).await,
                 Step::SetVoters(voters) => shard.set_voters(voters).await,
@@ -306,14 +377,20 @@ impl ReplicaTask {
                     tracing::warn!(shard = self.id, %error, "failed to change the members")
                 }
             }
+            // The other steps were decided on the previous members.
             return false;
         }
-        let is_planned = |it: &MemberStatus| it.is_voter && plan.includes(&it.member.name);
-        let is_member = |node: &String| status.members.iter().any(|it| it.member.name == *node);
-        status.members.len() == plan.nodes.len()
-            && status.members.iter().all(is_planned)
-            && plan.nodes.iter().all(is_member)
+
+        matches_plan(&status.members, plan)
     }
+}
+
+/// Returns `true` if the members are exactly the planned nodes, and all of them vote.
+fn matches_plan(members: &[MemberStatus], plan: &ShardPlan) -> bool {
+    let is_member = |node: &String| members.iter().any(|replica| replica.member.name == *node);
+    members.len() == plan.nodes.len()
+        && members.iter().all(|replica| replica.is_voter && plan.includes(&replica.member.name))
+        && plan.nodes.iter().all(is_member)
 }
 
 /// Returns `true` if the shard is abandoned, or has committed members without this node.
@@ -344,35 +421,48 @@ fn steps(
     view: &ClusterView,
     can_hand_over: bool,
 ) -> Vec<Step> {
-    let join = |name: &String| {
-        let node = view.node(name).filter(|node| node.is_online)?;
-        let replica = node.replica_of(plan.id).filter(|replica| !replica.is_detached)?;
-        let node = NodeView {
-            id: replica.id,
-            fault: replica.fault.clone(),
-            roles: Roles { meta: true, ..node.roles },
-            ..node.clone()
-        };
-        next_step(status, &Report { node, wants_to_join: true })
-    };
-    let mut steps: Vec<Step> = plan.nodes.iter().filter_map(join).collect();
+    let mut steps: Vec<Step> = plan
+        .nodes
+        .iter()
+        .filter_map(|name| joining_step(status, plan.id, view.node(name)?))
+        .collect();
+    let kept_voter = if can_hand_over { None } else { status.leader };
     for step in &mut steps {
         if let Step::SetVoters(voters) = step {
-            drop_replaced_voters(voters, status, plan, status.leader.filter(|_| !can_hand_over));
+            drop_replaced_voters(voters, status, plan, kept_voter);
         }
     }
+
     let voter = |name: &String| {
         status.members.iter().find(|member| member.is_voter && member.member.name == *name)
     };
     let all_vote = !plan.nodes.is_empty() && plan.nodes.iter().all(|name| voter(name).is_some());
     let all_in_sync = plan.nodes.iter().filter_map(voter).all(|member| member.is_in_sync);
-    // A working copy is given up only when all planned ones work.
-    let can_go = |member: &&MemberStatus| {
-        !plan.includes(&member.member.name)
-            && (!member.is_voter || (all_vote && (all_in_sync || !member.is_in_sync)))
-    };
-    steps.extend(status.members.iter().filter(can_go).map(|member| Step::Remove(member.id)));
+    for unplanned in status.members.iter().filter(|member| !plan.includes(&member.member.name)) {
+        // A working copy is given up only when all planned ones work.
+        let is_replaced = all_vote && (all_in_sync || !unplanned.is_in_sync);
+        if !unplanned.is_voter || is_replaced {
+            steps.push(Step::Remove(unplanned.id));
+        }
+    }
     steps
+}
+
+/// Returns the next change that makes a planned node a voter of a data shard.
+fn joining_step(status: &ShardStatus, shard: u16, node: &NodeView) -> Option<Step> {
+    if !node.is_online {
+        return None;
+    }
+    let replica = node.replica_of(shard).filter(|replica| !replica.is_detached)?;
+
+    // This reuses the rules of shard 0, which give a vote only to a node with the `meta` role.
+    let node = NodeView {
+        id: replica.id,
+        fault: replica.fault.clone(),
+        roles: Roles { meta: true, ..node.roles },
+        ..node.clone()
+    };
+    next_step(status, &Report { node, wants_to_join: true })
 }
 
 /// Takes the votes of the replaced replicas, except `kept`, in the change that adds a voter. A
@@ -383,21 +473,27 @@ fn drop_replaced_voters(
     plan: &ShardPlan,
     kept: Option<NodeId>,
 ) {
-    let will_vote = |name: &String| {
-        let mut working = status.members.iter().filter(|it| it.is_in_sync);
-        working.any(|it| it.member.name == *name && voters.contains(&it.id))
-    };
-    let next = || status.members.iter().filter(|it| voters.contains(&it.id));
-    let mut replaced: Vec<_> =
-        next().filter(|it| !plan.includes(&it.member.name) && kept != Some(it.id)).collect();
+    let next_voters = || status.members.iter().filter(|member| voters.contains(&member.id));
+    let mut replaced: Vec<_> = next_voters()
+        .filter(|voter| !plan.includes(&voter.member.name) && kept != Some(voter.id))
+        .collect();
+
+    let will_vote =
+        |name: &String| next_voters().any(|voter| voter.is_in_sync && voter.member.name == *name);
     if !plan.nodes.iter().all(will_vote) {
-        // While a planned replica does not work, only a voter in the zone of the new one is replaced.
-        let added = next().find(|it| !it.is_voter).filter(|_| voters.len() > plan.nodes.len());
-        replaced
-            .retain(|it| added.is_some_and(|new| is_same_zone(&new.member.zone, &it.member.zone)));
+        // While a planned replica does not work, only a surplus voter in the zone of the new one
+        // is replaced.
+        if voters.len() <= plan.nodes.len() {
+            return;
+        }
+        let Some(added) = next_voters().find(|member| !member.is_voter) else { return };
+        replaced.retain(|voter| is_same_zone(&added.member.zone, &voter.member.zone));
         replaced.truncate(1);
     }
-    voters.retain(|id| replaced.iter().all(|it| it.id != *id));
+
+    for voter in replaced {
+        voters.remove(&voter.id);
+    }
 }
 
 /// Returns the named voter if it can lead, or else the best connected one that leads the fewest.
@@ -408,33 +504,42 @@ fn successor(
     node: Option<&str>,
 ) -> Option<MemberStatus> {
     let members = shard.status().members;
-    let can_lead = |it: &&MemberStatus| {
-        let name = &*it.member.name;
+    let can_lead = |replica: &&MemberStatus| {
+        let name = &*replica.member.name;
         let is_draining = view.node(name).is_some_and(|node| node.is_draining);
-        let is_able = it.is_voter && it.is_in_sync && !it.is_full && !is_draining;
+        let is_able = replica.is_voter && replica.is_in_sync && !replica.is_full && !is_draining;
         // The former replica of a wiped node is gone, although it counts as in sync for one lease.
         let is_replaced =
-            members.iter().any(|other| other.id != it.id && other.member.name == *name);
-        it.id != shard.id() && is_able && !is_replaced && node.is_none_or(|node| node == name)
+            members.iter().any(|other| other.id != replica.id && other.member.name == *name);
+        let is_requested = node.is_none_or(|node| node == name);
+        replica.id != shard.id() && is_able && !is_replaced && is_requested
     };
-    let cost = |it: &&MemberStatus| {
-        let name = &it.member.name;
+
+    let cost = |replica: &&MemberStatus| {
+        let name = &replica.member.name;
         let is_planned = view.shard(id).is_some_and(|shard| shard.planned.contains(name));
         let led = view.shards.iter().filter(|shard| shard.leader.as_ref() == Some(name));
         (Isolation::of(view, name), !is_planned, led.count())
     };
+
     members.iter().filter(can_lead).min_by_key(cost).cloned()
 }
 
 /// Hands the leadership of a data shard to its [`successor`].
 pub(crate) async fn transfer(state: &NodeState, id: u16, node: Option<&str>) -> OperationResult {
-    let shard = state.shard_epoch(id).and_then(|_| state.data_shard(id));
-    let shard = shard.ok_or(OperationError::NoLeader)?;
+    if state.shard_epoch(id).is_none() {
+        return Err(OperationError::NoLeader);
+    }
+    let shard = state.data_shard(id).ok_or(OperationError::NoLeader)?;
     if node == Some(&state.own.name) {
         return Ok(());
     }
+
     let Some(successor) = successor(&shard, &state.current_view(), id, node) else {
-        let subject = node.map_or("no other node can".to_owned(), |it| format!("\"{it}\" cannot"));
+        let subject = match node {
+            Some(name) => format!("\"{name}\" cannot"),
+            None => "no other node can".to_owned(),
+        };
         return Err(OperationError::Refused(format!(
             "{subject} lead shard {id}: a leader must be one of its voters that is in sync, has \
              disk space and is not draining"

@@ -46,14 +46,17 @@ impl AsyncRead for Socket {
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Self { tcp, buffer, unread } = self.get_mut();
+        // There is no buffer until `buffer_reads` is called.
         if buffer.is_empty() {
             return Pin::new(tcp).poll_read(context, out);
         }
+
         if unread.start == unread.end {
             let mut space = ReadBuf::new(buffer);
             ready!(Pin::new(tcp).poll_read(context, &mut space))?;
             *unread = 0..space.filled().len();
         }
+
         let end = unread.end.min(unread.start + out.remaining());
         out.put_slice(&buffer[unread.start..end]);
         unread.start = end;

@@ -40,12 +40,16 @@ impl LocalReplica {
         let mut report =
             ReplicaReport { shard: id, fault: self.fault.clone(), ..ReplicaReport::default() };
         let Some((shard, replica)) = &self.open else { return report };
+
         let status = shard.status();
         let epoch = epoch_with_quorum(&shard.leadership());
         report.members = members_of(&status, epoch.is_some());
         let is_full = replica.health() == ReplicaHealth::Full;
-        let failure = status.failure.or_else(|| is_full.then(|| DISK_FULL.to_owned()));
-        let failure = failure.or(status.repair);
+        let full_disk = is_full.then(|| DISK_FULL.to_owned());
+        let failure = status.failure.or(full_disk).or(status.repair);
+        let settled_in_epoch =
+            self.settled.filter(|(settled_epoch, _)| Some(*settled_epoch) == epoch);
+
         ReplicaReport {
             fault: report.fault.or(failure),
             id: Some(shard.id()),
@@ -53,7 +57,7 @@ impl LocalReplica {
             term: status.term,
             commit_index: status.committed.unwrap_or(0),
             epoch,
-            settled_version: self.settled.filter(|(at, _)| Some(*at) == epoch).map(|(_, it)| it),
+            settled_version: settled_in_epoch.map(|(_, version)| version),
             load: self.load,
             ..report
         }
@@ -66,7 +70,7 @@ fn members_of(status: &ShardStatus, leads: bool) -> Vec<ShardMember> {
         node: member.member.name.clone(),
         is_voter: member.is_voter,
         is_in_sync: member.is_in_sync,
-        lag: lag_of(member, status).filter(|_| leads),
+        lag: if leads { lag_of(member, status) } else { None },
         is_lost: false,
         is_changing_voters: status.is_changing_voters,
     };
@@ -204,6 +208,7 @@ impl NodeState {
         self.view.borrow().clone()
     }
 
+    /// Describes this node to the others. Of several faults, it names only the most serious one.
     pub(crate) fn report(&self) -> Report {
         let status = self.shard.as_ref().map(Shard::status);
         let is_full =
@@ -212,14 +217,17 @@ impl NodeState {
         let repair = status.as_ref().and_then(|status| status.repair.clone());
         let has_joined = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
         let wants_to_join = has_joined && status.is_some_and(|status| status.last.is_none());
+
         let fault = failure
             .or_else(|| is_full.then(|| DISK_FULL.to_owned()))
             .or_else(|| lock(&self.refusal).clone())
             .or(repair);
+
         let is_draining = *self.is_draining.borrow();
         let replicas = lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
         let has_leader = self.current_view().leader.is_some();
-        let (unreachable, serving) = (lock(&self.unreachable).clone(), *lock(&self.serving));
+        let unreachable = lock(&self.unreachable).clone();
+        let serving = *lock(&self.serving);
         let own = NodeView { clock_skew_secs: self.dialer.clocks.skew_secs(), ..self.own.clone() };
         let node =
             NodeView { has_leader, unreachable, serving, is_draining, fault, replicas, ..own };
@@ -229,7 +237,9 @@ impl NodeState {
     /// Sets the reason why this node is not accepted, and logs it once.
     pub(crate) fn set_refusal(&self, refusal: Option<String>) {
         let mut current = lock(&self.refusal);
-        if let Some(reason) = refusal.as_ref().filter(|_| *current != refusal) {
+        if *current != refusal
+            && let Some(reason) = &refusal
+        {
             tracing::error!("this node cannot join the cluster: {reason}");
         }
         *current = refusal;
@@ -241,16 +251,26 @@ impl NodeState {
         let report = self.report();
         let epoch = self.epoch();
         let status = self.shard.as_ref().map(Shard::status);
+
         let mut nodes = {
             let mut registry = lock(&self.registry);
-            // The entry of a node with the same name expires when that node is refused.
+            // This fails while another node with the same name is online. The report of that node
+            // expires when the node is refused.
             let _ = registry.record(report, now);
             registry.nodes(status.as_ref(), now)
         };
         // A leader that has lost its quorum has outdated positions.
-        nodes.iter_mut().filter(|_| epoch.is_none()).for_each(|node| node.lag = None);
+        if epoch.is_none() {
+            for node in &mut nodes {
+                node.lag = None;
+            }
+        }
         lock(&self.loss_timer).mark(&mut nodes, epoch, now);
-        let members = status.iter().flat_map(|it| members_of(it, epoch.is_some())).collect();
+        let members = match &status {
+            Some(status) => members_of(status, epoch.is_some()),
+            None => Vec::new(),
+        };
+
         let before = self.current_view();
         let id = self.dialer.cluster_id.get();
         let has_log = status.as_ref().is_some_and(|status| status.last.is_some());
@@ -260,10 +280,14 @@ impl NodeState {
             (None, Some(_)) if has_log || before.epoch > 0 => ClusterState::NoLeader,
             (None, Some(_)) => ClusterState::Joining,
         };
-        let (term, committed) = status.map_or((0, None), |status| (status.term, status.committed));
+
+        let term = status.as_ref().map_or(0, |status| status.term);
         // A replica reports its own progress, by which an operator selects the best one.
-        let commit_index =
-            if self.shard.is_some() { committed.unwrap_or(0) } else { before.commit_index };
+        let commit_index = match &status {
+            Some(status) => status.committed.unwrap_or(0),
+            None => before.commit_index,
+        };
+
         let table = self.table.borrow().clone();
         table.numbers.assign(&mut nodes);
         let shards = table.plans().map(|plan| shard_view(plan, &nodes, before.shard(plan.id)));
@@ -281,18 +305,22 @@ impl NodeState {
             nodes,
             members,
         };
+
         lock(&self.loss_timer).mark_replicas(&mut view, now);
         self.publish(view)
     }
 
+    /// Replaces the current view, and logs the changes of leaders and the newly lost nodes.
     pub(crate) fn publish(&self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
+        // The swap leaves the previous view in this variable.
         let mut before = view.clone();
         self.view.send_if_modified(|current| {
             std::mem::swap(current, &mut before);
             // The leader has a new view after each report, and most need not wake other threads.
             view.leader.as_ref() != Some(&self.own.name) || view.differs_from(&before)
         });
+
         if view.epoch > before.epoch {
             self.dialer.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
@@ -303,6 +331,7 @@ impl NodeState {
             }
             _ => {}
         }
+
         let was_lost = |name: &str| before.node(name).is_some_and(|node| node.is_lost);
         for node in view.nodes.iter().filter(|node| node.is_lost && !was_lost(&node.name)) {
             tracing::warn!(
@@ -311,9 +340,12 @@ impl NodeState {
                  over its replicas, if there are any"
             );
         }
+
         for shard in view.shards.iter().filter(|shard| shard.is_active) {
-            let known = before.shard(shard.id).map_or(0, |known| known.epoch);
-            if let Some(leader) = shard.leader.as_ref().filter(|_| shard.epoch > known) {
+            let epoch_before = before.shard(shard.id).map_or(0, |known| known.epoch);
+            if shard.epoch > epoch_before
+                && let Some(leader) = &shard.leader
+            {
                 tracing::info!(shard = shard.id, leader, "a data shard has a new leader");
             }
         }
@@ -327,6 +359,8 @@ impl NodeState {
             || io::Error::new(io::ErrorKind::NotFound, format!("node \"{name}\" is unknown"));
         let node = view.node(name).ok_or_else(unknown)?;
         let dialed = self.dialer.dial(&node.address, service).await;
+
+        // An unreachable leader may have been replaced, so this node asks for a new view.
         let mut leaders = view.shards.iter().map(|shard| &shard.leader).chain([&view.leader]);
         if dialed.is_err() && leaders.any(|leader| leader.as_deref() == Some(name)) {
             self.refresh.notify_waiters();

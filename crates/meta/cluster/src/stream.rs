@@ -135,6 +135,7 @@ impl FrameReceiver for Counted<ReadHalf<TlsStream<Socket>>> {
     }
 }
 
+/// Writes each frame after its length without copying it, and flushes the writer.
 async fn write_frames(
     writer: &mut (impl AsyncWrite + Unpin),
     frames: Vec<Bytes>,
@@ -147,6 +148,7 @@ async fn write_frames(
     for (length, frame) in lengths.iter().zip(&frames) {
         slices.extend([IoSlice::new(length), IoSlice::new(frame)]);
     }
+
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         let written = writer.write_vectored(rest).await?;
@@ -163,6 +165,7 @@ async fn read_frame(reader: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> 
     if length > max_bytes {
         return Err(io::Error::other(format!("a frame of {length} bytes exceeds the limit")));
     }
+
     let mut frame = Vec::with_capacity(length.min(MESSAGE_BYTES_MAX));
     let mut rest = reader.take(length as u64);
     while frame.len() < length {

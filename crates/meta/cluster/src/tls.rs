@@ -31,6 +31,7 @@ pub(crate) struct TlsConfigs {
     pub(crate) server: Arc<ServerConfig>,
 }
 
+/// Derives the certificate authority of a secret.
 fn authority(secret: &str) -> Result<(CertificateParams, KeyPair)> {
     let mut seed = [0; 32];
     let salt = AUTHORITY_NAME.as_bytes();
@@ -47,6 +48,7 @@ pub(crate) fn configs(secrets: &[String]) -> Result<TlsConfigs> {
     if secrets.iter().any(|secret| secret.chars().count() < SECRET_CHARS_MIN) {
         return Err(format!("a secret has fewer than {SECRET_CHARS_MIN} characters").into());
     }
+
     let mut roots = RootCertStore::empty();
     let mut issuer = None;
     for secret in secrets {
@@ -54,6 +56,7 @@ pub(crate) fn configs(secrets: &[String]) -> Result<TlsConfigs> {
         roots.add(params.self_signed(&key)?.der().clone())?;
         issuer.get_or_insert(Issuer::new(params, key));
     }
+
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     // The default validity spans millennia, so a wrong clock cannot split the cluster.
     let params = CertificateParams::new([SERVER_NAME.to_owned()])?;
@@ -69,6 +72,7 @@ pub(crate) fn configs(secrets: &[String]) -> Result<TlsConfigs> {
         .with_client_cert_verifier(verifier.build()?)
         .with_single_cert(chain.clone(), key.clone_key())?;
     server.send_tls13_tickets = 0;
+
     let client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions)?
         .with_root_certificates(roots)

@@ -14,10 +14,15 @@ pub(crate) fn is_same_zone(one: &str, other: &str) -> bool {
 /// `zones` has the zone of each candidate, the preferred ones first. The result has their positions.
 pub(crate) fn choose_voters(zones: &[&str], limit: usize) -> Vec<usize> {
     let choose = |count: usize| {
-        let rank = |at: usize| zones[..at].iter().filter(|it| is_same_zone(it, zones[at])).count();
-        let allowed = (0..zones.len()).filter(|at| rank(*at) < (count - 1) / 2);
-        Some(Vec::from_iter(allowed.take(count))).filter(|chosen| chosen.len() == count)
+        let per_zone_max = (count - 1) / 2;
+        let rank_in_zone = |index: usize| {
+            zones[..index].iter().filter(|zone| is_same_zone(zone, zones[index])).count()
+        };
+        let allowed = (0..zones.len()).filter(|index| rank_in_zone(*index) < per_zone_max);
+        let chosen = Vec::from_iter(allowed.take(count));
+        (chosen.len() == count).then_some(chosen)
     };
+
     let most = zones.len().min(limit);
     (SAFE_VOTERS..=most).rev().find_map(choose).unwrap_or_else(|| (0..most).collect())
 }

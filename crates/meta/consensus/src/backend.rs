@@ -37,6 +37,13 @@ pub(crate) enum Change {
     TransferLeadership(NodeId),
 }
 
+/// The treatment of the members that lose their vote in a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FormerVoters {
+    KeepAsLearners,
+    Remove,
+}
+
 pub(crate) trait Backend: Send + Sync {
     fn status(&self) -> ShardStatus;
     fn serve(&self, connection: Connection) -> BoxFuture<'_, ()>;
@@ -65,12 +72,14 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         };
         // A shard that stops by itself also stops the Raft node, whose error does not say why.
         let failure = self.local.failure.get().cloned().or(failure);
+
         let members = metrics.membership_config.nodes();
+        // A joint configuration has two sets of voters: the former and the new ones.
         let is_changing_voters = metrics.membership_config.get_joint_config().len() > 1
             || metrics.committed_membership_config.get_joint_config().len() > 1;
         ShardStatus {
             term: metrics.current_term.number,
-            leader: metrics.current_leader.filter(|_| failure.is_none()),
+            leader: if failure.is_none() { metrics.current_leader } else { None },
             last: metrics.last_log_index,
             committed: metrics.local_committed.map(|id| id.index),
             applied: metrics.last_applied.map(|id| id.index),
@@ -103,11 +112,14 @@ impl<C: Runtime> Backend for RaftBackend<C> {
             match change {
                 Change::Initialize(cluster_id, member) => self.initialize(cluster_id, member).await,
                 Change::AddLearner(id, member) => self.add_learner(id, member).await,
-                Change::SetVoters(voters) => self.set_voters(voters, true).await,
+                Change::SetVoters(voters) => {
+                    self.set_voters(voters, FormerVoters::KeepAsLearners).await
+                }
                 Change::Remove(id) => self.remove(id).await,
                 Change::TransferLeadership(id) => self.transfer_leadership(id).await,
             }
         };
+
         let timed_out = "the change was not committed in time, and can still take effect";
         let limited = C::timeout(OPERATION_TIMEOUT, changing.boxed());
         limited.map(move |result| result.map_err(|_| ShardError::failed(timed_out))?).boxed()
@@ -140,6 +152,7 @@ impl<C: Runtime> RaftBackend<C> {
         } else {
             (answered.map(|at| at.elapsed()), lock(&self.local.full_followers).contains(&id))
         };
+
         let is_in_sync = silence.is_some_and(|silence| silence < self.local.timing.lease())
             && matched >= Some(self.local.in_sync_index.load(Ordering::Relaxed));
         let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == id);
@@ -186,39 +199,47 @@ impl<C: Runtime> RaftBackend<C> {
             self.purge(0).await?;
             self.wait_for(|metrics| metrics.purged.is_some()).await?;
         }
-        self.change_members(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(id, member)]));
+        self.change_members(change, FormerVoters::KeepAsLearners).await
     }
 
-    async fn set_voters(&self, voters: BTreeSet<NodeId>, retain: bool) -> Result<(), ShardError> {
+    async fn set_voters(
+        &self,
+        voters: BTreeSet<NodeId>,
+        former: FormerVoters,
+    ) -> Result<(), ShardError> {
         // A voter that has just failed still counts as in sync, and the change would need it forever.
         let interval = self.local.timing.heartbeat_round();
         C::sleep(interval).await;
+
         let status = self.leader_status()?;
         let answers = |member: &MemberStatus| member.is_in_sync && member.silence <= Some(interval);
-        let in_sync = |id: &&NodeId| status.member(**id).is_some_and(answers);
-        let in_sync = voters.iter().filter(in_sync).count();
+        let in_sync = voters.iter().filter(|id| status.member(**id).is_some_and(answers)).count();
         if in_sync * 2 <= voters.len() {
             return Err(ShardError::Refused(format!(
                 "the change would leave {} voters, of which {in_sync} are in sync; that is no quorum",
                 voters.len()
             )));
         }
-        self.change_members(ChangeMembers::ReplaceAllVoters(voters), retain).await
+
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters), former).await
     }
 
     async fn remove(&self, id: NodeId) -> Result<(), ShardError> {
         let mut voters = self.leader_status()?.voters();
         if voters.remove(&id) {
-            return self.set_voters(voters, false).await;
+            return self.set_voters(voters, FormerVoters::Remove).await;
         }
-        self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([id])), true).await
+        let change = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
+        self.change_members(change, FormerVoters::KeepAsLearners).await
     }
 
     pub(crate) async fn change_members(
         &self,
         change: ChangeMembers<NodeId, Member>,
-        retain: bool,
+        former: FormerVoters,
     ) -> Result<(), ShardError> {
+        let retain = former == FormerVoters::KeepAsLearners;
         match self.raft.change_membership(change, retain).boxed().await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
@@ -236,9 +257,13 @@ impl<C: Runtime> RaftBackend<C> {
         if !status.member(id).is_some_and(|member| member.is_voter && member.is_in_sync) {
             return Err(ShardError::Refused("only a voter that is in sync can lead".to_owned()));
         }
-        if !self.local.request_handover(id) {
+
+        // A running epoch starts the transfer itself, after its user has finished its work.
+        let has_epoch = self.local.request_handover(id);
+        if !has_epoch {
             self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;
         }
+
         let is_decided = |metrics: &RaftMetrics<C>| {
             metrics.current_term.number > status.term && metrics.current_leader.is_some()
         };

@@ -73,6 +73,7 @@ impl Client {
         request: Request,
     ) -> impl Future<Output = io::Result<Response>> + Send + use<> {
         let (sender, response) = oneshot::channel();
+        // If the task has ended, this drops `sender`, which fails the call.
         let _ = self.0.send((request.into_frames(), sender));
         async move { decode(&response.await.map_err(|_| io::ErrorKind::NotConnected)?) }
     }
@@ -91,6 +92,8 @@ async fn run<C: Runtime>(
         if let Err(error) = ended {
             tracing::debug!(node = target.member.name, ?channel, %error, "Raft connection failed");
         }
+
+        // The queued calls fail together with the connection.
         while calls.try_recv().is_ok() {}
     }
 }
@@ -102,6 +105,7 @@ async fn exchange<C: Runtime>(
     calls: &mut mpsc::UnboundedReceiver<Call>,
     timing: Timing,
 ) -> io::Result<()> {
+    // Responses have the order of the requests, so the callers wait in a queue with their timeouts.
     let (sent, mut unanswered) = mpsc::unbounded_channel();
     let send = async {
         let mut next = Some(first);
@@ -116,12 +120,16 @@ async fn exchange<C: Runtime>(
         }
         Ok(())
     };
+
     let receive = async {
         while let Some((limit, caller)) = unanswered.recv().await {
-            let _ = caller.send(within::<C, _>(limit, receiver.receive()).await?);
+            let response = within::<C, _>(limit, receiver.receive()).await?;
+            // The caller may have dropped the call meanwhile.
+            let _ = caller.send(response);
         }
         Ok(())
     };
+
     tokio::select! {
         biased;
         ended = send => ended,

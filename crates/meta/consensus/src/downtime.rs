@@ -64,6 +64,7 @@ pub(crate) async fn measure<C: Runtime>(
                 return Some((reached_ms + millis(started.elapsed())).max(0));
             }
         }
+
         if let Ok(Some((id, elapsed_ms))) = C::timeout(local.timing.retry(), answers.next()).await {
             measured.insert(id, elapsed_ms - millis(started.elapsed()));
         }

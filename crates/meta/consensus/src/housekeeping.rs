@@ -6,7 +6,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 
-use crate::backend::{Backend, RaftBackend};
+use crate::backend::{Backend, FormerVoters, RaftBackend};
 use crate::local::lock;
 use crate::raft_types::Runtime;
 use crate::status::{MemberStatus, ShardStatus};
@@ -30,14 +30,18 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
         if let Some(failure) = status.failure {
             return failure;
         }
-        let committed = status.committed.unwrap_or(0);
-        let earlier = std::mem::replace(&mut progress.committed, committed);
-        local.in_sync_index.store(earlier, Ordering::Relaxed);
+
+        // A replica is in sync if it has the entries that were committed in the previous round.
+        local.in_sync_index.store(progress.committed, Ordering::Relaxed);
+        progress.committed = status.committed.unwrap_or(0);
+
         let synced = local.appends_synced.load(Ordering::Relaxed);
-        let is_stalled = std::mem::replace(&mut progress.appends_synced, synced) == synced
+        let is_stalled = synced == progress.appends_synced
             && local.appends_started.load(Ordering::Relaxed) > synced;
+        progress.appends_synced = synced;
         progress.stalled_rounds = if is_stalled { progress.stalled_rounds + 1 } else { 0 };
         let stalled_for = local.timing.election_timeout * progress.stalled_rounds;
+
         let round = async {
             if let Ok(status) = backend.leader_status() {
                 lead(backend, &status, stalled_for >= local.timing.stall()).await;
@@ -49,6 +53,9 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
     }
 }
 
+/// Does the leader's part of a round: it updates the first needed index and the disk state of the
+/// quorum, and hands over to a better leader or completes an interrupted change of the voters.
+/// `is_stalled` means that the disk of this node does not respond.
 async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_stalled: bool) {
     let local = &backend.local;
     let needed = |member: &MemberStatus| member.matched.map_or(0, |matched| matched + 1);
@@ -57,31 +64,36 @@ async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_sta
     local.needed_from.store(needed_from, Ordering::Relaxed);
 
     let voters = || status.members.iter().filter(|member| member.is_voter);
-    let is_silent = |voter: &MemberStatus| voter.silence.is_none_or(|s| s > local.timing.stall());
-    let has_space = voters().filter(|voter| !voter.is_full && !is_silent(voter)).count();
+    let is_silent =
+        |voter: &MemberStatus| voter.silence.is_none_or(|silence| silence > local.timing.stall());
+    let voters_with_space = voters().filter(|voter| !voter.is_full && !is_silent(voter)).count();
+    let quorum_has_space = voters_with_space * 2 > voters().count();
     let is_any_full = voters().any(|voter| voter.is_full);
-    local.replica.set_quorum_full(is_any_full && has_space * 2 <= voters().count());
+    local.replica.set_quorum_full(is_any_full && !quorum_has_space);
 
     // An operation of the operator takes precedence.
     let Ok(_changing) = backend.changing.try_lock() else { return };
     let Some(own) = status.member(local.id) else { return };
     let can_lead = |voter: &&MemberStatus| voter.id != own.id && voter.is_in_sync && !voter.is_full;
-    let successor = voters().filter(can_lead).max_by_key(|it| (it.member.is_engine, it.matched));
-    let reason = successor.and_then(|successor| {
-        if is_stalled {
-            Some("the disk of this node does not respond")
-        } else if own.is_full && has_space * 2 > voters().count() {
-            Some("the disk of this node is full")
-        } else if successor.member.is_engine && !own.member.is_engine {
-            Some("this node does not have the engine role")
-        } else {
-            None
-        }
-    });
+    let successor =
+        voters().filter(can_lead).max_by_key(|voter| (voter.member.is_engine, voter.matched));
+
+    let reason = if is_stalled {
+        Some("the disk of this node does not respond")
+    } else if own.is_full && quorum_has_space {
+        Some("the disk of this node is full")
+    } else if !own.member.is_engine && successor.is_some_and(|voter| voter.member.is_engine) {
+        Some("this node does not have the engine role")
+    } else {
+        None
+    };
     if let (Some(successor), Some(reason)) = (successor, reason) {
         tracing::warn!(to = successor.member.name, "transferring the leadership: {reason}");
         // A kernel cannot finish its work on a disk that does not respond.
-        if is_stalled || !local.request_handover(successor.id) {
+        let is_left_to_epoch =
+            if is_stalled { false } else { local.request_handover(successor.id) };
+        if !is_left_to_epoch {
+            // The call fails only if the replica has stopped.
             let _ = backend.raft.trigger().transfer_leader(successor.id).await;
         }
         return;
@@ -91,7 +103,7 @@ async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_sta
     let membership = backend.raft.metrics().borrow_watched().membership_config.clone();
     if let [_, voters] = &membership.get_joint_config()[..] {
         let change = ChangeMembers::ReplaceAllVoters(voters.clone());
-        if let Err(error) = backend.change_members(change, true).await {
+        if let Err(error) = backend.change_members(change, FormerVoters::KeepAsLearners).await {
             tracing::debug!(%error, "failed to complete a change of the voters");
         }
     }

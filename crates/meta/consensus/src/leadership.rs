@@ -66,6 +66,7 @@ impl Leadership {
     /// ReadIndex). Concurrent calls share one round of heartbeats. `done` gets `false` if the epoch
     /// has ended, and must not block.
     pub fn confirm(&self, done: Box<dyn FnOnce(bool) + Send>) {
+        // If the epoch has ended, the confirmation is dropped, which calls `done`.
         let _ = self.confirmations.send(Confirmation(Some(done)));
     }
 
@@ -158,12 +159,16 @@ pub(crate) async fn run<C: Runtime>(
             }
             continue;
         }
+
         if leader_with_quorum(&metrics.borrow_watched(), local).is_none() {
-            if !seek_quorum(raft, local, has_just_led).await {
+            // A node whose epoch has just ended first lets the others hold an election.
+            let is_running = seek_quorum(raft, local, has_just_led).await;
+            if !is_running {
                 return;
             }
             continue;
         }
+
         match raft.client_write(Proposal::Epoch).await {
             Ok(response) => {
                 let entry = response.log_id;
@@ -171,6 +176,7 @@ pub(crate) async fn run<C: Runtime>(
                     leader_with_quorum(&metrics.borrow_watched(), local) == Some(entry.leader_id)
                 };
                 let measuring = Box::pin(downtime::measure(raft, local, transport, is_leading));
+                // There is no result if the leadership or the quorum was lost meanwhile.
                 let Some(elapsed_ms) = measuring.await else { continue };
 
                 let reason = run_epoch(raft, local, current, entry, elapsed_ms).await;
@@ -179,6 +185,7 @@ pub(crate) async fn run<C: Runtime>(
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to start an epoch");
+                // The inner error means that the Raft task has ended.
                 if let Ok(Err(_)) = C::timeout(local.timing.retry(), roles.changed()).await {
                     return;
                 }
@@ -190,7 +197,7 @@ pub(crate) async fn run<C: Runtime>(
 /// Waits until this leader has a quorum or is no leader. Returns `false` if the Raft task is gone.
 ///
 /// It sends heartbeats only in every second period. The followers that still hear it would otherwise
-/// refuse their votes to everybody else for ever.
+/// refuse their votes to everybody else for ever. If `is_quiet`, the first period has none.
 async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bool) -> bool {
     let metrics = raft.metrics();
     let mut roles = raft.server_metrics();
@@ -202,8 +209,10 @@ async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bo
         {
             break true;
         }
+
         if period_start.elapsed() >= local.timing.stall() {
-            (is_quiet, period_start) = (!is_quiet, C::now());
+            is_quiet = !is_quiet;
+            period_start = C::now();
         }
         raft.runtime_config().heartbeat(!is_quiet);
         // After a panic of the Raft task, its channels are closed and still show it as the leader.
@@ -211,6 +220,7 @@ async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bo
             break false;
         }
     };
+
     raft.runtime_config().heartbeat(true);
     is_running
 }
@@ -223,22 +233,25 @@ async fn run_epoch<C: Runtime>(
     entry: LogId,
     elapsed_ms: i64,
 ) -> &'static str {
-    let (proposer, groups) = mpsc::unbounded_channel();
-    let (confirmations, waiting) = mpsc::unbounded_channel();
-    let (successors, successor) = mpsc::channel(1);
     let notice = watch::Sender::new(false);
     let epoch = entry.index;
     let leader = entry.leader_id;
+    let (proposer, groups) = mpsc::unbounded_channel();
     let engine = local.replica.lead(epoch, elapsed_ms, Arc::new(QueuedProposer(proposer)));
     let _guard = EpochGuard { local, current };
-    *lock(&local.successors) = Some(successors);
+
+    let (successor_sender, successor) = mpsc::channel(1);
+    *lock(&local.successors) = Some(successor_sender);
     tracing::info!(term = leader.term.number, epoch, "this node is the leader");
+
     let metrics = raft.metrics();
     let lease = local.timing.lease();
     let has_quorum =
         Arc::new(move || leader_within(&metrics.borrow_watched(), lease) == Some(leader));
+    let (confirmations, waiting) = mpsc::unbounded_channel();
     let handover = notice.clone();
     current.send_replace(Some(Leadership { epoch, engine, confirmations, has_quorum, handover }));
+
     tokio::select! {
         biased;
         reason = watch_quorum(raft, local, current, leader) => reason,
@@ -269,22 +282,30 @@ async fn watch_quorum<C: Runtime>(
         if metrics.borrow_watched().running_state.is_err() {
             return "the replica has stopped";
         }
+
         let has_quorum = leader_with_quorum(&metrics.borrow_watched(), local).is_some();
-        if has_quorum == stalled_since.is_some() {
-            stalled_since = (!has_quorum).then(C::now);
-            match has_quorum {
-                true => tracing::info!("a quorum of the voters answers again"),
-                false => tracing::warn!("no quorum of the voters answers; holding all requests"),
-            }
+        if has_quorum && stalled_since.is_some() {
+            stalled_since = None;
+            tracing::info!("a quorum of the voters answers again");
+            current.send_modify(|_| {});
+        } else if !has_quorum && stalled_since.is_none() {
+            stalled_since = Some(C::now());
+            tracing::warn!("no quorum of the voters answers; holding all requests");
             current.send_modify(|_| {});
         }
         if stalled_since.is_some_and(|since| since.elapsed() >= local.timing.grace()) {
             return "no quorum of the voters answers";
         }
+
         // No stall can begin before the lease ends.
-        let answered = metrics.borrow_watched().last_quorum_acked.filter(|_| has_quorum);
-        let rest = answered.and_then(|at| local.timing.lease().checked_sub(at.elapsed()));
-        let pause = rest.unwrap_or(local.timing.retry()).max(QUORUM_POLL);
+        let answered_at = metrics.borrow_watched().last_quorum_acked;
+        let remaining_lease = match answered_at {
+            Some(answered_at) if has_quorum => {
+                local.timing.lease().checked_sub(answered_at.elapsed())
+            }
+            Some(_) | None => None,
+        };
+        let pause = remaining_lease.unwrap_or(local.timing.retry()).max(QUORUM_POLL);
         if let Ok(Err(_)) = C::timeout(pause, roles.changed()).await {
             return "the replica has stopped";
         }
@@ -332,11 +353,14 @@ async fn propose<C: Runtime>(
     let mut applied = 0;
     loop {
         let first_refused = refused.keys().next().copied();
+        // A later group was accepted before a refused one, so the order cannot be restored.
         if first_refused.is_some_and(|first| first < applied) {
             return;
         }
+        // The groups are repeated only when all from the first refused one on have been refused.
         let can_repeat =
             first_refused.is_some_and(|first| first + refused.len() as u64 == proposed);
+
         let next: Vec<PlannedGroup> = tokio::select! {
             biased;
             Some(result) = results.next() => {
@@ -358,7 +382,8 @@ async fn propose<C: Runtime>(
             }
             else => return,
         };
-        // This waits for the end of a pause.
+
+        // `Shard::pause_proposals` holds this lock, so this waits for the end of a pause.
         drop(local.proposals.lock().await);
         for group in next {
             let proposal = Proposal::Group(group.clone());

@@ -83,10 +83,12 @@ impl Local {
             true => Metadata { id: new_id, cluster_id: None, vote: None },
             false => decode(&stored)?,
         };
+
         let local = Self {
             id: metadata.id,
             replica,
             timing,
+            // These are the top 12 bits of `new_id`, which is random at each start.
             skipped_terms: (new_id >> 52) as u16,
             metadata: Mutex::new(metadata),
             needed_from: AtomicU64::new(0),
@@ -112,6 +114,8 @@ impl Local {
             failure: OnceLock::new(),
             is_stopped: watch::Sender::new(false),
         };
+
+        // The update changes nothing, but it stores the new id.
         if stored.is_empty() {
             local.update_metadata(|_| {}).await?;
         }
@@ -129,8 +133,11 @@ impl Local {
 
     /// Makes the epoch end with a transfer of the leadership. Returns `false` if there is no epoch.
     pub(crate) fn request_handover(&self, successor: NodeId) -> bool {
+        let successors = lock(&self.successors);
+        let Some(sender) = successors.as_ref() else { return false };
         // A full channel means that a handover has begun already.
-        lock(&self.successors).as_ref().map(|successors| successors.try_send(successor)).is_some()
+        let _ = sender.try_send(successor);
+        true
     }
 
     /// Changes the metadata, and returns when the change is durable.

@@ -21,16 +21,20 @@ use crate::witness::{self, Tail};
 /// The size in bytes of the entries in one request or one step of applying.
 const READ_BYTES: usize = 2 << 20;
 
-/// The replica, and the connections to the others unless it is tested alone.
+/// The Raft log of this node's replica.
 #[derive(Clone)]
-pub(crate) struct LogStore(pub(crate) Arc<Local>, pub(crate) Option<Arc<dyn Transport>>);
+pub(crate) struct LogStore {
+    pub(crate) local: Arc<Local>,
+    /// The connections to the other replicas, or `None` if the store is tested alone.
+    pub(crate) transport: Option<Arc<dyn Transport>>,
+}
 
 impl LogStore {
     async fn read(&self, indexes: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
-        let entries = call(|done| self.0.replica.read(indexes, max_bytes, done)).await?;
+        let entries = call(|done| self.local.replica.read(indexes, max_bytes, done)).await?;
         entries.into_iter().map(from_stored).collect()
     }
 }
@@ -66,10 +70,10 @@ impl<C: Runtime> RaftLogReader<C> for LogStore {
         match self.read(start..end, READ_BYTES).await {
             // An error would stop the Raft node. The request without entries fails instead, which
             // lets the replica purge the damaged entries. The follower then gets a snapshot.
-            Err(error) if !matches!(self.0.replica.health(), ReplicaHealth::Failed(_)) => {
+            Err(error) if !matches!(self.local.replica.health(), ReplicaHealth::Failed(_)) => {
                 tracing::debug!(%error, start, "failed to read entries for a follower");
-                C::sleep(self.0.timing.retry()).await;
-                lock(&self.0.unreadable).insert(start);
+                C::sleep(self.local.timing.retry()).await;
+                lock(&self.local.unreadable).insert(start);
                 Ok(Vec::new())
             }
             read => read,
@@ -90,9 +94,9 @@ impl<C: Runtime> RaftLogReader<C> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let mut vote = self.0.metadata().vote.map(Vote::from);
+        let mut vote = self.local.metadata().vote.map(Vote::from);
         if let Some(vote) = &mut vote {
-            vote.leader_id.term.skipped = self.0.skipped_terms;
+            vote.leader_id.term.skipped = self.local.skipped_terms;
         }
         Ok(vote)
     }
@@ -102,7 +106,7 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
-        let state = self.0.replica.state();
+        let state = self.local.replica.state();
         Ok(LogState {
             last_purged_log_id: state.purged.map(log_id),
             last_log_id: state.last.map(log_id),
@@ -115,7 +119,7 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
-        self.0.update_metadata(move |metadata| metadata.vote = Some(vote.into())).await
+        self.local.update_metadata(move |metadata| metadata.vote = Some(vote.into())).await
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>
@@ -123,9 +127,9 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
         I: IntoIterator<Item = RaftEntry> + Send,
         I::IntoIter: Send,
     {
-        self.0.appends_started.fetch_add(1, Ordering::Relaxed);
-        let synced = self.0.appends_synced.clone();
-        self.0.replica.append(
+        self.local.appends_started.fetch_add(1, Ordering::Relaxed);
+        let synced = self.local.appends_synced.clone();
+        self.local.replica.append(
             entries.into_iter().map(to_stored).collect(),
             Box::new(move |result| {
                 synced.fetch_add(1, Ordering::Relaxed);
@@ -137,17 +141,19 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let index = last.map_or(0, |last| last.index + 1);
-        if let Some((tail, transport)) = Tail::from_index(&self.0, index).zip(self.1.as_ref()) {
-            drop(C::spawn(witness::check_discard::<C>(&self.0, transport, tail)));
+        if let Some(tail) = Tail::from_index(&self.local, index)
+            && let Some(transport) = &self.transport
+        {
+            drop(C::spawn(witness::check_discard::<C>(&self.local, transport, tail)));
         }
-        call(|done| self.0.replica.truncate(index, done)).await
+        call(|done| self.local.replica.truncate(index, done)).await
     }
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {
         // A snapshot has already purged the entries that it contains.
-        if self.0.replica.state().purged.is_some_and(|purged| purged.index >= id.index) {
+        if self.local.replica.state().purged.is_some_and(|purged| purged.index >= id.index) {
             return Ok(());
         }
-        call(|done| self.0.replica.purge(entry_id(id), done)).await
+        call(|done| self.local.replica.purge(entry_id(id), done)).await
     }
 }

@@ -68,6 +68,13 @@ pub(crate) struct Peer {
     appends: Client,
 }
 
+/// The round of an election. A pre-vote only asks whether the candidate would win.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ElectionRound {
+    PreVote,
+    Vote,
+}
+
 fn unreachable<C: Runtime>(error: io::Error) -> RPCError<C> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
@@ -92,6 +99,7 @@ fn merge_commits<C: Runtime>(
 }
 
 impl Peer {
+    /// Queues an append request at once, and returns the future of the follower's answer.
     fn append<C: Runtime>(
         &self,
         request: AppendEntriesRequest<C>,
@@ -100,13 +108,23 @@ impl Peer {
         let previous = request.prev_log_id;
         let leader = request.vote.leader_id;
         let last = request.entries.last().map(|entry| entry.log_id);
-        let own_last = last.filter(|last| last.leader_id == leader);
+        let last_of_this_leader = last.filter(|last| last.leader_id == leader);
+
         // A conflict proves a loss only if the acknowledgement has preceded the request.
         let acknowledged = lock(&self.local.acknowledged).get(&self.target.id).copied();
-        let expected = acknowledged.filter(|it| it.leader_id == leader && previous <= Some(*it));
-        let node = expected.map(|_| self.target.member.name.clone());
-        let is_unreadable = (self.channel, last) == (Channel::Entries, None)
-            && lock(&self.local.unreadable).remove(&previous.map_or(0, |it| it.index + 1));
+        let must_have_previous =
+            acknowledged.is_some_and(|entry| entry.leader_id == leader && previous <= Some(entry));
+        // Only the report of a loss needs the name.
+        let node = must_have_previous.then(|| self.target.member.name.clone());
+
+        // The log store returns no entries if it cannot read them, and records their first index.
+        let is_unreadable = if self.channel == Channel::Entries && last.is_none() {
+            let first_index = previous.map_or(0, |entry| entry.index + 1);
+            lock(&self.local.unreadable).remove(&first_index)
+        } else {
+            false
+        };
+
         let response = self.appends.call(Request::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
@@ -114,6 +132,7 @@ impl Peer {
             entries: request.entries.into_iter().map(to_wire).collect(),
             needed_from: self.local.needed_from.load(Ordering::Relaxed),
         });
+
         let local = self.local.clone();
         let id = self.target.id;
         async move {
@@ -122,15 +141,21 @@ impl Peer {
             }
             match response.await.map_err(unreachable)? {
                 Response::Appended { is_full } => {
-                    lock(&local.acknowledged).extend(own_last.map(|last| (id, last)));
-                    let mut full = lock(&local.full_followers);
-                    let _ = if is_full { full.insert(id) } else { full.remove(&id) };
+                    if let Some(last) = last_of_this_leader {
+                        lock(&local.acknowledged).insert(id, last);
+                    }
+                    if is_full {
+                        lock(&local.full_followers).insert(id);
+                    } else {
+                        lock(&local.full_followers).remove(&id);
+                    }
                     Ok(Ok(last.or(previous)))
                 }
                 Response::Conflict => {
                     let log_id =
                         previous.ok_or_else(|| unreachable(Response::Conflict.unexpected()))?;
-                    if node.is_some() && lock(&local.acknowledged).remove(&id).is_some() {
+                    // The acknowledgement is removed, so that a loss is reported only once.
+                    if must_have_previous && lock(&local.acknowledged).remove(&id).is_some() {
                         tracing::error!(
                             node,
                             index = log_id.index,
@@ -160,21 +185,24 @@ impl Peer {
         client.call(request).await.map_err(unreachable)
     }
 
+    /// Asks the peer for its vote, unless this replica is known to lack committed entries.
     async fn request_vote<C: Runtime>(
         &self,
         request: VoteRequest<C>,
-        is_pre_vote: bool,
+        round: ElectionRound,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
         let history = History::of(&*self.local.replica);
         let checked = rollback::check_candidate(&self.local, request.last_log_id, &history).await;
         checked.map_err(unreachable::<C>)?;
+
         let request = Request::Vote {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
-            is_pre_vote,
+            is_pre_vote: round == ElectionRound::PreVote,
             transfer_from: request.leadership_transfer_from.map(Into::into),
             history,
         };
+
         let response = self.call_once(request).await?;
         let Response::Voted { vote, last, is_granted } = response else {
             return Err(unreachable(response.unexpected()));
@@ -192,6 +220,7 @@ impl Peer {
         if applied.is_some_and(|applied| applied.leader_id > vote.leader_id) {
             return Err(io::Error::other("this node has applied the entries of a later leader"));
         }
+
         let header = Request::Snapshot {
             vote: vote.into(),
             applied: applied.map(Into::into),
@@ -200,19 +229,23 @@ impl Peer {
         };
         within::<C, _>(CHUNK_TIMEOUT, sender.send(wire::encode(&header))).await?;
         let mut response = decode(&within::<C, _>(CHUNK_TIMEOUT, receiver.receive()).await?)?;
+
         if let Response::Ready = response {
             let node = &self.target.member.name;
             tracing::info!(node, index = applied.map(|id| id.index), "sending a snapshot");
             while let Some(chunk) = call(|done| source.next_chunk(done)).await? {
+                // An empty frame marks the end of the snapshot.
                 if !chunk.is_empty() {
                     within::<C, _>(CHUNK_TIMEOUT, sender.send(chunk)).await?;
                 }
             }
             drop(source);
+
             within::<C, _>(CHUNK_TIMEOUT, sender.send(Bytes::new())).await?;
             response = decode(&within::<C, _>(INSTALL_TIMEOUT, receiver.receive()).await?)?;
             self.local.snapshots_sent.fetch_add(1, Ordering::Relaxed);
         }
+
         let (Response::Installed(vote) | Response::HigherVote(vote)) = response else {
             return Err(response.unexpected());
         };
@@ -248,7 +281,7 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
         request: VoteRequest<C>,
         _: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.request_vote(request, false).await
+        self.request_vote(request, ElectionRound::Vote).await
     }
 
     async fn pre_vote(
@@ -256,7 +289,7 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
         request: VoteRequest<C>,
         _: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.request_vote(request, true).await
+        self.request_vote(request, ElectionRound::PreVote).await
     }
 
     async fn full_snapshot(

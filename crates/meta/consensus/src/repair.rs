@@ -30,7 +30,9 @@ const APPLIED_POLL: Duration = Duration::from_millis(5);
 pub(crate) fn describe(local: &Local) -> Option<String> {
     let Damage { file, reason, .. } = local.replica.damage().into_iter().next()?;
     let lost = lock(&local.lost_records).clone();
-    if let Some(lost) = lost.filter(|_| local.has_epoch()) {
+    if let Some(lost) = lost
+        && local.has_epoch()
+    {
         return Some(format!("{file} is damaged ({reason}), and {lost}"));
     }
     Some(format!(
@@ -63,11 +65,13 @@ async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
+
     // A replica that waits for a snapshot has not compared its entries with those of the leader.
     let (history, _) = rollback::ask_history::<C>(local, target).await?;
     if History::of(&*local.replica).diverges_from(&history) {
         return Err(io::Error::other("the replica has applied other entries"));
     }
+
     let Connection { mut sender, mut receiver } = target.connect::<C>(Channel::Snapshot).await?;
     for RecordRange { log, mut offsets } in missing {
         while !offsets.is_empty() {
@@ -78,6 +82,8 @@ async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
             let Response::Records { records, applied } = response else {
                 return Err(response.unexpected());
             };
+
+            // The other replica cannot read the rest of this range either.
             let Some(records) = records else { break };
             await_applied::<C>(local, applied).await?;
             offsets.start = call(|done| local.replica.import_records(records, done)).await?;

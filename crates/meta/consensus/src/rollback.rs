@@ -43,8 +43,10 @@ pub(crate) async fn ask_peers<C: Runtime>(local: &Local, transport: &Arc<dyn Tra
     let members = membership.last_membership.nodes().filter(|(id, _)| **id != local.id);
     let mut silent: Vec<_> =
         members.map(|(id, it)| Target::new(local, transport, *id, it)).collect();
+
     loop {
         let answers = join_all(silent.iter().map(|target| ask::<C>(local, target))).await;
+        // The answers have the order of `silent`.
         let mut answers = answers.into_iter();
         silent.retain(|_| answers.next().is_some_and(|answer| answer.is_err()));
         local.has_asked_peers.send_replace(true);
@@ -69,18 +71,25 @@ pub(crate) async fn ask_history<C: Runtime>(
     Ok((history, acknowledged.map(LogId::from)))
 }
 
+/// Records the history of another replica, and reports if it proves that this one has forgotten an
+/// entry.
 async fn ask<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
     let (history, acknowledged) = ask_history::<C>(local, target).await?;
     let own = History::of(&*local.replica);
     lock(&local.peers).record(&own, &history);
+
     // A leader has stored its vote before it creates an entry.
     let voted = local.metadata().vote.map(|vote| Vote::from(vote).leader_id);
-    let created = history
+    let last_created = history
         .leaders()
-        .filter(|id| id.leader_id.node_id == local.id && Some(id.leader_id) > voted);
+        .filter(|id| id.leader_id.node_id == local.id && Some(id.leader_id) > voted)
+        .max();
     // A later leader can have replaced an acknowledged entry unless it was committed.
-    let had = created.max().max(acknowledged.min(history.last()));
-    if let Some(entry) = had.filter(|entry| local.replica.state().last.map(log_id) < Some(*entry)) {
+    let last_acknowledged = acknowledged.min(history.last());
+
+    if let Some(entry) = last_created.max(last_acknowledged)
+        && local.replica.state().last.map(log_id) < Some(entry)
+    {
         lock(&local.peers).forgotten = Some((entry, target.member.name.clone()));
         if let Some(condition) = describe(local) {
             tracing::error!("{condition}");
@@ -143,6 +152,7 @@ pub(crate) async fn is_contained_in<C: Runtime>(
     if own.last() > history.last() {
         return Err(io::Error::other("the leader has not applied the entries of this replica yet"));
     }
+
     if let Some(tail) = Tail::replaced_in(local, &history) {
         witness::check_discard::<C>(local, &leader.transport, tail).await;
     }

@@ -29,12 +29,15 @@ pub(crate) async fn serve<C: Runtime>(
     mut connection: Connection,
 ) -> io::Result<()> {
     let first = Request::receive(&mut *connection.receiver).await?;
+    // A snapshot has a connection of its own.
     if let Request::Snapshot { vote, applied, membership, history } = first {
         rollback::check_snapshot(local, vote.into(), &history)?;
         let membership = membership.map(|(id, bytes)| (entry_id(id.into()), bytes));
         let meta = snapshot_meta(applied.map(|id| entry_id(id.into())), membership)?;
-        let tail = Tail::replaced_in(local, &history);
-        let check = tail.map(|tail| witness::check_discard::<C>(local, transport, tail));
+
+        // The check must be prepared before the snapshot replaces the entries, and runs afterwards.
+        let replaced = Tail::replaced_in(local, &history);
+        let check = replaced.map(|tail| witness::check_discard::<C>(local, transport, tail));
         let response = receive_snapshot(raft, local, &mut connection, vote.into(), meta).await;
         let response = response.inspect_err(|error| {
             tracing::warn!(%error, "failed to receive a snapshot; the leader will send it again");
@@ -44,12 +47,14 @@ pub(crate) async fn serve<C: Runtime>(
         }
         return connection.sender.send(wire::encode(&response)).await;
     }
+
     let Connection { mut sender, receiver } = connection;
     let rest = stream::unfold(receiver, |mut receiver| async move {
         let request = Request::receive(&mut *receiver).await;
         Some((request, receiver))
     });
     let requests = stream::iter([Ok(first)]).chain(rest).boxed();
+
     // Later requests are passed on while an earlier one waits for its sync.
     let mut responses =
         requests.map(|request| answer(raft, local, request)).buffered(PIPELINE_DEPTH);
@@ -59,6 +64,7 @@ pub(crate) async fn serve<C: Runtime>(
     Ok(())
 }
 
+/// Executes one request. An error ends the connection.
 fn answer<'a, C: Runtime>(
     raft: &'a Raft<C>,
     local: &'a Local,
@@ -88,6 +94,7 @@ fn answer<'a, C: Runtime>(
                     last_log_id: last.map(Into::into),
                     leadership_transfer_from: transfer_from.map(Into::into),
                 };
+
                 let response = match is_pre_vote {
                     true => raft.pre_vote(request).await,
                     false => raft.vote(request).await,
@@ -120,6 +127,7 @@ fn answer<'a, C: Runtime>(
     .boxed()
 }
 
+/// Checks the entries of a leader against the applied ones, and passes them to Raft.
 async fn append<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
@@ -127,17 +135,14 @@ async fn append<C: Runtime>(
     needed_from: u64,
 ) -> io::Result<Response> {
     let first = request.prev_log_id.map_or(Some(0), |previous| previous.index.checked_add(1));
-    let indexes = std::iter::successors(first, |index| index.checked_add(1));
-    if !request
-        .entries
-        .iter()
-        .map(|entry| entry.log_id.index)
-        .eq(indexes.take(request.entries.len()))
-    {
+    let expected = std::iter::successors(first, |index| index.checked_add(1));
+    let indexes = request.entries.iter().map(|entry| entry.log_id.index);
+    if !indexes.eq(expected.take(request.entries.len())) {
         return Err(io::Error::other("the entries of a request are not consecutive"));
     }
     let entries = request.entries.iter().map(|entry| entry.log_id);
     rollback::check_entries(local, request.vote, request.prev_log_id.into_iter().chain(entries))?;
+
     let leader = request.vote;
     let committed = request.leader_commit;
     match raft.append_entries(request).await.map_err(io::Error::other)? {
@@ -162,6 +167,7 @@ pub(crate) fn describe_import(local: &Local) -> Option<String> {
     })
 }
 
+/// Receives chunks up to an empty frame and installs them, unless the sender's vote is outdated.
 async fn receive_snapshot<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
@@ -174,6 +180,7 @@ async fn receive_snapshot<C: Runtime>(
     if own_vote > vote {
         return Ok(Response::HigherVote(own_vote.into()));
     }
+
     connection.sender.send(wire::encode(&Response::Ready)).await?;
     let mut sink = local.replica.import();
     loop {
@@ -186,6 +193,7 @@ async fn receive_snapshot<C: Runtime>(
             *lock(&local.import_failure) = Some((error.to_string(), applied));
         })?;
     }
+
     let index = meta.last_log_id.map(|id| id.index);
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(sink) };
     let response = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;

@@ -91,20 +91,25 @@ impl Shard {
         let ShardOptions { replica, transport, timing, new_id } = options;
         let config = Arc::new(config(timing)?);
         let local = Local::open(replica, timing, new_id).await.map_err(ShardError::failed)?;
+
         let start = || {
             let network = Network { local: local.clone(), transport: transport.clone() };
-            let log = LogStore(local.clone(), Some(transport.clone()));
+            let log = LogStore { local: local.clone(), transport: Some(transport.clone()) };
             let state_machine = StateMachine(local.clone());
             Box::pin(Raft::<C>::new(local.id, config.clone(), network, log, state_machine))
         };
         let mut raft = start().await;
-        // The start reads some applied entries, which only other replicas need.
+
+        // The start reads some applied entries. Only other replicas need those, so they can be
+        // purged if they are damaged.
         let is_damaged = raft.is_err() && !local.replica.damage().is_empty();
-        if let Some(applied) = local.replica.state().applied.filter(|_| is_damaged) {
+        let applied = local.replica.state().applied;
+        if is_damaged && let Some(applied) = applied {
             call(|done| local.replica.purge(applied, done)).await.map_err(ShardError::failed)?;
             raft = start().await;
         }
         let raft = raft.map_err(ShardError::failed)?;
+
         let backend = Arc::new(RaftBackend {
             raft,
             local: local.clone(),
@@ -137,8 +142,11 @@ impl Shard {
         let state = self.local.replica.state();
         let stored = snapshot_meta(state.applied, state.membership).map_err(ShardError::failed)?;
         let members = || stored.last_membership.nodes();
-        let owner = members().find(|(id, it)| **id == self.local.id && it.name != name);
-        match owner.filter(|_| members().any(|(_, member)| member.name == name)) {
+        if !members().any(|(_, member)| member.name == name) {
+            return Ok(());
+        }
+
+        match members().find(|(id, member)| **id == self.local.id && member.name != name) {
             Some((_, Member { name: owner, .. })) => Err(ShardError::Refused(format!(
                 "its directory belongs to node \"{owner}\", and this node is \"{name}\"; give each \
                  node its own volume or correct node.name, and do not delete the directory, because \
@@ -296,11 +304,13 @@ async fn supervise<C: Runtime>(
             failure = housekeeping::run(&backend) => failure,
         }
     });
+
     if let Some(failure) = local.until_stopped(running).await {
         tracing::error!("the replica of this node has stopped: {failure}");
         local.failure.get_or_init(|| failure);
         backend.shutdown().await;
     }
+
     // The channel stays open, so that a node with a failed replica can keep waiting on it.
     drop(backend);
     current.closed().await;

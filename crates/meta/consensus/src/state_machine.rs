@@ -64,8 +64,11 @@ impl<C: Runtime> RaftStateMachine<C> for StateMachine {
         let mut responders = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             last = Some(entry.log_id.index);
-            responders.extend(responder);
+            if let Some(responder) = responder {
+                responders.push(responder);
+            }
         }
+
         if let Some(last) = last {
             call(|done| self.0.replica.apply(last, done)).await?;
         }

@@ -44,7 +44,7 @@ impl StoreBuilder<Tokio, LogStore, Appending> for Journals {
         let inner = StateMachine(self.open().await);
         Ok((
             (),
-            LogStore(self.open().await, None),
+            LogStore { local: self.open().await, transport: None },
             Appending { inner, sender: self.sender.clone() },
         ))
     }

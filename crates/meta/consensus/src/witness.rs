@@ -90,9 +90,12 @@ pub(crate) fn check_discard<C: Runtime>(
         others.map(|(id, member)| Target::new(local, transport, *id, member)).collect();
     let history = History::of(&*local.replica);
     let request = Request::Witness { history, start: tail.start, last: tail.last.into() };
+
+    // This replica must not later be a witness against entries that it once had.
     let mut last_discarded = lock(&local.last_discarded);
     *last_discarded = last_discarded.max(Some(tail.last));
     drop(last_discarded);
+
     let local = local.clone();
     let entries = tail.last.index + 1 - tail.start;
     tracing::info!(
@@ -100,8 +103,10 @@ pub(crate) fn check_discard<C: Runtime>(
         index = tail.start,
         "discarding the last entries, which the leader lacks"
     );
+
     async move {
         let mut witnesses = BTreeSet::new();
+        // The candidates are the witnesses, and the voters that have not answered yet.
         let mut candidates: BTreeSet<_> = others.iter().map(|target| target.id).collect();
         let mut answers: FuturesUnordered<_> =
             others.iter().map(|target| ask::<C>(target, &request)).collect();
@@ -110,12 +115,14 @@ pub(crate) fn check_discard<C: Runtime>(
             if rules_out_a_quorum(&voters, &witnesses) {
                 return;
             }
-            match answers.next().await {
-                Some((id, true)) => witnesses.insert(id),
-                Some((id, false)) => candidates.remove(&id),
-                None => break,
-            };
+            let Some((id, is_witness)) = answers.next().await else { break };
+            if is_witness {
+                witnesses.insert(id);
+            } else {
+                candidates.remove(&id);
+            }
         }
+
         local.possibly_dropped_entries.fetch_add(entries, Ordering::Relaxed);
         tracing::error!(
             entries,

@@ -101,6 +101,7 @@ impl Peer {
                 result = &mut work => return self.answer(result).await,
                 () = self.network.sleep(PROGRESS_INTERVAL) => {}
             }
+            // An empty frame tells the caller that the work continues.
             sent = self.send(vec![Bytes::new()]).await;
         }
         work.await.and(sent)
@@ -121,6 +122,7 @@ pub(crate) async fn describe_all(
             Ok((peer.call(Request::Describe { shard, index }).await?, peer))
         });
     }
+
     let mut results: Vec<io::Result<_>> = join_all(calls).await;
     if results.iter().any(Result::is_ok) {
         results.retain(Result::is_ok);

@@ -108,6 +108,7 @@ impl Primary {
         while self.answer(&mut peer).await.is_ok() {}
     }
 
+    /// Receives and answers one request. An error ends the connection.
     async fn answer(&self, peer: &mut Peer) -> io::Result<()> {
         match peer.next_request().await? {
             Request::Describe { shard, index } => {
@@ -122,10 +123,13 @@ impl Primary {
                     let time_ms = self.network.unix_ms().saturating_sub(lag_ms);
                     self.complete_until_ms.store(time_ms, Ordering::Relaxed);
                 }
-                peer.answer(within(&*self.network, MARK_TIMEOUT, self.mark(stored)).await).await
+
+                let point = within(&*self.network, MARK_TIMEOUT, self.mark(stored)).await;
+                peer.answer(point).await
             }
             Request::Retain { shard, index } => {
-                peer.answer(self.leading(shard).map(|(shard, _)| shard.retain_from(index))).await
+                let retained = self.leading(shard).map(|(shard, _)| shard.retain_from(index));
+                peer.answer(retained).await
             }
             Request::Pause { shard } => {
                 let position = self.pause(shard, peer).await;
@@ -137,7 +141,10 @@ impl Primary {
                 Err(error) => peer.answer::<()>(Err(error)).await,
             },
             Request::Stop { cluster } if self.node.cluster_id().as_ref() == Some(&cluster) => {
-                peer.answer(self.node.stop().map(|is_done| is_done.then(|| self.node.name()))).await
+                // The answer has the name only once the node has stopped.
+                let name =
+                    self.node.stop().map(|has_stopped| has_stopped.then(|| self.node.name()));
+                peer.answer(name).await
             }
             // The coordinator repeats a promotion that this node has completed.
             Request::Detach(promotion, _)
@@ -145,6 +152,7 @@ impl Primary {
             {
                 peer.answer(Ok(())).await
             }
+            // `pause` receives a valid `Resume` itself, and this `Stop` names another cluster.
             Request::Resume
             | Request::Stop { .. }
             | Request::Stage { .. }
@@ -186,9 +194,9 @@ impl Primary {
 
     /// Pauses the proposals of all shards together, and collects their last entries.
     async fn mark(&self, stored: Positions) -> io::Result<Point> {
-        let mut kept = self.leaders.lock().await;
+        let mut cached_leaders = self.leaders.lock().await;
         // A failure drops the connections, which ends the pauses.
-        let mut earlier = std::mem::take(&mut *kept);
+        let mut earlier = std::mem::take(&mut *cached_leaders);
         let mut leaders = BTreeMap::new();
         let shards = self.node.cluster().ok_or_else(|| no_leader(0))?.shards;
         for &shard in &shards {
@@ -199,17 +207,22 @@ impl Primary {
             };
             leaders.insert(shard, leader);
         }
+
         // This step also finds a silent leader before the others pause for it.
         let stored = BTreeMap::from_iter(stored);
-        let retain =
-            |shard| Request::Retain { shard, index: stored.get(&shard).map_or(0, |it| it.index) };
+        let retain = |shard| {
+            let index = stored.get(&shard).map_or(0, |position| position.index);
+            Request::Retain { shard, index }
+        };
         call_all::<()>(&mut leaders, retain).await?;
+
         call_all::<()>(&mut leaders, |shard| Request::Pause { shard }).await?;
         let positions = call_all(&mut leaders, |_| Request::Resume).await?;
+
         let Some(cluster) = self.node.cluster().filter(|now| now.shards == shards) else {
             return refuse("the list of shards has just changed");
         };
-        *kept = leaders;
+        *cached_leaders = leaders;
         Ok(Point { cluster, positions })
     }
 
@@ -224,15 +237,19 @@ impl Primary {
         };
         let last = within(&*self.network, PAUSE_MAX, pausing).await?;
         self.await_applied(id, last.index).await?;
+
         // Another leader could have replaced that entry, or committed later ones during the pause.
         let (sender, is_confirmed) = oneshot::channel();
         leadership.confirm(Box::new(move |result| sender.send(result).unwrap_or_default()));
         if is_confirmed.await == Ok(true) { Ok(last.into()) } else { Err(no_leader(id)) }
     }
 
+    /// Selects the entries after `after` if the log still has them, and otherwise a snapshot.
     async fn begin_pull(&self, shard: u16, after: Option<Position>, to: u64) -> io::Result<Pull> {
         let replica = self.await_applied(shard, to).await?;
         let state = replica.state();
+
+        // `leaders` has the first entry of each recent leader, so it shows which one wrote `after`.
         if let Some(after) = after
             && let Some(first) = state.leaders.iter().rfind(|first| first.index <= after.index)
         {
@@ -246,6 +263,7 @@ impl Primary {
                 return Ok(Pull::Entries(replica, after.index + 1));
             }
         }
+
         call(|done| replica.export(done)).await.map(Pull::Snapshot)
     }
 }

@@ -51,8 +51,12 @@ impl ShardCopy {
     /// Returns the entry at which a pull continues. A snapshot replaces a damaged replica.
     fn staged_end(&self) -> Option<Position> {
         let Staged { snapshot, entries } = &self.staged;
-        let staged = entries.as_ref().map(|it| it.0).or(snapshot.as_ref().map(|it| it.0));
-        staged.or(self.last().filter(|_| self.replica.damage().is_empty()))
+        match (entries, snapshot) {
+            (Some((last_entry, _)), _) => Some(*last_entry),
+            (None, Some((position, _))) => Some(*position),
+            (None, None) if self.replica.damage().is_empty() => self.last(),
+            (None, None) => None,
+        }
     }
 
     /// Pulls the entries up to `target` durably. Returns `false` if it has got a later snapshot.
@@ -68,6 +72,7 @@ impl ShardCopy {
             Some(source) => source,
             None => find_source(network, primary, shard, target).await?,
         };
+
         match source.call(Request::Pull { shard, after, to: target.index }).await? {
             Some(position) => self.receive_snapshot(&mut source, position).await?,
             None => self.receive_entries(&mut source, target).await?,
@@ -90,6 +95,7 @@ impl ShardCopy {
         }
     }
 
+    /// Writes the entries up to `target` to the staging file, and syncs it after the last one.
     async fn receive_entries(&mut self, source: &mut Peer, target: Position) -> io::Result<()> {
         while let Some(end) = self.staged_end().filter(|end| end.index < target.index) {
             let header = source.receive().await?;
@@ -98,6 +104,7 @@ impl ShardCopy {
             if id.index != end.index + 1 {
                 return refuse("the primary site has just purged the next entries");
             }
+
             // A failed write drops the file, so its entries are pulled again.
             let mut file = match self.staged.entries.take() {
                 Some((_, file)) => file,
@@ -126,25 +133,32 @@ impl ShardCopy {
                 self.append_staged(target).await?;
             }
         }
+
         if self.last() != Some(target) {
             return refuse("its copy is incomplete; undo any recent change of cluster.peers");
         }
         call(|done| replica.apply(target.index, done)).await?;
+        // No other replica reads the log of a standby, so none of its applied entries is needed.
         if replica.purgeable(u64::MAX).is_some() {
             call(|done| replica.purge(target.into(), done)).await?;
         }
         Ok(())
     }
 
+    /// Appends and applies the staged entries up to `target` in batches, and removes their file.
     async fn append_staged(&mut self, target: Position) -> io::Result<()> {
-        let last = self.last().map(|last| last.index).filter(|last| *last < target.index);
-        let Some(mut last) = last else { return Ok(()) };
+        let Some(Position { index: mut last, .. }) = self.last() else { return Ok(()) };
+        if last >= target.index {
+            return Ok(());
+        }
+
         let mut file = FrameFile::open(&*self.files, &self.file_name())?;
         while last < target.index {
             let mut entries = Vec::new();
             let mut bytes = 0;
             while last < target.index && bytes < APPEND_BYTES {
-                let (header, content) = (file.read()?, file.read()?);
+                let header = file.read()?;
+                let content = file.read()?;
                 let size = header.len() + content.len();
                 let entry = decode_entry(&header, content)?;
                 // After a crash, the replica has the first entries already.
@@ -154,6 +168,7 @@ impl ShardCopy {
                     entries.push(entry);
                 }
             }
+
             call(|done| self.replica.append(entries, done)).await?;
             call(|done| self.replica.apply(last, done)).await?;
         }

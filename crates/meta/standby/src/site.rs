@@ -124,8 +124,13 @@ impl Standby {
             true => decode(&FrameFile::open(&*options.files, STATE_FILE)?.read()?)?,
             false => State::default(),
         };
-        let (fault, copies, connections) = Default::default();
-        Ok(Self { options, state: watch::Sender::new(state), fault, copies, connections })
+        Ok(Self {
+            options,
+            state: watch::Sender::new(state),
+            fault: watch::Sender::default(),
+            copies: Mutex::default(),
+            connections: Mutex::default(),
+        })
     }
 
     fn state(&self) -> State {
@@ -159,6 +164,7 @@ impl Standby {
         while self.answer(&mut peer).await.is_ok() {}
     }
 
+    /// Receives and answers one request. An error ends the connection.
     async fn answer(&self, peer: &mut Peer) -> io::Result<()> {
         match peer.next_request().await? {
             Request::Describe { .. } => {
@@ -169,10 +175,12 @@ impl Standby {
             Request::Stage { stored, next } => peer.answer_after(self.stage(stored, next)).await,
             Request::Apply(positions) => peer.answer_after(self.apply(&positions)).await,
             Request::Check(positions) => peer.answer_after(self.check(&positions)).await,
-            Request::ListMoves(own) => {
-                peer.answer_after(self.options.node.moves(shards_of(&own))).await
+            Request::ListMoves(positions) => {
+                peer.answer_after(self.options.node.moves(shards_of(&positions))).await
             }
-            Request::Detach(promotion, own) => peer.answer_after(self.detach(promotion, own)).await,
+            Request::Detach(promotion, positions) => {
+                peer.answer_after(self.detach(promotion, positions)).await
+            }
             Request::Status => peer.answer(Ok(self.status())).await,
             Request::Promote { is_forced } => peer.answer_after(self.promote(is_forced)).await,
             Request::Mark { .. }
@@ -193,6 +201,7 @@ impl Standby {
             let name = &self.options.name;
             return refuse(format!("node \"{name}\" must remain the first in cluster.peers"));
         }
+
         for &(shard, _) in positions {
             if let Entry::Vacant(entry) = copies.entry(shard) {
                 let replica = self.options.node.open(shard).await.map_err(in_shard(shard))?;
@@ -202,15 +211,19 @@ impl Standby {
         Ok(())
     }
 
+    /// Pulls the entries up to `next`. Returns `false` if a shard has got a later snapshot instead.
     async fn stage(&self, stored: Positions, next: Positions) -> io::Result<bool> {
         let StandbyOptions { network, primary, .. } = &self.options;
         let mut copies = self.copies.lock().await;
         self.open_copies(&mut copies, &next).await?;
+
         let stored = BTreeMap::from_iter(stored);
         let next = BTreeMap::from_iter(next);
         let mut pulls = Vec::new();
         for (&shard, copy) in copies.iter_mut() {
-            let (stored, Some(&next)) = (stored.get(&shard), next.get(&shard)) else { continue };
+            // The copy of a shard that is no longer listed stays open until `apply` deletes it.
+            let Some(&next) = next.get(&shard) else { continue };
+            let stored = stored.get(&shard);
             pulls.push(async move {
                 // The previous round can have been interrupted, and its file is about to be replaced.
                 if let Some(stored) = stored
@@ -221,7 +234,12 @@ impl Standby {
                 copy.stage(network, primary, next).await.map_err(in_shard(shard))
             });
         }
-        join_all(pulls).await.into_iter().try_fold(true, |all, has_point| Ok(all & has_point?))
+
+        let mut all_reached_next = true;
+        for has_reached_next in join_all(pulls).await {
+            all_reached_next &= has_reached_next?;
+        }
+        Ok(all_reached_next)
     }
 
     async fn apply_staged(&self, copies: &mut Copies, positions: &Positions) -> io::Result<()> {
@@ -267,29 +285,39 @@ impl Standby {
         copies.into_values().for_each(|copy| copy.replica.close());
     }
 
-    /// Runs the rounds if this node is the coordinator, until a promotion begins.
-    pub async fn follow(&self) {
+    /// Returns `true` if this is the first node of the site. It waits until that node answers.
+    async fn is_coordinator(&self) -> bool {
         let StandbyOptions { network, site, name, .. } = &self.options;
         loop {
             match describe_all(network, &site[..1], 0, 0).await {
-                Ok(first) if first.iter().any(|(node, _)| node.name == *name) => break,
-                Ok(_) => return,
+                Ok(first) => return first.iter().any(|(node, _)| node.name == *name),
                 Err(error) => self.set_fault(Some(error)),
             }
             network.sleep(ROUND_INTERVAL).await;
         }
+    }
+
+    /// Runs the rounds if this node is the coordinator, until a promotion begins.
+    pub async fn follow(&self) {
+        if !self.is_coordinator().await {
+            return;
+        }
+
         for count in 0..u64::MAX {
-            let next_round = network.sleep(ROUND_INTERVAL);
+            let next_round = self.options.network.sleep(ROUND_INTERVAL);
             let mut connections = self.connections.lock().await;
             if self.state().promotion.is_some() {
                 return;
             }
+
             let must_check = count.is_multiple_of(CHECK_ROUNDS) || self.fault.borrow().is_some();
             let fault = match self.round(&mut connections).await {
                 Ok(point) if must_check => self.check_site(&mut connections, &point).await.err(),
                 result => result.err(),
             };
             self.set_fault(fault);
+
+            // A promotion can take the lock between two rounds.
             drop(connections);
             next_round.await;
         }
@@ -344,14 +372,18 @@ impl Standby {
             let mut nodes = self.describe_primary().await?.into_iter();
             connections.leader = nodes.find(|(node, _)| node.is_leader).map(|(_, peer)| peer);
         }
+        // The connection is put back only after a successful marking.
         let Some(mut leader) = connections.leader.take() else {
             return refuse("no node in cluster.other_site leads a cluster");
         };
+
         let (before, before_ms) = self.state().point.unzip();
         let stored = before.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
         let now_ms = self.options.network.unix_ms();
         // A site whose rounds fail may lack a shard, so its stored point must not clear the alarm.
-        let lag_ms = before_ms.filter(|_| self.fault.borrow().is_none()).map(|it| now_ms - it);
+        let has_fault = self.fault.borrow().is_some();
+        let lag_ms = if has_fault { None } else { before_ms.map(|point_ms| now_ms - point_ms) };
+
         let point: Point = leader.call(Request::Mark { stored: stored.clone(), lag_ms }).await?;
         if before.is_some_and(|before| before.cluster.id != point.cluster.id) {
             return refuse(
@@ -360,14 +392,18 @@ impl Standby {
             );
         }
         connections.leader = Some(leader);
+
         let next = |node| self.share(&point.positions, node);
         let stage = |node| Request::Stage { stored: self.share(&stored, node), next: next(node) };
-        if self.call_site::<bool>(connections, stage).await?.contains(&false) {
+        let have_reached_point = self.call_site::<bool>(connections, stage).await?;
+        if have_reached_point.contains(&false) {
             return refuse(
                 "the new copy of a shard has not caught up yet; if the shard is copied repeatedly, \
                  raise cluster.retained_log_bytes and storage.erase_within on the primary site",
             );
         }
+
+        // The point is stored first, so that no replica is ever ahead of the stored point.
         self.store(State { point: Some((point.clone(), now_ms)), ..self.state() })?;
         self.call_site::<()>(connections, |node| Request::Apply(next(node))).await?;
         Ok(point)
@@ -380,21 +416,20 @@ impl Standby {
                 "if the primary site is lost, make sure that it is stopped and use --force";
             io::Error::other(format!("{reason}; {advice}"))
         };
-        let point = self.round(connections).await.map_err(|it| refusal(it.to_string()))?;
+
+        // The primary is stopped only if this site could take over, and all its nodes answer.
+        let point = self.round(connections).await.map_err(|error| refusal(error.to_string()))?;
         self.check_site(connections, &point).await?;
         let cluster = point.cluster;
-        let names: Vec<_> =
-            self.describe_primary().await?.into_iter().map(|it| it.0.name).collect();
-        if let Some(name) = cluster.nodes.iter().find(|name| !names.contains(name)) {
+        let reachable: Vec<_> =
+            self.describe_primary().await?.into_iter().map(|(node, _)| node.name).collect();
+        if let Some(name) = cluster.nodes.iter().find(|name| !reachable.contains(name)) {
             return Err(refusal(format!("node \"{name}\" is down or not in cluster.other_site")));
         }
+
         for _ in 0..STOP_ROUNDS {
-            let mut stops = Vec::new();
-            for (_, mut node) in self.describe_primary().await.unwrap_or_default() {
-                let stop = Request::Stop { cluster: cluster.id.clone() };
-                stops.push(async move { node.call::<Option<String>>(stop).await.ok()? });
-            }
-            let stopped: Vec<_> = join_all(stops).await.into_iter().flatten().collect();
+            let stopped = self.request_stop(&cluster.id).await;
+            // A round that begins after all nodes have stopped copies their last writes.
             if let Ok(point) = self.round(connections).await
                 && point.cluster.nodes.iter().all(|name| stopped.contains(name))
             {
@@ -405,12 +440,25 @@ impl Standby {
         refuse("the primary site is stopping, but has not sent its last writes; repeat the command")
     }
 
+    /// Asks the nodes of the primary to stop serving, and returns the names of those that have.
+    async fn request_stop(&self, cluster_id: &str) -> Vec<String> {
+        let mut stops = Vec::new();
+        for (_, mut node) in self.describe_primary().await.unwrap_or_default() {
+            let stop = Request::Stop { cluster: cluster_id.to_owned() };
+            stops.push(async move { node.call::<Option<String>>(stop).await.ok()? });
+        }
+        join_all(stops).await.into_iter().flatten().collect()
+    }
+
+    /// Stores the decision to promote this site, and detaches its nodes. After an interruption, a
+    /// repeated call continues with the stored decision.
     async fn promote(&self, is_forced: bool) -> io::Result<Status> {
         let mut connections = self.connections.lock().await;
         // The request of an interrupted command continues, so its repetition can have waited for it.
         if connections.are_detached {
             return Ok(self.status());
         }
+
         *connections = Connections::default();
         if !is_forced && self.state().promotion.is_none() {
             self.stop_primary(&mut connections).await?;
@@ -418,6 +466,7 @@ impl Standby {
         let State { point: Some((point, complete_until_ms)), promotion, .. } = self.state() else {
             return refuse("the first copy of the primary site is not complete");
         };
+
         let share = |node| self.share(&point.positions, node);
         let promotion = if let Some(promotion) = promotion {
             promotion
@@ -430,6 +479,7 @@ impl Standby {
             Promotion { cluster: point.cluster.clone(), is_forced, moved }
         };
         self.store(State { promotion: Some(promotion.clone()), ..self.state() })?;
+
         // The coordinator is the last one, because only it can repeat these steps.
         for (node, address) in self.options.site.iter().enumerate().rev() {
             let mut peer = Peer::connect(&self.options.network, address).await?;

@@ -43,11 +43,13 @@ struct Slot {
 }
 
 impl Slot {
+    /// Returns `None` while the connection cannot be evicted.
     fn state(&self) -> Option<Evictable> {
         match (self.requests, self.has_authenticated) {
             (0, false) => Some(Evictable::Unauthenticated),
             (0, true) => Some(Evictable::Idle),
-            _ => (self.authenticated_requests == 0).then_some(Evictable::Unverified),
+            _ if self.authenticated_requests == 0 => Some(Evictable::Unverified),
+            _ => None,
         }
     }
 }
@@ -81,14 +83,17 @@ impl SlotTable {
     fn candidate(&self, now: Instant) -> Option<u64> {
         let [unauthenticated, unverified, idle] = &self.queues;
         let few = self.slots.len() / 8;
-        let silent = unauthenticated.first();
-        silent
-            .filter(|(since, _)| now >= *since + LOGIN_GRACE || unauthenticated.len() > few)
-            .or(unverified.first().filter(|_| unverified.len() > few))
-            .or(idle.first())
-            .or(silent)
-            .or(unverified.first())
-            .map(|(_, number)| *number)
+        let is_login_overdue =
+            unauthenticated.first().is_some_and(|(since, _)| now >= *since + LOGIN_GRACE);
+
+        let oldest = if is_login_overdue || unauthenticated.len() > few {
+            unauthenticated.first()
+        } else if unverified.len() > few {
+            unverified.first()
+        } else {
+            [idle, unauthenticated, unverified].into_iter().find_map(BTreeSet::first)
+        };
+        oldest.map(|(_, number)| *number)
     }
 }
 
@@ -104,9 +109,13 @@ pub(crate) struct Connections {
 
 impl Connections {
     pub(crate) fn new(budget: &Arc<MemoryBudget>) -> Arc<Self> {
-        let (table, evicted, rejected) = Default::default();
-        let memory = MemoryPool::new(budget, CONNECTIONS_PERCENT);
-        Arc::new(Self { table, memory, log: LogThrottle::new(1), evicted, rejected })
+        Arc::new(Self {
+            table: Mutex::default(),
+            memory: MemoryPool::new(budget, CONNECTIONS_PERCENT),
+            log: LogThrottle::new(1),
+            evicted: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, SlotTable> {
@@ -132,16 +141,18 @@ impl Connections {
         bytes: usize,
         limit: usize,
     ) -> Option<Arc<Connection>> {
+        // The charge comes first, so that the eviction also makes room for the new buffers.
         let memory = self.memory.charge(bytes);
-        let evicted = Arc::<Notify>::default();
         self.evict_beyond(limit - 1);
         let mut table = self.lock();
         if table.slots.len() >= limit {
             self.report(&self.rejected, peer, "rejected: all others have requests in progress");
             return None;
         }
+
         let number = table.next;
         table.next += 1;
+        let evicted = Arc::<Notify>::default();
         let slot = Slot {
             peer,
             since: Instant::now(),
@@ -166,6 +177,7 @@ impl Connections {
             } else {
                 return;
             };
+
             let candidate = table.candidate(Instant::now());
             let Some(slot) = candidate.and_then(|number| table.remove(number)) else { return };
             slot.evicted.notify_one();
@@ -213,7 +225,9 @@ impl Connection {
     pub(crate) fn end_request(&self, was_authenticated: bool) {
         self.on_activity(|slot| {
             slot.requests -= 1;
-            slot.authenticated_requests -= usize::from(was_authenticated);
+            if was_authenticated {
+                slot.authenticated_requests -= 1;
+            }
         });
     }
 

@@ -86,21 +86,30 @@ pub(super) async fn serve(
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let first = uri.path().split('/').nth(1).unwrap_or_default();
-    if (method == Method::GET || method == Method::HEAD) && !RESERVED.contains(&first) {
-        let directory = status.services().and_then(|services| services.console_dir.as_deref());
-        let is_asset = first == ASSETS;
-        // A missing asset must not be answered with HTML, which the browser would cache for good.
-        for path in [Some(uri.path()), (!is_asset).then_some(INDEX)].into_iter().flatten() {
-            if let Some(content) = find(directory, path).await {
-                let prefix = if path == INDEX { path_prefix::of(&headers) } else { "" };
-                return respond(path, content.below(prefix), is_asset, &headers);
-            }
-        }
+    let first_segment = uri.path().split('/').nth(1).unwrap_or_default();
+    let is_read = method == Method::GET || method == Method::HEAD;
+    if !is_read || RESERVED.contains(&first_segment) {
+        return api::not_found(uri).await.into_response();
+    }
+
+    let directory = status.services().and_then(|services| services.console_dir.as_deref());
+    let is_asset = first_segment == ASSETS;
+    let mut path = uri.path();
+    let mut content = find(directory, path).await;
+    // A missing asset must not be answered with HTML, which the browser would cache for good.
+    if content.is_none() && !is_asset {
+        path = INDEX;
+        content = find(directory, path).await;
+    }
+
+    if let Some(content) = content {
+        let prefix = if path == INDEX { path_prefix::of(&headers) } else { "" };
+        return respond(path, content.below(prefix), is_asset, &headers);
     }
     api::not_found(uri).await.into_response()
 }
 
+/// Reads a file from `directory`, or from the embedded files if there is no directory.
 async fn find(directory: Option<&Path>, path: &str) -> Option<Content> {
     let Some(directory) = directory else {
         let ((_, bytes), cached) =
@@ -112,6 +121,7 @@ async fn find(directory: Option<&Path>, path: &str) -> Option<Content> {
             plain: Some(&cached.plain),
         });
     };
+
     let file = directory.join(relative_path(path)?);
     let read = move || {
         let bytes = std::fs::read(file).ok()?;
@@ -136,26 +146,29 @@ fn respond(path: &str, content: Content, is_asset: bool, request: &HeaderMap) ->
     // The tag is weak because both encodings share it.
     let tag = format!("W/\"{:016x}\"", content.hash);
     let caching = if is_asset { "public, max-age=31536000, immutable" } else { "no-cache" };
-    let common = [
+    let cache_headers = [
         (header::ETAG, tag.as_str()),
         (header::CACHE_CONTROL, caching),
         (header::VARY, "Accept-Encoding, X-Forwarded-Prefix"),
     ];
     if list_items(request, &header::IF_NONE_MATCH).any(|known| known == tag) {
-        return (StatusCode::NOT_MODIFIED, SECURITY_HEADERS, common).into_response();
+        return (StatusCode::NOT_MODIFIED, SECURITY_HEADERS, cache_headers).into_response();
     }
-    let kind = [(header::CONTENT_TYPE, content_type(path))];
-    let body = match (content.plain, accepts_gzip(request)) {
-        (Some(_), true) => ([(header::CONTENT_ENCODING, "gzip")], content.bytes).into_response(),
-        (None, _) | (_, false) => match content.plain() {
+
+    let type_header = [(header::CONTENT_TYPE, content_type(path))];
+    let is_compressed = content.plain.is_some();
+    let body = if is_compressed && accepts_gzip(request) {
+        ([(header::CONTENT_ENCODING, "gzip")], content.bytes).into_response()
+    } else {
+        match content.plain() {
             Ok(plain) => plain.into_response(),
             Err(error) => {
                 tracing::error!(%error, path, "failed to decompress an embedded console file");
                 return StatusCode::INTERNAL_SERVER_ERROR.into_response();
             }
-        },
+        }
     };
-    (SECURITY_HEADERS, common, kind, body).into_response()
+    (SECURITY_HEADERS, cache_headers, type_header, body).into_response()
 }
 
 fn decompress(compressed: &[u8]) -> io::Result<Bytes> {

@@ -78,11 +78,14 @@ impl Definitions {
             |path: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let mut paths = vec![path.to_owned()];
         if path.is_dir() {
-            let entries = path.read_dir().and_then(|all| all.map(|it| Ok(it?.path())).collect());
+            let entries = path
+                .read_dir()
+                .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
             paths = entries.map_err(|error| failed(path, &error))?;
             paths.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
             paths.sort_unstable();
         }
+
         let read = |path: PathBuf| {
             let text = std::fs::read(&path).map_err(|error| failed(&path, &error))?;
             parse(&text).map_err(|error| failed(&path, &error))?;
@@ -104,9 +107,11 @@ impl Definitions {
             let path = path.display();
             let mut file = parse(text).unwrap_or_default();
             if let Some(file) = file.as_object_mut() {
+                // A permission needs its virtual host.
                 let needs_vhosts = part == Some(Part::Permissions);
                 file.retain(|name, _| covers(name) || (needs_vhosts && name == "vhosts"));
             }
+
             let mut report = match management::import(status, &file).await {
                 Ok(report) => report,
                 Err(error) => {
@@ -115,20 +120,23 @@ impl Definitions {
                     continue;
                 }
             };
-            report.failed.retain(|it| it.section != "vhosts" || covers(&it.section));
-            for it in &report.skipped {
-                let section = &it.section;
-                let vhost = &it.vhost;
-                let name = &it.name;
-                tracing::warn!(section, vhost, name, "skipped a definition: {}", it.reason);
+
+            // Rejected virtual hosts count only for the part to which they belong.
+            report.failed.retain(|problem| problem.section != "vhosts" || covers(&problem.section));
+            for problem in &report.skipped {
+                let section = &problem.section;
+                let vhost = &problem.vhost;
+                let name = &problem.name;
+                tracing::warn!(section, vhost, name, "skipped a definition: {}", problem.reason);
             }
-            for it in &report.failed {
-                let section = &it.section;
-                let vhost = &it.vhost;
-                let name = &it.name;
-                tracing::error!(section, vhost, name, "rejected a definition: {}", it.reason);
+            for problem in &report.failed {
+                let section = &problem.section;
+                let vhost = &problem.vhost;
+                let name = &problem.name;
+                tracing::error!(section, vhost, name, "rejected a definition: {}", problem.reason);
             }
             rejected += report.failed.len();
+
             let count: u64 =
                 report.imported.iter().filter(|(name, _)| covers(name)).map(|(_, sum)| sum).sum();
             match part {
@@ -156,7 +164,7 @@ impl Definitions {
     }
 
     fn has_digest(&self, tenants: &Tenants, part: Part) -> bool {
-        tenants.server_value(part.digest_name()).is_some_and(|it| it == self.digest())
+        tenants.server_value(part.digest_name()).is_some_and(|stored| stored == self.digest())
     }
 
     /// Imports the files on the leader of a cluster. `is_importing` is cleared when clients need not
@@ -189,23 +197,27 @@ impl Definitions {
         };
         let topology = front.services.config.node().topology.clone();
         poll_until(|| !topology.is_pending()).await;
+
         // Each part that remains, with the number of rejections in its last attempt.
         let mut pending: Vec<(Part, Option<usize>)> = Vec::new();
         for part in [Part::Users, Part::Permissions, Part::Resources] {
-            let own = self.clone();
+            let definitions = self.clone();
             let tenants = tenants.clone();
-            if !spawn_blocking(move || own.has_digest(&tenants, part)).await.unwrap_or(false) {
+            let is_imported = spawn_blocking(move || definitions.has_digest(&tenants, part));
+            if !is_imported.await.unwrap_or(false) {
                 pending.push((part, None));
             }
         }
-        let mut is_complete = false;
+
+        let mut has_all_resources = false;
         for _ in 0..ATTEMPTS {
-            for (part, previous) in std::mem::take(&mut pending) {
+            for (part, rejected_before) in std::mem::take(&mut pending) {
                 let rejected = self.import_part(Some(part), status).await;
-                let is_final =
-                    rejected == 0 || (previous == Some(rejected) && part.is_available(front));
+                // Rejections that repeat while the shards work are taken to be permanent.
+                let is_final = rejected == 0
+                    || (rejected_before == Some(rejected) && part.is_available(front));
                 if part == Part::Resources {
-                    is_complete = rejected == 0;
+                    has_all_resources = rejected == 0;
                 } else if is_final {
                     self.store_digest(tenants.clone(), part).await;
                 }
@@ -213,11 +225,14 @@ impl Definitions {
                     pending.push((part, Some(rejected)));
                 }
             }
-            let Some(&(next, _)) = pending.first() else { break };
+
+            let Some(&(next_part, _)) = pending.first() else { break };
             sleep(RETRY_INTERVAL).await;
-            poll_until(|| next.is_available(front)).await;
+            poll_until(|| next_part.is_available(front)).await;
         }
-        if is_complete && pending.is_empty() {
+
+        // This digest stands for all parts, so it is stored last.
+        if has_all_resources && pending.is_empty() {
             self.store_digest(tenants, Part::Resources).await;
         }
     }

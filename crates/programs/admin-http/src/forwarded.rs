@@ -43,6 +43,7 @@ impl KernelRuntime {
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
+
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
         let thread = thread.name("services".to_owned()).spawn(move || {
@@ -68,6 +69,7 @@ impl KernelRuntime {
         let http =
             HttpServer { router: router(status.clone()), status, handlers: self.handle.clone() };
         let (sender, mut streams) = mpsc::channel(BACKLOG);
+
         self.handle.spawn(async move {
             while let Some(stream) = streams.recv().await {
                 let served = serve_stream(stream, http.clone(), announcements.clone());
@@ -92,14 +94,18 @@ impl Drop for KernelRuntime {
     }
 }
 
+/// Reads the one request of an admin connection, and answers it.
 async fn serve_stream(
     mut stream: AdminStream,
     http: HttpServer,
-    mut announcements: watch::Receiver<Option<Announcement>>,
+    announcements: watch::Receiver<Option<Announcement>>,
 ) -> io::Result<()> {
     let request: AdminRequest = timeout(NODE_TIMEOUT, receive(&mut stream)).await??;
+    // The other node waits for this confirmation that a kernel has accepted the request.
     send(&mut stream, &true).await?;
+
     let status = http.status.clone();
+    let services = || status.services().ok_or(io::ErrorKind::NotConnected);
     match request {
         AdminRequest::Http(HttpClient {
             address,
@@ -124,32 +130,34 @@ async fn serve_stream(
         AdminRequest::Rates(reports) => {
             let rates = &status.cluster.get().ok_or(io::ErrorKind::NotConnected)?.cluster_rates;
             let now = std::time::Instant::now();
-            let balances: Vec<_> = reports.iter().map(|it| rates.charge_report(it, now)).collect();
+            let balances: Vec<_> =
+                reports.iter().map(|report| rates.charge_report(report, now)).collect();
             send(&mut stream, &balances).await
         }
         AdminRequest::Totals => {
-            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            let services = services()?;
             send(&mut stream, &totals::of_kernel(&status, services)).await
         }
         AdminRequest::Connections(keys) => {
-            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            let services = services()?;
             send(&mut stream, &find_connections(services, keys).await).await
         }
         AdminRequest::ConnectionsById(ids) => {
-            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            let services = services()?;
             send(&mut stream, &find_connections_by_id(services, &ids).await).await
         }
         AdminRequest::AcceptClock => {
-            status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.accept_clock();
+            services()?.tenants.accept_clock();
             send(&mut stream, &true).await
         }
         AdminRequest::RenewCaptures => {
-            let rules = &status.services().ok_or(io::ErrorKind::NotConnected)?.running.rules;
-            rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
+            for monitor in services()?.running.rules.monitors() {
+                monitor.renew_capture();
+            }
             send(&mut stream, &true).await
         }
         AdminRequest::TierFault => {
-            let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
+            let tenants = services()?.tenants.clone();
             let stores = status.state.object_storage.clone();
             let fault = tokio::task::spawn_blocking(move || {
                 node::monitor::shard_tier_fault(&stores, &tenants)
@@ -157,30 +165,39 @@ async fn serve_stream(
             send(&mut stream, &fault.await?).await
         }
         AdminRequest::DailyUsage(range) => {
-            let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
+            let tenants = services()?.tenants.clone();
             let rows =
                 tokio::task::spawn_blocking(move || crate::api::daily_usage_of(&tenants, &range));
             send(&mut stream, &rows.await?).await
         }
         AdminRequest::Usage => {
-            let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
+            let tenants = services()?.tenants.clone();
             let usage = tokio::task::spawn_blocking(move || super::usage::of_kernel(&tenants));
             send(&mut stream, &usage.await?).await
         }
         #[cfg(feature = "standard")]
         AdminRequest::FindOwner { tenant, users } => {
-            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            let services = services()?;
             let owner = services.running.mq9.find_owner(&tenant, users).await;
             send(&mut stream, &owner.map_err(|error| error.message)).await
         }
-        AdminRequest::Watch => loop {
-            let current = announcements.borrow_and_update().clone();
-            if let Some(announcement) = current {
-                timeout(NODE_TIMEOUT, send(&mut stream, &announcement)).await??;
-            }
-            if let Ok(changed) = timeout(ANNOUNCEMENT_INTERVAL, announcements.changed()).await {
-                changed.map_err(io::Error::other)?;
-            }
-        },
+        AdminRequest::Watch => send_announcements(&mut stream, announcements).await,
+    }
+}
+
+/// Sends the announcement after each change. It is also repeated at an interval, because the other
+/// node treats a silent leader as lost.
+async fn send_announcements(
+    stream: &mut AdminStream,
+    mut announcements: watch::Receiver<Option<Announcement>>,
+) -> io::Result<()> {
+    loop {
+        let current = announcements.borrow_and_update().clone();
+        if let Some(announcement) = current {
+            timeout(NODE_TIMEOUT, send(stream, &announcement)).await??;
+        }
+        if let Ok(changed) = timeout(ANNOUNCEMENT_INTERVAL, announcements.changed()).await {
+            changed.map_err(io::Error::other)?;
+        }
     }
 }

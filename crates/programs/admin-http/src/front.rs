@@ -125,6 +125,7 @@ impl ClusterFront {
             closed_kernels: Mutex::default(),
             data_shard_clients: Mutex::default(),
         });
+
         let weak = Arc::downgrade(&front);
         let accept = move |stream: cluster::PeerStream| {
             if let Some(kernel) = weak.upgrade().and_then(|front| front.kernel(stream.shard())) {
@@ -152,9 +153,11 @@ impl ClusterFront {
     /// A new kernel is reachable earlier, but refuses clients until it has the users of shard 0.
     pub async fn await_first_kernels(&self) {
         let mut view = self.node.view();
-        let Ok(formed) = view.wait_for(|view| !view.is_forming).await.map(|it| it.clone()) else {
+        let Ok(formed) = view.wait_for(|view| !view.is_forming).await.map(|view| view.clone())
+        else {
             return;
         };
+
         let began = Instant::now();
         for shard in &formed.shards {
             while let Err(error) = self.connect_patiently(shard.id, &AdminRequest::Totals).await {
@@ -181,7 +184,9 @@ impl ClusterFront {
     ) {
         let previous = match kernel {
             Some((status, streams)) => {
-                if let Some(services) = status.services().filter(|_| shard > 0) {
+                if shard > 0
+                    && let Some(services) = status.services()
+                {
                     let clients = self.data_shard_clients.lock();
                     let mut clients = clients.unwrap_or_else(PoisonError::into_inner);
                     clients.insert(shard, services.local_clients.clone());
@@ -189,12 +194,15 @@ impl ClusterFront {
                 self.kernels().insert(shard, LocalKernel { status, streams })
             }
             None => {
-                let last = self.kernel(shard).map(|kernel| kernel.status.kernel_stats());
-                let (mut kernels, mut closed) = (self.kernels(), self.closed_kernels());
-                *closed = closed.plus(last.unwrap_or_default());
+                let final_stats = self.kernel(shard).map(|kernel| kernel.status.kernel_stats());
+                // Both locks are held, so that `kernel_counters` counts the kernel exactly once.
+                let mut kernels = self.kernels();
+                let mut closed = self.closed_kernels();
+                *closed = closed.plus(final_stats.unwrap_or_default());
                 kernels.remove(&shard)
             }
         };
+        // The previous kernel is dropped outside the locks.
         drop(previous);
     }
 
@@ -216,13 +224,16 @@ impl ClusterFront {
             sleep(TIER_FAULT_INTERVAL).await;
             let view = self.node.view().borrow().clone();
             let shards: Vec<_> =
-                view.shards.iter().filter(|it| it.is_active).map(|it| it.id).collect();
+                view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id).collect();
             let questions = shards.iter().map(|shard| self.ask(*shard, &AdminRequest::TierFault));
             let answers = futures_util::future::join_all(questions).await;
-            let mut last = std::mem::take(&mut faults);
+
+            let mut previous_faults = std::mem::take(&mut faults);
             for (shard, answer) in shards.into_iter().zip(answers) {
-                let fault = answer.unwrap_or_else(|_| last.remove(&shard));
-                faults.extend(fault.map(|fault| (shard, fault)));
+                let fault = answer.unwrap_or_else(|_| previous_faults.remove(&shard));
+                if let Some(fault) = fault {
+                    faults.insert(shard, fault);
+                }
             }
             stores.set_reported_faults(faults.clone());
         }
@@ -260,16 +271,20 @@ impl ClusterFront {
         let view = self.node.view().borrow().clone();
         let has_settings = !self.services.config.node().topology.is_pending();
         let has_shard_conns = !self.serves_clients || self.shard_conns.is_available();
-        if has_settings && has_shard_conns && self.announcement.borrow().is_some() {
+        let reaches_shard_0 =
+            has_settings && has_shard_conns && self.announcement.borrow().is_some();
+        if reaches_shard_0 {
             if !self.has_definitions.load(Ordering::Relaxed) {
                 return Err(
                     "the leader is opening the shards or importing the definitions".to_owned()
                 );
             }
-            let unreached = self.shards.unreached(&view);
-            return unreached
-                .map_or(Ok(()), |id| Err(format!("the leader of shard {id} is not reachable")));
+            if let Some(id) = self.shards.unreached(&view) {
+                return Err(format!("the leader of shard {id} is not reachable"));
+            }
+            return Ok(());
         }
+
         let reason = match view.state {
             ClusterState::Available if view.is_forming => {
                 "the cluster is founding its data shards on the nodes with the role engine"
@@ -308,14 +323,19 @@ impl ClusterFront {
     /// data that the cluster counts on.
     pub(super) fn readiness(&self) -> Result<(), NotReady> {
         self.check_not_draining().and_then(|()| self.check_leaders()).map_err(NotReady::Other)?;
+
         let is_blocked = self.announcement.borrow().as_ref().is_some_and(|last| last.is_blocked);
         let kernels = self.shards.kernels();
-        if is_blocked || kernels.iter().any(|(_, it)| it.first().blocked_reason().is_some()) {
+        if is_blocked || kernels.iter().any(|(_, kernel)| kernel.first().blocked_reason().is_some())
+        {
             let reason = "the disks of the cluster or the memory of the leader are full";
             return Err(NotReady::PublishingBlocked(reason));
         }
+
         let view = self.node.view().borrow().clone();
-        if let Some(shard) = view.shards.iter().find(|it| it.is_active && it.leader.is_none()) {
+        if let Some(shard) =
+            view.shards.iter().find(|shard| shard.is_active && shard.leader.is_none())
+        {
             return Err(NotReady::Other(format!("shard {} has no leader", shard.id)));
         }
         cluster::check_replicas(&view, self.node.name()).map_err(NotReady::Other)
@@ -354,7 +374,9 @@ impl ClusterFront {
                     Box::new(self.node.connect_to_leader(Purpose::Admin, shard).await?)
                 }
             };
+
             send(&mut stream, request).await?;
+            // The kernel confirms that it has accepted the request.
             receive::<bool>(&mut stream).await?;
             Ok(stream)
         };
@@ -438,6 +460,7 @@ impl ClusterFront {
                     _ = is_replaced => {}
                 }
             }
+
             self.announcement.send_if_modified(|last| last.take().is_some());
             sleep(RETRY_DELAY).await;
         }
@@ -470,16 +493,19 @@ pub(super) async fn forward(
     request: Request,
     next: Next,
 ) -> Response {
-    let Some(front) = status.cluster.get().filter(|_| !is_answered_locally(request.uri().path()))
-    else {
-        return next.run(request).await;
+    let front = match status.cluster.get() {
+        Some(front) if !is_answered_locally(request.uri().path()) => front,
+        Some(_) | None => return next.run(request).await,
     };
+
     let (mut parts, body) = request.into_parts();
     let client = match cluster_access::client(front, &parts) {
         Ok(client) => client,
         Err(error) => return error.into_response(),
     };
+    // This node has checked the secret, and the leader gets the result in `client`.
     parts.headers.remove(CLUSTER_SECRET_HEADER);
+
     let stream = match front.connect_patiently(0, &AdminRequest::Http(client)).await {
         Ok(stream) => stream,
         Err(error) => return cluster_access::no_leader(front, &error).into_response(),
@@ -498,20 +524,30 @@ pub(super) async fn exchange(
 ) -> hyper::Result<Response> {
     // The leader limits the size and the duration of the body, because only it knows the route.
     let limits = request.extensions().get::<RequestLimits>().cloned();
-    limits.iter().for_each(RequestLimits::stream_body);
+    if let Some(limits) = &limits {
+        limits.stream_body();
+    }
+
     let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
         .max_buf_size(BUFFER_BYTES)
         .handshake(TokioIo::new(stream))
         .await?;
     tokio::spawn(connection.with_upgrades());
-    let of_client = hyper::upgrade::on(&mut request);
+
+    let client_upgrade = hyper::upgrade::on(&mut request);
     let mut response = sender.send_request(request).await?;
-    limits.iter().for_each(|limits| limits.on_forwarded(response.headers_mut()));
+    if let Some(limits) = &limits {
+        limits.on_forwarded(response.headers_mut());
+    }
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let of_leader = hyper::upgrade::on(&mut response);
+        let leader_upgrade = hyper::upgrade::on(&mut response);
         tokio::spawn(async move {
+            // The request counts as in progress until its limits are dropped.
             let _in_progress = limits;
-            let (Ok(client), Ok(leader)) = (of_client.await, of_leader.await) else { return };
+            let (Ok(client), Ok(leader)) = (client_upgrade.await, leader_upgrade.await) else {
+                return;
+            };
             let mut client = TokioIo::new(client);
             let mut leader = TokioIo::new(leader);
             tokio::select! {

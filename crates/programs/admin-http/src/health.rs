@@ -88,8 +88,9 @@ impl ServerStatus {
 
     #[cfg(feature = "standard")]
     fn is_loading_mailboxes(&self) -> bool {
-        let is_loading =
-            |kernel: &Self| kernel.services().is_some_and(|it| !it.running.mq9.is_loaded());
+        let is_loading = |kernel: &Self| {
+            kernel.services().is_some_and(|services| !services.running.mq9.is_loaded())
+        };
         let kernels = self.cluster.get().map(|front| front.kernel_statuses()).unwrap_or_default();
         is_loading(self) || kernels.iter().any(|kernel| is_loading(kernel))
     }
@@ -100,10 +101,10 @@ impl ServerStatus {
             return front.readiness();
         }
         let services = self.services().ok_or_else(|| NotReady::Other("starting".to_owned()))?;
-        services
-            .broker
-            .blocked_reason()
-            .map_or(Ok(()), |it| Err(NotReady::PublishingBlocked(it.text())))
+        match services.broker.blocked_reason() {
+            Some(reason) => Err(NotReady::PublishingBlocked(reason.text())),
+            None => Ok(()),
+        }
     }
 
     /// A node that is still starting does not know its shards.

@@ -255,20 +255,17 @@ impl ServerStatus {
         max_connections: usize,
         state: Arc<ServerState>,
     ) -> Arc<Self> {
-        let stage = AtomicU8::new(Stage::Starting as u8);
-        let services = OnceLock::new();
         let started_ms = driver::read_clocks().unix_ms;
-        let logins = LoginSessions::default();
         Arc::new(Self {
             version,
-            stage,
+            stage: AtomicU8::new(Stage::Starting as u8),
             state,
             is_stopped: watch::Sender::new(false),
-            services,
+            services: OnceLock::new(),
             #[cfg(feature = "standard")]
             cluster: OnceLock::new(),
             started_ms,
-            logins,
+            logins: LoginSessions::default(),
             cursors: api::CursorTable::default(),
             responses: api::ResponseMemory::new(budget),
             requests: api::RequestLimits::pool(budget),
@@ -364,6 +361,7 @@ impl ServerStatus {
             self.state.clone(),
         ))
         .expect("the status is not shared yet");
+
         Arc::new(Self {
             stage: AtomicU8::new(Stage::Ready as u8),
             cluster: self.cluster.clone(),
@@ -411,11 +409,14 @@ pub fn serve(
     if sockets.is_empty() {
         return Ok(handlers);
     }
+
     let router = router(status.clone());
     #[cfg(feature = "standard")]
     let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), front::forward));
     let server = HttpServer { status, router, handlers };
+
     let runtime = start_runtime("http", server.status.clone())?;
+    // A socket registers with the runtime that is entered.
     let _entered = runtime.enter();
     for (socket, certificates) in sockets {
         socket.set_nonblocking(true)?;
@@ -433,6 +434,7 @@ fn start_runtime(name: &str, status: Arc<ServerStatus>) -> io::Result<Handle> {
         .enable_all()
         .build()?;
     let handle = runtime.handle().clone();
+
     let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
     thread.name(name.to_owned()).spawn(move || {
         let _scope = storage::NonBlocking::enter();
@@ -450,6 +452,7 @@ fn router(status: Arc<ServerStatus>) -> Router {
     let fallback = erased!(console::serve);
     #[cfg(not(feature = "standard"))]
     let fallback = api::not_found;
+
     Router::new()
         .route(health::LIVE_PATH, get(erased!(health::live)))
         .route("/health/ready", get(erased!(health::ready)))
@@ -475,6 +478,7 @@ async fn serve_metrics(
     if let Err(error) = api::authorize_metrics(&mut parts, &status).await {
         return error.into_response();
     }
+
     let query = parts.uri.query().unwrap_or_default();
     let parameter = |prefix| query.split('&').find_map(|part| part.strip_prefix(prefix));
     let system = parameter("compat=");
@@ -484,16 +488,22 @@ async fn serve_metrics(
             let text = metrics::collection::page(&status).await;
             return ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response();
         }
+        // The metrics of a single node are those of its whole cluster.
         (None, _) | (Some("cluster"), None) => {}
         (Some(_), _) => {
             return api::invalid("scope: expected the value cluster, without compat".to_owned());
         }
     }
+
     // The metrics of other systems describe the topics and groups of the default tenant.
     let shard = if system.is_some() { ShardId::DEFAULT_HOME } else { ShardId::META };
     let measured = metrics::prepare(&status, shard).await;
-    let is_own = Arc::ptr_eq(&measured, &status);
-    let registries = if is_own { registries } else { Arc::new(Registries::new(&measured)) };
+    // Registries are bound to one status, and the leader measures that of its kernel.
+    let registries = if Arc::ptr_eq(&measured, &status) {
+        registries
+    } else {
+        Arc::new(Registries::new(&measured))
+    };
     match registries.encode(system) {
         Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
         Err(message) => api::invalid(message),

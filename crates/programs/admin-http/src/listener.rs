@@ -76,40 +76,43 @@ impl HttpServer {
     ) {
         let connections = &self.status.connections;
         loop {
-            let shares_files = connections.count() > RESERVED_CONNECTIONS;
+            // Connections beyond the reserve use file descriptors that protocol clients can need.
+            let exceeds_reserve = connections.count() > RESERVED_CONNECTIONS;
             let accepted = tokio::select! {
                 accepted = socket.accept() => accepted,
-                () = tokio::time::sleep(FILE_CHECK_INTERVAL), if shares_files => {
+                () = tokio::time::sleep(FILE_CHECK_INTERVAL), if exceeds_reserve => {
                     connections.evict_beyond(self.connection_limit());
                     continue;
                 }
             };
-            match accepted {
-                Ok((stream, address)) => {
-                    // The head and the body of a response can be separate writes. The call fails only
-                    // if the connection has already ended.
-                    let _ = stream.set_nodelay(true);
-                    let peer = Peer {
-                        address,
-                        encrypted: tls.is_some(),
-                        login_methods,
-                        has_cluster_secret: false,
-                    };
-                    let before = connections.count();
-                    if self.expects_proxy_header(&stream, address) {
-                        self.serve_proxied(stream, tls.clone(), peer);
-                    } else {
-                        self.serve(HttpStream::new(stream, tls.as_ref()), peer);
-                    }
-                    if connections.count() <= before {
-                        // The evicted connection must close before another one takes a descriptor.
-                        tokio::task::yield_now().await;
-                    }
-                }
+
+            let (stream, address) = match accepted {
+                Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept HTTP connection; retrying");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
                 }
+            };
+            // The head and the body of a response can be separate writes. The call fails only
+            // if the connection has already ended.
+            let _ = stream.set_nodelay(true);
+
+            let peer = Peer {
+                address,
+                encrypted: tls.is_some(),
+                login_methods,
+                has_cluster_secret: false,
+            };
+            let count_before = connections.count();
+            if self.expects_proxy_header(&stream, address) {
+                self.serve_proxied(stream, tls.clone(), peer);
+            } else {
+                self.serve(HttpStream::new(stream, tls.as_ref()), peer);
+            }
+            if connections.count() <= count_before {
+                // The evicted connection must close before another one takes a descriptor.
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -117,7 +120,9 @@ impl HttpServer {
     fn expects_proxy_header(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
         let Some(node) = self.status.node() else { return false };
         node.is_trusted_proxy(remote.ip())
-            && stream.local_addr().is_ok_and(|own| node.proxy_protocol_ports.contains(&own.port()))
+            && stream
+                .local_addr()
+                .is_ok_and(|local| node.proxy_protocol_ports.contains(&local.port()))
     }
 
     /// Serves a connection after its PROXY protocol header. It needs a slot while it waits for that.
@@ -127,6 +132,7 @@ impl HttpServer {
         let limit = self.connection_limit();
         let slot = self.status.connections.open(proxy.ip().to_canonical(), CONNECTION_BYTES, limit);
         let Some(slot) = slot else { return };
+
         tokio::spawn(async move {
             let client = tokio::select! {
                 client = read_proxy_header(&mut stream, proxy) => client,
@@ -162,31 +168,19 @@ impl HttpServer {
 
     /// Serves a connection in a task of the current runtime, unless there is no slot for it.
     pub(super) fn serve(&self, stream: HttpStream, peer: Peer) {
-        let bytes = CONNECTION_BYTES * if matches!(stream, HttpStream::Plain(_)) { 1 } else { 2 };
+        let is_plain = matches!(stream, HttpStream::Plain(_));
+        let bytes = if is_plain { CONNECTION_BYTES } else { 2 * CONNECTION_BYTES };
         let address = peer.address.ip().to_canonical();
         let limit = self.connection_limit();
         let Some(connection) = self.status.connections.open(address, bytes, limit) else { return };
+
         let server = self.clone();
-        let own = connection.clone();
+        let slot = connection.clone();
         let is_forwarded = stream.is_forwarded();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            let mut request = request.map(Body::new);
-            let mut peer = peer;
-            // The node that forwards a request has already removed the prefix and found the client.
-            if let Some(node) = server.status.node().filter(|_| !is_forwarded) {
-                path_prefix::strip(&mut request, &node.path_prefix);
-                peer.address = client_address(node, peer.address, &request);
-            }
-            request.extensions_mut().insert(ConnectInfo(peer));
-            let is_probe = request.uri().path() == health::LIVE_PATH;
-            let memory = server.status.requests.clone();
-            let limits = RequestLimits::new(own.clone(), memory, server.request_limit());
-            let response = Box::pin(limits.enforce(server.router.clone(), request, is_forwarded));
-            let (sender, receiver) = oneshot::channel();
-            let runtime = if is_probe { &Handle::current() } else { &server.handlers };
-            runtime.spawn(relay(response, sender));
-            receiver
+            server.start_request(request.map(Body::new), peer, slot.clone(), is_forwarded)
         });
+
         let stream = LimitedStream {
             stream,
             deadline: Box::pin(tokio::time::sleep(REQUEST_TIME)),
@@ -194,6 +188,7 @@ impl HttpServer {
             buffer_bytes: INITIAL_BUFFER_BYTES,
             connection: connection.clone(),
         };
+
         // With vectored writes, the library keeps no buffer for responses.
         let mut http = hyper::server::conn::http1::Builder::new();
         http.max_buf_size(BUFFER_BYTES_MAX).writev(true);
@@ -205,6 +200,33 @@ impl HttpServer {
                 outcome = served => tracing::trace!(?outcome, "HTTP connection ended"),
             }
         });
+    }
+
+    /// Runs the handler of a request in a task, and returns the receiver of its response.
+    fn start_request(
+        &self,
+        mut request: Request,
+        mut peer: Peer,
+        connection: Arc<Connection>,
+        is_forwarded: bool,
+    ) -> oneshot::Receiver<Response> {
+        // The node that forwards a request has already removed the prefix and found the client.
+        if !is_forwarded && let Some(node) = self.status.node() {
+            path_prefix::strip(&mut request, &node.path_prefix);
+            peer.address = client_address(node, peer.address, &request);
+        }
+        request.extensions_mut().insert(ConnectInfo(peer));
+
+        let is_probe = request.uri().path() == health::LIVE_PATH;
+        let memory = self.status.requests.clone();
+        let limits = RequestLimits::new(connection, memory, self.request_limit());
+        let response = Box::pin(limits.enforce(self.router.clone(), request, is_forwarded));
+
+        // The liveness probe stays on this thread, where no handler can delay it.
+        let runtime = if is_probe { &Handle::current() } else { &self.handlers };
+        let (sender, receiver) = oneshot::channel();
+        runtime.spawn(relay(response, sender));
+        receiver
     }
 }
 
@@ -237,17 +259,21 @@ async fn relay(response: impl Future<Output = Response>, mut sender: oneshot::Se
         () = sender.closed() => return,
     };
     if response.body().size_hint().exact().is_some() {
-        return drop(sender.send(response));
+        // A body of known size is passed on as a whole. The connection can have closed by now.
+        drop(sender.send(response));
+        return;
     }
+
     let (head, body) = response.into_parts();
-    let (parts, mut receiver) = mpsc::channel(1);
+    let (part_sender, mut receiver) = mpsc::channel(1);
     let relayed = Body::from_stream(stream::poll_fn(move |context| receiver.poll_recv(context)));
     drop(sender.send(Response::from_parts(head, relayed)));
+
     let mut body = body.into_data_stream();
-    while let Ok(permit) = parts.reserve().await {
+    while let Ok(permit) = part_sender.reserve().await {
         let part = tokio::select! {
             part = body.next() => part,
-            () = parts.closed() => None,
+            () = part_sender.closed() => None,
         };
         let Some(part) = part else { return };
         permit.send(part);
@@ -285,11 +311,13 @@ impl AsyncRead for LimitedStream {
         if self.connection.take_renewal() {
             self.deadline.as_mut().reset(Instant::now() + REQUEST_TIME);
         }
+
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.stream).poll_read(context, buffer);
         let bytes = self.request_bytes.saturating_add(buffer.filled().len() - before);
         self.request_bytes = bytes;
         self.on_buffered(bytes);
+
         if outcome.is_pending() && self.deadline.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -312,6 +340,7 @@ impl AsyncWrite for LimitedStream {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        // Each write of a response restarts the time limit.
         if outcome.is_ready() {
             self.request_bytes = 0;
             self.deadline.as_mut().reset(Instant::now() + REQUEST_TIME);

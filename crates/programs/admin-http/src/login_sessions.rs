@@ -54,9 +54,11 @@ impl LoginSession {
             && policy.is_active(&self.identity)
             && password_id(policy, &self.identity) == self.password_id;
         let mut last_used = self.last_used();
-        *last_used = last_used.filter(|used| {
-            is_current && now.instant.saturating_duration_since(*used) < self.idle_timeout
-        });
+        let is_idle = last_used
+            .is_some_and(|used| now.instant.saturating_duration_since(used) >= self.idle_timeout);
+        if !is_current || is_idle {
+            *last_used = None;
+        }
         last_used.is_some()
     }
 
@@ -107,19 +109,10 @@ impl LoginSessions {
             last_used: Mutex::new(Some(now.instant)),
             identity,
         });
-        let mut all = self.lock();
-        let is_own = |other: &LoginSession| other.identity.user == session.identity.user;
-        let is_user_full = all.values().filter(|other| is_own(other)).count() >= USER_SESSIONS_MAX;
-        if is_user_full || all.len() >= SESSIONS_MAX {
-            let candidates = all.iter().filter(|(_, other)| !is_user_full || is_own(other));
-            let oldest = candidates.min_by_key(|(_, other)| *other.last_used());
-            if let Some(oldest) = oldest.map(|(key, _)| *key).and_then(|key| all.remove(&key)) {
-                let user = &*oldest.identity.user;
-                tracing::info!(user, "ended the least recently used login session at the limit");
-                oldest.end();
-            }
-        }
-        all.insert(digest(cookie.as_bytes()), session.clone());
+
+        let mut sessions = self.lock();
+        make_room(&mut sessions, &session.identity);
+        sessions.insert(digest(cookie.as_bytes()), session.clone());
         Ok((cookie, session))
     }
 
@@ -139,9 +132,31 @@ impl LoginSessions {
     }
 }
 
+/// Ends the least recently used session if a limit is reached. A user at the limit per user loses
+/// one of its own sessions.
+fn make_room(sessions: &mut HashMap<SecretDigest, Arc<LoginSession>>, identity: &Identity) {
+    let is_same_user = |other: &LoginSession| other.identity.user == identity.user;
+    let user_sessions = sessions.values().filter(|other| is_same_user(other)).count();
+    let is_user_full = user_sessions >= USER_SESSIONS_MAX;
+    if !is_user_full && sessions.len() < SESSIONS_MAX {
+        return;
+    }
+
+    let candidates = sessions.iter().filter(|(_, other)| !is_user_full || is_same_user(other));
+    let oldest_key = candidates.min_by_key(|(_, other)| *other.last_used()).map(|(key, _)| *key);
+    if let Some(oldest) = oldest_key.and_then(|key| sessions.remove(&key)) {
+        let user = &*oldest.identity.user;
+        tracing::info!(user, "ended the least recently used login session at the limit");
+        oldest.end();
+    }
+}
+
 /// Identifies the password of a built-in user, also if the session has begun with a token.
 fn password_id(policy: &AccessPolicy, identity: &Identity) -> u64 {
-    policy.user(&identity.user).filter(|_| identity.builtin).map_or(0, |user| user.password_id())
+    if !identity.builtin {
+        return 0;
+    }
+    policy.user(&identity.user).map_or(0, |user| user.password_id())
 }
 
 fn digest(secret: &[u8]) -> SecretDigest {

@@ -72,14 +72,18 @@ const TOP_COUNT: usize = 50;
 /// The name and the help text of a gauge, and the function that reads it from a resource.
 type Gauge<T> = (&'static str, &'static str, fn(&T) -> u64);
 const STREAM_GAUGES: [Gauge<Bounds>; 3] = [
-    ("stream_bytes", "Size of the 50 largest streams.", |it| it.bytes),
-    ("stream_pinned_bytes", "Pinned bytes of the 50 largest streams.", |it| it.pinned_bytes),
-    ("stream_records", "Records of the 50 largest streams.", |it| it.records),
+    ("stream_bytes", "Size of the 50 largest streams.", |size| size.bytes),
+    ("stream_pinned_bytes", "Pinned bytes of the 50 largest streams.", |size| size.pinned_bytes),
+    ("stream_records", "Records of the 50 largest streams.", |size| size.records),
 ];
 const QUEUE_GAUGES: [Gauge<QueueSummary>; 3] = [
-    ("queue_messages_ready", "Ready messages of the 50 longest queues.", |it| it.status.ready),
-    ("queue_messages_unacked", "Unacked messages of the 50 longest queues.", |it| it.unacked),
-    ("queue_ready_bytes", "Ready payload bytes of the 50 longest queues.", |it| it.ready_bytes),
+    ("queue_messages_ready", "Ready messages of the 50 longest queues.", |queue| {
+        queue.status.ready
+    }),
+    ("queue_messages_unacked", "Unacked messages of the 50 longest queues.", |queue| queue.unacked),
+    ("queue_ready_bytes", "Ready payload bytes of the 50 longest queues.", |queue| {
+        queue.ready_bytes
+    }),
 ];
 
 /// Broker statistics whose names are unambiguous without the prefix `broker_`.
@@ -137,6 +141,7 @@ pub(super) async fn prepare(status: &Arc<ServerStatus>, shard: ShardId) -> Arc<S
     let kernel = status.cluster.get().and_then(|front| front.kernel_status(shard.0));
     #[cfg(feature = "standard")]
     let status = kernel.as_ref().unwrap_or(status);
+
     for kernel in status.kernels() {
         let Some(services) = kernel.services() else { continue };
         for monitor in services.running.rules.monitors() {
@@ -168,18 +173,9 @@ impl ServerCollector {
         process_usage(out)?;
         #[cfg(feature = "standard")]
         object_storage::encode(out, &status.state.object_storage)?;
-        out.gauge("http_connections", "Open HTTP connections.", status.connections.count() as u64)?;
-        let help =
-            "HTTP requests that failed because their user had no memory or connections left.";
-        let pools = [&status.requests, &status.responses.unsent];
-        let rejected: u64 = pools.iter().map(|pool| pool.rejected.load(Ordering::Relaxed)).sum();
-        out.counter("http_requests_rejected_total", help, rejected)?;
-        let help = "Idle or unauthenticated HTTP connections that were closed at a limit.";
-        let evicted = status.connections.evicted.load(Ordering::Relaxed);
-        out.counter("http_connections_evicted_total", help, evicted)?;
-        let help = "HTTP connections that were rejected because no slot was available.";
-        let rejected = status.connections.rejected.load(Ordering::Relaxed);
-        out.counter("http_connections_rejected_total", help, rejected)?;
+        http_connections(out, status)?;
+
+        // A server that is still starting has no further metrics.
         let Some(node) = status.node() else { return Ok(()) };
         #[cfg(feature = "standard")]
         if let Some(front) = status.cluster.get() {
@@ -199,6 +195,8 @@ impl ServerCollector {
         memory(out, node)?;
         storage(out, node)?;
         monitor(out, node)?;
+
+        // A cluster node has kernels only for the shards that it leads.
         let statuses = status.kernels();
         let kernels: Vec<_> = statuses.iter().filter_map(|status| status.services()).collect();
         let overviews = kernels.iter().map(|kernel| kernel.tenants.overview(TOP_COUNT));
@@ -212,6 +210,7 @@ impl ServerCollector {
         tenant_memory(out, &kernels)?;
         let help = "1 while publishing is blocked by insufficient disk space or memory.";
         out.gauge("publishing_blocked", help, tenants.publishing_blocked)?;
+
         // In a cluster, only the leader of shard 0 has the remaining metrics.
         let Some(services) = status.services() else { return Ok(()) };
         imports::encode(out, &status.state.imports)?;
@@ -221,11 +220,29 @@ impl ServerCollector {
     }
 }
 
+fn http_connections(out: &mut MetricsEncoder<'_>, status: &ServerStatus) -> fmt::Result {
+    out.gauge("http_connections", "Open HTTP connections.", status.connections.count() as u64)?;
+
+    let help = "HTTP requests that failed because their user had no memory or connections left.";
+    let pools = [&status.requests, &status.responses.unsent];
+    let rejected: u64 = pools.iter().map(|pool| pool.rejected.load(Ordering::Relaxed)).sum();
+    out.counter("http_requests_rejected_total", help, rejected)?;
+
+    let help = "Idle or unauthenticated HTTP connections that were closed at a limit.";
+    let evicted = status.connections.evicted.load(Ordering::Relaxed);
+    out.counter("http_connections_evicted_total", help, evicted)?;
+
+    let help = "HTTP connections that were rejected because no slot was available.";
+    let rejected = status.connections.rejected.load(Ordering::Relaxed);
+    out.counter("http_connections_rejected_total", help, rejected)
+}
+
 /// Emits the metrics that only one protocol counts.
 fn protocol_counters(out: &mut MetricsEncoder<'_>, node: &NodeServices) -> fmt::Result {
     let settings = node.config.node();
-    let mut counters = node.state.protocols.0.iter().flat_map(|it| it.counters(&settings));
-    counters.try_for_each(|(name, help, value)| out.counter(name, help, value))
+    let mut counters =
+        node.state.protocols.0.iter().flat_map(|protocol| protocol.counters(&settings));
+    counters.try_for_each(|counter| out.counter(counter.name, counter.help, counter.value))
 }
 
 fn sandbox_jobs(out: &mut MetricsEncoder<'_>, status: &ServerStatus) -> fmt::Result {
@@ -276,16 +293,16 @@ fn summed(
 }
 
 /// Adds the queues and consumers of another kernel.
-fn merge(mut all: TenantStats, other: TenantStats) -> TenantStats {
-    all.publishing_blocked |= other.publishing_blocked;
-    all.ready += other.ready;
-    all.pending += other.pending;
-    all.consumers += other.consumers;
-    all.lag_records += other.lag_records;
-    all.deepest_queues.extend(other.deepest_queues);
-    all.largest_lags.extend(other.largest_lags);
-    all.dropped_records.extend(other.dropped_records);
-    all
+fn merge(mut sum: TenantStats, other: TenantStats) -> TenantStats {
+    sum.publishing_blocked |= other.publishing_blocked;
+    sum.ready += other.ready;
+    sum.pending += other.pending;
+    sum.consumers += other.consumers;
+    sum.lag_records += other.lag_records;
+    sum.deepest_queues.extend(other.deepest_queues);
+    sum.largest_lags.extend(other.largest_lags);
+    sum.dropped_records.extend(other.dropped_records);
+    sum
 }
 
 fn process_load(out: &mut MetricsEncoder<'_>) -> fmt::Result {
@@ -310,12 +327,14 @@ fn certificates(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::R
     for expiry in services.certificates.iter().flat_map(|store| store.expiries()) {
         family.sample(&[("name", &expiry.name)], u64::try_from(expiry.expires_at).unwrap_or(0))?;
     }
+
     let help =
         "Time at which a file in tls.crl_files needs an update, in seconds since the Unix epoch.";
     let mut family = out.gauges("revocation_list_expiry_seconds", help)?;
     for expiry in services.certificates.iter().flat_map(|store| store.revocation_list_expiries()) {
         family.sample(&[("name", &expiry.name)], u64::try_from(expiry.expires_at).unwrap_or(0))?;
     }
+
     let help = "Open connections that were closed for a revoked or expired client certificate.";
     let revoked = services.certificates.as_ref().map_or(0, |store| store.revoked_connections());
     out.counter("connections_revoked_total", help, revoked)
@@ -325,12 +344,13 @@ fn protocol_totals(services: &NodeServices) -> Vec<(&str, &ProtocolTotals)> {
     services.protocols.iter().copied().zip(&services.counters.protocols).collect()
 }
 
-fn protocols(out: &mut MetricsEncoder<'_>, all: &[(&str, &ProtocolTotals)]) -> fmt::Result {
-    let protocols = || all.iter().copied();
+fn protocols(out: &mut MetricsEncoder<'_>, by_protocol: &[(&str, &ProtocolTotals)]) -> fmt::Result {
+    let protocols = || by_protocol.iter().copied();
     let mut family = out.gauges("connections", "Open connections.")?;
     for (protocol, totals) in protocols() {
         family.sample(&[("protocol", protocol)], totals.open())?;
     }
+
     for (name, help, read) in PROTOCOL_COUNTERS {
         let name = format!("{name}_total");
         let mut family = out.counters(&name, help)?;
@@ -338,7 +358,8 @@ fn protocols(out: &mut MetricsEncoder<'_>, all: &[(&str, &ProtocolTotals)]) -> f
             family.sample(&[("protocol", protocol)], read(totals))?;
         }
     }
-    for (name, label, help, read) in LABELED_COUNTERS {
+
+    for driver::LabeledCounter { name, label, help, read } in LABELED_COUNTERS {
         let name = format!("{name}_total");
         let mut family = out.counters(&name, help)?;
         for (protocol, totals) in protocols() {
@@ -407,6 +428,7 @@ fn queues(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
     family.sample(&[("state", "ready")], tenants.ready)?;
     family.sample(&[("state", "pending")], tenants.pending)?;
     out.gauge("queue_consumers", "Consumers of all queues.", tenants.consumers)?;
+
     for (name, help, read) in QUEUE_GAUGES {
         let mut family = out.gauges(name, help)?;
         for (tenant, queue) in &tenants.deepest_queues {
@@ -419,11 +441,12 @@ fn queues(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
 }
 
 fn streams(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Result {
-    let mut all = Vec::from_iter(kernels.iter().flat_map(|it| it.tenants.stream_sizes(b"")));
-    all.sort_by_key(|(_, (_, size))| Reverse(size.bytes + size.pinned_bytes));
+    let mut sizes =
+        Vec::from_iter(kernels.iter().flat_map(|kernel| kernel.tenants.stream_sizes(b"")));
+    sizes.sort_by_key(|(_, (_, size))| Reverse(size.bytes + size.pinned_bytes));
     for (name, help, read) in STREAM_GAUGES {
         let mut family = out.gauges(name, help)?;
-        for (tenant, (stream, size)) in all.iter().take(TOP_COUNT) {
+        for (tenant, (stream, size)) in sizes.iter().take(TOP_COUNT) {
             let stream = String::from_utf8_lossy(stream);
             family.sample(&[("tenant", tenant), ("stream", &stream)], read(size))?;
         }
@@ -434,17 +457,21 @@ fn streams(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Result {
 fn consumers(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
     let help = "Total lag of all consumer groups and shared consumers, in records.";
     out.gauge("consumer_lag_records", help, tenants.lag_records)?;
+
     let help = "Lag in records of the 50 group partitions with the highest lag.";
     let mut family = out.gauges("consumer_group_lag", help)?;
-    for lag in &tenants.largest_lags {
-        lag_sample(&mut family, lag, lag.1.records())?;
+    for entry @ (_, lag) in &tenants.largest_lags {
+        lag_sample(&mut family, entry, lag.records())?;
     }
+
     let help = "Age of the next unread record of the 50 group partitions with the highest lag.";
     let mut family = out.gauges("consumer_group_lag_seconds", help)?;
-    for lag in &tenants.largest_lags {
-        let Some(seconds) = lag_seconds(&lag.1) else { continue };
-        lag_sample(&mut family, lag, seconds)?;
+    for entry @ (_, lag) in &tenants.largest_lags {
+        if let Some(seconds) = lag_seconds(lag) {
+            lag_sample(&mut family, entry, seconds)?;
+        }
     }
+
     let help = "Unconsumed records that a session or queue lost at a backlog limit or at \
                 max_pinned_age, for the 50 with the most losses.";
     let mut family = out.counters("consumer_pinned_records_dropped_total", help)?;
@@ -458,18 +485,20 @@ fn shared_consumers(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt:
     let tenants: Vec<_> =
         kernels.iter().flat_map(|kernel| kernel.tenants.consumer_loads(TOP_COUNT)).collect();
     let sum =
-        |read: fn(&ConsumerLoads) -> u64| tenants.iter().map(|(_, all)| read(all)).sum::<u64>();
+        |read: fn(&ConsumerLoads) -> u64| tenants.iter().map(|(_, loads)| read(loads)).sum::<u64>();
     let help = "Shared consumers, such as those of JetStream.";
-    out.gauge("shared_consumers", help, sum(|all| all.consumers))?;
+    out.gauge("shared_consumers", help, sum(|loads| loads.consumers))?;
     let help = "Records of all shared consumers: pending (not delivered yet) or unacked.";
     let mut family = out.gauges("shared_consumers_records", help)?;
-    family.sample(&[("state", "pending")], sum(|all| all.total.pending))?;
-    family.sample(&[("state", "unacked")], sum(|all| all.total.unacked))?;
+    family.sample(&[("state", "pending")], sum(|loads| loads.total.pending))?;
+    family.sample(&[("state", "unacked")], sum(|loads| loads.total.unacked))?;
+
     let mut largest = Vec::new();
-    for (tenant, all) in &tenants {
-        largest.extend(all.largest.iter().map(|(name, load)| (&**tenant, name, load)));
+    for (tenant, loads) in &tenants {
+        largest.extend(loads.largest.iter().map(|(name, load)| (&**tenant, name, load)));
     }
     largest.sort_by_key(|(.., load)| Reverse(load.outstanding()));
+
     let help = "Pending and unacked records of the 50 shared consumers that have the most. For a \
                 consumer with a filter, pending can be an upper bound.";
     let mut family = out.gauges("shared_consumer_records", help)?;
@@ -534,11 +563,13 @@ fn tenant_memory(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Re
             .and_modify(|sum| sum.used_bytes += memory.used_bytes)
             .or_insert(memory);
     }
+
     let help = "Accounted memory usage of the tenants that use the most.";
     let mut family = out.gauges("tenant_memory_used_bytes", help)?;
     for (tenant, memory) in &tenants {
         family.sample(&[("tenant", &**tenant)], memory.used_bytes)?;
     }
+
     let help = "Memory quota of the tenants that use the most.";
     let mut family = out.gauges("tenant_memory_quota_bytes", help)?;
     for (tenant, memory) in &tenants {
@@ -556,16 +587,19 @@ fn storage(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
     out.counter("storage_padding_bytes_total", help, stats.padding_bytes)?;
     let help = "Bytes written to data files and checkpoints.";
     out.counter("storage_flushed_bytes_total", help, stats.flushed_bytes)?;
+
     out.gauge("storage_disk_bytes", "Total size of the storage files.", stats.disk_bytes)?;
     out.gauge("storage_pending_bytes", "Bytes waiting to be written.", stats.pending_bytes)?;
     out.gauge("storage_full", "1 while the disk is full.", stats.health == Health::Full)?;
     let help = "1 if storage is read-only after a failed write or fsync.";
     out.gauge("storage_poisoned", help, stats.is_poisoned())?;
+
     let help = "Records that retention or a limit has removed from streams.";
     let mut family = out.counters("storage_removed_records_total", help)?;
     for (reason, count) in stats.removals.entries() {
         family.sample(&[("reason", reason)], count)?;
     }
+
     for metric in &stats.metrics {
         let name = format!("storage_{}", metric.name);
         if name.ends_with("_total") {
@@ -585,10 +619,12 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
     let mut family = out.counters("trace_spans_total", "OpenTelemetry spans, by export result.")?;
     family.sample(&[("result", "exported")], exported)?;
     family.sample(&[("result", "dropped")], dropped)?;
+
     let monitor = &services.monitor;
     let (free, size) = monitor.disk();
     out.gauge("disk_free_bytes", "Free space on the disk of the data directory.", free)?;
     out.gauge("disk_size_bytes", "Size of the disk of the data directory.", size)?;
+
     let help = "Time for which storage has had pending writes without committing one.";
     out.gauge("storage_stalled_seconds", help, monitor.stalled().as_secs_f64())?;
     let help = "Time for which the oldest work of a background job has been due.";
@@ -596,6 +632,7 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
     for delay in monitor.job_delays() {
         family.sample(&[("task", delay.job)], delay.delay_ms / 1_000)?;
     }
+
     let mut family = out.gauges("alarm", "1 while the alarm is active.")?;
     for &kind in AlarmKind::ALL {
         family.sample(&[("alarm", kind.name())], monitor.alarms.is_raised(kind))?;

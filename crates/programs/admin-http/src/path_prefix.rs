@@ -11,13 +11,19 @@ const HEADER: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// Moves `prefix`, the value of `http.path_prefix`, from the path of a request to its header.
 pub(crate) fn strip(request: &mut Request, prefix: &str) {
-    let target = request.uri().path_and_query().filter(|_| !prefix.is_empty());
+    if prefix.is_empty() {
+        return;
+    }
+
+    let target = request.uri().path_and_query();
     let Some(rest) = target.and_then(|target| target.as_str().strip_prefix(prefix)) else { return };
     let target = match rest.bytes().next() {
         Some(b'/') => rest.parse(),
         None | Some(b'?') => format!("/{rest}").parse(),
+        // The prefix ends in the middle of a path segment.
         Some(_) => return,
     };
+
     if let (Ok(target), Ok(prefix)) = (target, HeaderValue::from_str(prefix)) {
         *request.uri_mut() = target;
         request.headers_mut().insert(HEADER, prefix);
@@ -27,7 +33,8 @@ pub(crate) fn strip(request: &mut Request, prefix: &str) {
 /// Returns the prefix under which the client has sent a request. It is empty if there is no valid one.
 pub(crate) fn of(headers: &HeaderMap) -> &str {
     let prefix = headers.get(HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    Some(prefix.trim_end_matches('/')).filter(|it| config::is_path_prefix(it)).unwrap_or_default()
+    let prefix = prefix.trim_end_matches('/');
+    if config::is_path_prefix(prefix) { prefix } else { "" }
 }
 
 #[cfg(test)]

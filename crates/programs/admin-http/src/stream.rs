@@ -36,12 +36,15 @@ async fn handshake(
     socket: TcpStream,
 ) -> io::Result<Box<TlsStream<TcpStream>>> {
     static STEPS: Semaphore = Semaphore::const_new(1);
+
     socket.readable().await?;
     let mut accept = Box::new(acceptor.accept(socket));
     let ready = Arc::new(SocketReady(Notify::new()));
+
     loop {
         let permit = STEPS.acquire().await;
         let waker = Waker::from(ready.clone());
+        // The handshake moves to the other thread for one poll, and comes back with the outcome.
         let step = tokio::task::spawn_blocking(move || {
             let outcome = Pin::new(accept.as_mut()).poll(&mut Context::from_waker(&waker));
             drop(permit);
@@ -91,8 +94,10 @@ impl HttpStream {
         if let Self::Handshake(accept, certificates) = self {
             let outcome = ready!(accept.as_mut().poll(context));
             let certificates = certificates.clone();
+            // A finished handshake must not be polled again, even after an error below.
             *self = Self::Failed;
             let stream = outcome?;
+
             let (socket, tls) = stream.get_ref();
             let revocation: Option<Revocation> = match tls.peer_certificates() {
                 Some(chain) => {
@@ -104,6 +109,7 @@ impl HttpStream {
             };
             *self = Self::Tls(stream, revocation);
         }
+
         if let Self::Tls(_, Some(revocation)) = self
             && revocation.as_mut().poll(context).is_ready()
         {

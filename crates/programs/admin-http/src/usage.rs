@@ -30,12 +30,13 @@ pub(super) fn of_kernel(tenants: &Tenants) -> Vec<TenantUsage> {
 
 /// Adds up the parts of each tenant, and orders the tenants by name.
 pub(super) fn totals(parts: impl IntoIterator<Item = TenantUsage>) -> Vec<TenantUsage> {
-    let mut all = BTreeMap::<String, TenantUsage>::new();
+    let mut by_tenant = BTreeMap::<String, TenantUsage>::new();
     for part in parts {
-        let Some(sum) = all.get_mut(&part.tenant) else {
-            all.insert(part.tenant.clone(), part);
+        let Some(sum) = by_tenant.get_mut(&part.tenant) else {
+            by_tenant.insert(part.tenant.clone(), part);
             continue;
         };
+
         sum.messages_in += part.messages_in;
         sum.bytes_in += part.bytes_in;
         sum.messages_out += part.messages_out;
@@ -48,5 +49,5 @@ pub(super) fn totals(parts: impl IntoIterator<Item = TenantUsage>) -> Vec<Tenant
         sum.delayed_messages += part.delayed_messages;
         sum.delayed_bytes += part.delayed_bytes;
     }
-    all.into_values().collect()
+    by_tenant.into_values().collect()
 }

@@ -41,6 +41,7 @@ impl Options<'_> {
     }
 }
 
+/// Generates the constant and the attribute that [`macro@route`] puts before a handler.
 fn expand(options: TokenStream, handler: &Signature) -> syn::Result<TokenStream> {
     let tokens: Vec<TokenTree> = options.into_iter().collect();
     let mut parts = tokens.split(|token| token.to_string() == ",");
@@ -48,25 +49,31 @@ fn expand(options: TokenStream, handler: &Signature) -> syn::Result<TokenStream>
         return Err(syn::Error::new(handler.ident.span(), "the route needs a method and a path"));
     };
     let path: LitStr = syn::parse2(path.to_token_stream())?;
+
     let is_shard =
         |part: &&[TokenTree]| matches!(part, [TokenTree::Ident(name), ..] if name == "AnsweredBy");
     let Some(shard) = parts.next().filter(is_shard) else {
         let text = "the path must be followed by the shard that answers, such as AnsweredBy::Home";
         return Err(syn::Error::new(path.span(), text));
     };
-    let constant = format_ident!("ANSWERED_BY_{}", handler.ident.to_string().to_uppercase());
     let mut options = Options(parts.filter(|part| !part.is_empty()).collect());
 
+    // An explicit option replaces the argument that is derived from the signature.
     let mut params = path_parameters(&path.value(), &mut options);
     params.extend(query_parameters(handler));
     let params = options.take("params").unwrap_or_else(|| quote!((#(#params),*)));
+
     let body = extractor(handler, "Body").and_then(|mut types| types.pop());
     let body = options.take("request_body").or_else(|| body.map(|body| quote!(= #body)));
     let body = body.map(|body| quote!(request_body #body,));
+
     let deleted = (method.to_string() == "delete").then(|| resource(&path.value()));
     let responses = options.take("responses");
     let responses = responses.unwrap_or_else(|| response(handler, deleted, &mut options));
+
+    // The remaining options go to `#[utoipa::path]` unchanged.
     let others = options.0.iter().map(|option| option.iter().cloned().collect::<TokenStream>());
+    let constant = format_ident!("ANSWERED_BY_{}", handler.ident.to_string().to_uppercase());
     Ok(quote! {
         const #constant: AnsweredBy = #(#shard)*;
         #[utoipa::path(#method, path = #path, params #params, #body responses #responses, #(#others),*)]
@@ -99,10 +106,16 @@ fn path_parameters(path: &str, options: &mut Options<'_>) -> Vec<TokenStream> {
 /// Returns the types whose fields are the query parameters: pagination, order and filters.
 fn query_parameters(handler: &Signature) -> Vec<TokenStream> {
     let list = extractor(handler, "ListQuery");
-    let page = list.is_some().then(|| quote!(admin_api::PageQuery));
+    let mut parameters = Vec::new();
+    if list.is_some() {
+        parameters.push(quote!(admin_api::PageQuery));
+    }
+
+    // `ListQuery` names the filter before the order.
     let types = list.or_else(|| extractor(handler, "PlainQuery")).unwrap_or_default();
     let types = types.into_iter().rev().filter(|query| arguments_of(query, "NoFilter").is_none());
-    page.into_iter().chain(types.map(|query| quote!(#query))).collect()
+    parameters.extend(types.map(|query| quote!(#query)));
+    parameters
 }
 
 /// Returns the argument of `responses` for a handler that has one successful response. `deleted`
@@ -113,16 +126,21 @@ fn response(
     options: &mut Options<'_>,
 ) -> TokenStream {
     let json = match &handler.output {
-        ReturnType::Type(_, output) => arguments_of(output, "Json").and_then(|mut all| all.pop()),
+        ReturnType::Type(_, output) => {
+            arguments_of(output, "Json").and_then(|mut types| types.pop())
+        }
         ReturnType::Default => None,
     };
     let body = options.take("body").or_else(|| json.map(|json| quote!(= #json)));
-    let default = if body.is_some() { quote!(= 200) } else { quote!(= 204) };
-    let status = options.take("status").unwrap_or(default);
+    let default_status = if body.is_some() { quote!(= 200) } else { quote!(= 204) };
+    let status = options.take("status").unwrap_or(default_status);
     let body = body.map(|body| quote!(, body #body));
-    let done = deleted.map(|resource| format!("The {resource} was deleted."));
-    let description = options.take("description").or_else(|| done.map(|text| quote!(= #text)));
+
+    let default_text = deleted.map(|resource| format!("The {resource} was deleted."));
+    let description =
+        options.take("description").or_else(|| default_text.map(|text| quote!(= #text)));
     let description = description.map(|text| quote!(, description #text));
+
     let content_type = options.take("content_type").map(|text| quote!(, content_type #text));
     quote!(((status #status #description #body #content_type)))
 }
@@ -140,6 +158,7 @@ fn arguments_of<'a>(outer: &'a Type, name: &str) -> Option<Vec<&'a Type>> {
     if let Type::Tuple(tuple) = outer {
         return tuple.elems.iter().find_map(|inner| arguments_of(inner, name));
     }
+
     let Type::Path(outer) = outer else { return None };
     let last = outer.path.segments.last()?;
     let mut types = Vec::new();
@@ -150,6 +169,7 @@ fn arguments_of<'a>(outer: &'a Type, name: &str) -> Option<Vec<&'a Type>> {
             }
         }
     }
+
     if last.ident == name {
         return Some(types);
     }

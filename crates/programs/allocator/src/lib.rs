@@ -69,7 +69,7 @@ unsafe extern "C" {
     fn mi_theap_get_default() -> *mut c_void;
     fn mi_theap_visit_blocks(
         heap: *mut c_void,
-        all: bool,
+        visits_each_block: bool,
         f: mi_block_visit_fun,
         arg: *mut c_void,
     ) -> bool;
@@ -158,7 +158,8 @@ unsafe fn free_large(block: *mut u8, size: usize) {
         mi_free(block.cast());
     }
     let period = PURGES.load(Ordering::Relaxed) / PURGES_PER_TRIM;
-    if LAST_PERIOD.replace(Some(period)).is_some_and(|last| last != period) {
+    let last_period = LAST_PERIOD.replace(Some(period));
+    if last_period.is_some_and(|last| last != period) {
         trim();
     }
 }
@@ -168,18 +169,24 @@ unsafe fn free_large(block: *mut u8, size: usize) {
 #[cold]
 #[inline(never)]
 fn trim() {
+    // `visit` fills the slots with the sizes of free blocks. The other slots stay 0.
     let mut sizes = [0_usize; MAX_DISCARDS];
     let mut slots = sizes.iter_mut();
-    let mut bytes = 0_usize;
+    let mut heap_bytes = 0_usize;
+    // The callbacks run once for each region.
+    let visits_each_block = false;
+
     // SAFETY: this thread owns the heap. Each block is allocated while it is discarded.
     unsafe {
         let heap = mi_theap_get_default();
-        mi_theap_visit_blocks(heap, false, Some(measure), (&raw mut bytes).cast());
-        if bytes > MAX_TRIMMED_HEAP_BYTES {
+        mi_theap_visit_blocks(heap, visits_each_block, Some(measure), (&raw mut heap_bytes).cast());
+        if heap_bytes > MAX_TRIMMED_HEAP_BYTES {
             return;
         }
+
         mi_collect(true);
-        mi_theap_visit_blocks(heap, false, Some(visit), (&raw mut slots).cast());
+        mi_theap_visit_blocks(heap, visits_each_block, Some(visit), (&raw mut slots).cast());
+
         // Allocating the free blocks finds them without any knowledge of mimalloc's free lists.
         let blocks =
             sizes.map(|size| if size > 0 { mi_malloc(size) } else { std::ptr::null_mut() });
@@ -218,16 +225,20 @@ unsafe extern "C" fn visit(
     // SAFETY: mimalloc passes a valid area, and the argument that `trim` has given it.
     let (area, slots) = unsafe { (&*area, &mut *slots.cast::<IterMut<'_, usize>>()) };
     let &mi_heap_area_t { blocks, reserved, committed, used, .. } = area;
+
     let unused = reserved.saturating_sub(committed);
     if unused > 0 && slots.next().is_some() {
         // SAFETY: there are no blocks beyond `committed`, and only this thread can add any.
         unsafe { discard(blocks.byte_add(committed).cast(), unused) }
     }
+
     if size >= MIN_TRIMMED_BYTES {
         // `used` counts blocks, although `libmimalloc-sys` documents it as bytes.
         let free = (committed / size).saturating_sub(used);
         slots.by_ref().take(free).for_each(|slot| *slot = size);
     }
+
+    // The visit continues while slots remain.
     slots.len() > 0
 }
 
@@ -273,6 +284,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let align = layout.align();
+        // `mi_realloc` would free the old block without returning its pages.
         if is_discarded(layout.size()) {
             // SAFETY: the caller guarantees that the new layout is valid and that the block has the
             // old one. The two blocks are distinct.
@@ -285,6 +297,7 @@ unsafe impl GlobalAlloc for Allocator {
                 moved
             };
         }
+
         // SAFETY: the caller guarantees that this allocator allocated the block with this
         // alignment.
         let block = unsafe {

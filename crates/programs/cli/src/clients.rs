@@ -38,6 +38,15 @@ pub(crate) enum Role {
     },
 }
 
+impl Role {
+    fn is_subscriber(&self) -> bool {
+        matches!(self, Self::Subscriber { .. })
+    }
+
+    fn reports_acks(&self) -> bool {
+        matches!(self, Self::Publisher { acknowledged: true, .. })
+    }
+}
 /// The messages that a subscriber receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscriptionScope {
@@ -94,14 +103,19 @@ pub(crate) fn standalone(
     match protocol {
         Protocol::Mqtt => {
             let id = format!("robust-ctl-{number}");
-            Box::new(mqtt::Client::new(mqtt_codec::Version::V5, 1, id, credentials, role))
+            let qos = 1;
+            Box::new(mqtt::Client::new(mqtt_codec::Version::V5, qos, id, credentials, role))
         }
         Protocol::Nats => Box::new(nats::Client::new(credentials, role)),
         Protocol::Kafka => {
-            Box::new(kafka::Client::new(credentials, role, 1).without_consumer_auto_create())
+            let batch_max = 1;
+            Box::new(
+                kafka::Client::new(credentials, role, batch_max).without_consumer_auto_create(),
+            )
         }
         Protocol::Amqp => {
-            Box::new(amqp::Client::new(credentials, role, true).confirming_to_topic())
+            let persistent = true;
+            Box::new(amqp::Client::new(credentials, role, persistent).confirming_to_topic())
         }
     }
 }

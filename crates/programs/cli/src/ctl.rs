@@ -260,6 +260,8 @@ pub fn command() -> clap::Command {
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
     let Cli { mut options, command } = Cli::parse();
+
+    // Some commands wait on the server, and have a default timeout of their own.
     if let Command::Remote(RemoteCommand::Cluster(command)) = &command {
         options.timeout = options.timeout.or(command.default_timeout());
     }
@@ -269,6 +271,7 @@ pub fn main() -> ExitCode {
     if let Command::Remote(RemoteCommand::Request(request)) = &command {
         options.timeout = options.timeout.or(Some(request.default_timeout()));
     }
+
     let outcome = match command {
         Command::Local(local) => local.run(&options),
         // `top` has its own refresh loop.
@@ -279,6 +282,7 @@ pub fn main() -> ExitCode {
             CommandContext::new(&options).and_then(|cx| cx.repeat(|cx| remote.run(cx)))
         }
     };
+
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     let text = if options.prints_json() { error.to_json() } else { error.to_text() };
     if !text.is_empty() {

@@ -115,11 +115,12 @@ impl ConfigHistory {
                 steps.insert(key, ValueChange { before, after });
             }
         }
+
         if !steps.is_empty() {
             let number = self.history.last().map_or(1, |last| last.number + 1);
             changed.history.push(HistoryEntry { number, unix_ms, by: by.to_owned(), steps });
-            let old = changed.history.len().saturating_sub(HISTORY_MAX);
-            changed.history.drain(..old);
+            let excess = changed.history.len().saturating_sub(HISTORY_MAX);
+            changed.history.drain(..excess);
         }
         changed
     }

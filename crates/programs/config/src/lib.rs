@@ -68,7 +68,8 @@ pub use sections::leafnode::{LeafnodeConfig, RemoteConfig, RemoteUrl};
 pub use sections::limits::{LimitsConfig, MemoryConfig};
 pub use sections::listener_tables::ListenerConfig;
 pub use sections::listeners::{
-    Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
+    Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, ProtocolListener, Transport,
+    TransportConfig,
 };
 #[cfg(feature = "standard")]
 pub use sections::mq9::Mq9Config;

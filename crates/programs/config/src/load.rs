@@ -96,8 +96,12 @@ impl LoadedConfig {
     /// Applies the overrides of a history. Invalid overrides are skipped, and their errors are
     /// returned.
     fn put(&mut self, sections: &[ProtocolSection], changes: ConfigHistory) -> Vec<ConfigError> {
-        let put = |(key, value): (&String, &String)| change(self, sections, key, value).err();
-        let errors = changes.values.iter().filter_map(put).collect();
+        let mut errors = Vec::new();
+        for (key, value) in &changes.values {
+            if let Err(error) = change(self, sections, key, value) {
+                errors.push(error);
+            }
+        }
         self.history = changes;
         errors
     }
@@ -162,6 +166,7 @@ fn change(
     }
 }
 
+/// Loads the configuration without the changes from the admin API.
 fn without_changes(
     sources: &ConfigSources,
     sections: &[ProtocolSection],
@@ -173,10 +178,41 @@ fn without_changes(
         history: ConfigHistory::default(),
         unchanged: Arc::new((Config::defaults(sections), ValueSources::new())),
     };
+
+    // Each source overrides the previous ones.
+    read_files(&mut loaded, sections, sources)?;
+    environment(&mut loaded, sections, &sources.environment)?;
+    if let Some(data_dir) = &sources.data_dir {
+        let origin = ValueSource::Flag("--data-dir".to_owned());
+        set(&mut loaded, sections, "", "data_dir", data_dir, origin)?;
+    }
+    for flag in &sources.set {
+        apply_set_flag(&mut loaded, sections, flag)?;
+    }
+
+    // These steps come last, because they change only keys that no source has set.
+    if let Some(address) = sources.listen {
+        listen_on(&mut loaded, sections, address)?;
+    }
+    if loaded.config.is_site() && !loaded.origins.contains_key("leafnode.compression") {
+        loaded.config.leafnode.remote.compression = true;
+    }
+
+    loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
+    Ok(loaded)
+}
+
+/// Applies the profile and then the configuration file, if they are given.
+fn read_files(
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
+    sources: &ConfigSources,
+) -> Result<(), ConfigError> {
     let variable = |wanted: &str| {
-        let mut all = sources.environment.iter();
-        all.find(|(name, value)| name == wanted && !value.is_empty()).map(|(_, value)| value)
+        let mut variables = sources.environment.iter();
+        variables.find(|(name, value)| name == wanted && !value.is_empty()).map(|(_, value)| value)
     };
+
     if let Some(name) = sources.profile.as_ref().or_else(|| variable(PROFILE_VARIABLE)) {
         let Some(text) = profile::text(name) else {
             let known: Vec<_> = PROFILES.iter().map(|(name, _)| *name).collect();
@@ -186,55 +222,49 @@ fn without_changes(
                 message,
             });
         };
-        parse::read(&mut loaded, sections, &format!("profile {name}"), text)?;
+        parse::read(loaded, sections, &format!("profile {name}"), text)?;
     }
+
     if let Some(path) = sources.file.clone().or_else(|| variable(FILE_VARIABLE).map(Into::into)) {
         let name = path.display().to_string();
         let text = std::fs::read_to_string(&path).map_err(|error| ConfigError {
             origin: ValueSource::Flag(name.clone()),
             message: format!("failed to read the configuration file: {error}"),
         })?;
-        parse::read(&mut loaded, sections, &name, &text)?;
+        parse::read(loaded, sections, &name, &text)?;
     } else if Path::new(USUAL_FILE).exists() {
         loaded.warnings.push(format!(
             "{USUAL_FILE} in the working directory is ignored; pass --config {USUAL_FILE} to use it"
         ));
     }
-    environment(&mut loaded, sections, &sources.environment)?;
-    if let Some(data_dir) = &sources.data_dir {
-        let origin = ValueSource::Flag("--data-dir".to_owned());
-        set(&mut loaded, sections, "", "data_dir", data_dir, origin)?;
-    }
-    for flag in &sources.set {
-        let origin = ValueSource::Flag(format!("--set {flag}"));
-        let Some((key, value)) = flag.split_once('=') else {
-            let message = "expected section.key=value".to_owned();
-            return Err(ConfigError { origin, message });
-        };
-        let (section, name) = key.trim().rsplit_once('.').unwrap_or(("", key.trim()));
-        if find(sections, section, name).is_none() {
-            return Err(ConfigError { origin, message: unknown(sections, section, name) });
-        }
-        if find(sections, section, name).is_some_and(|target| target.is_secret())
-            && !Secret::is_reference(value)
-        {
-            let origin = ValueSource::Flag(format!("--set {key}=***"));
-            let message =
-                "other users can see command-line arguments; pass the secret as file:PATH or \
+    Ok(())
+}
+
+/// Applies the `section.key=value` of one `--set`.
+fn apply_set_flag(
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
+    flag: &str,
+) -> Result<(), ConfigError> {
+    let origin = ValueSource::Flag(format!("--set {flag}"));
+    let Some((key, value)) = flag.split_once('=') else {
+        let message = "expected section.key=value".to_owned();
+        return Err(ConfigError { origin, message });
+    };
+    let (section, name) = key.trim().rsplit_once('.').unwrap_or(("", key.trim()));
+    let Some(target) = find(sections, section, name) else {
+        return Err(ConfigError { origin, message: unknown(sections, section, name) });
+    };
+
+    if target.is_secret() && !Secret::is_reference(value) {
+        let origin = ValueSource::Flag(format!("--set {key}=***"));
+        let message =
+            "other users can see command-line arguments; pass the secret as file:PATH or \
                  env:NAME"
-                    .to_owned();
-            return Err(ConfigError { origin, message });
-        }
-        set(&mut loaded, sections, section, name, value, origin)?;
+                .to_owned();
+        return Err(ConfigError { origin, message });
     }
-    if let Some(address) = sources.listen {
-        listen_on(&mut loaded, sections, address)?;
-    }
-    if loaded.config.is_site() && !loaded.origins.contains_key("leafnode.compression") {
-        loaded.config.leafnode.remote.compression = true;
-    }
-    loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
-    Ok(loaded)
+    set(loaded, sections, section, name, value, origin)
 }
 
 /// Applies `--listen` to the `listen` keys that have their default value. A key that is set stays as
@@ -244,19 +274,21 @@ fn listen_on(
     sections: &[ProtocolSection],
     address: IpAddr,
 ) -> Result<(), ConfigError> {
-    let second = match address {
+    let second_host = match address {
         // An IPv6 socket of the server accepts no IPv4 clients.
         IpAddr::V6(_) if address.is_unspecified() => Some(Ipv4Addr::UNSPECIFIED),
         _ if address.is_unspecified() || address.is_loopback() => None,
         // `robust-ctl` and the health check connect to this address by default.
         IpAddr::V4(_) | IpAddr::V6(_) => Some(Ipv4Addr::LOCALHOST),
     };
+
     let protocols = sections.iter().map(|section| (section.name, section.port));
     let mut skipped = Vec::new();
+    // A protocol with port 0 has no default listener.
     for (section, port) in protocols.chain([("http", HTTP_PORT)]).filter(|(_, port)| *port != 0) {
         let key = path(section, "listen");
         if loaded.source(&key) == ValueSource::Default {
-            let hosts = [address].into_iter().chain(second.map(IpAddr::V4));
+            let hosts = [address].into_iter().chain(second_host.map(IpAddr::V4));
             let list: Vec<_> = hosts.map(|host| SocketAddr::new(host, port).to_string()).collect();
             let origin = ValueSource::Flag(LISTEN_FLAG.to_owned());
             set(loaded, sections, section, "listen", &list.join(","), origin)?;
@@ -264,6 +296,7 @@ fn listen_on(
             skipped.push(key);
         }
     }
+
     if !skipped.is_empty() {
         loaded.warnings.push(format!(
             "--listen {address} does not apply to keys that are set: {}; change or remove these \
@@ -274,6 +307,7 @@ fn listen_on(
     Ok(())
 }
 
+/// Parses the value of a key, and stores it with its source. An unknown key is ignored.
 fn set(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -299,6 +333,7 @@ pub(super) fn variable(section: &str, name: &str) -> String {
     format!("{PREFIX}{section}{separator}{name}").to_ascii_uppercase()
 }
 
+/// Applies the environment variables that set configuration keys.
 fn environment(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -308,9 +343,10 @@ fn environment(
         .into_iter()
         .map(|(section, name)| (variable(section, name), (section, name)))
         .collect();
+
     for (variable, value) in variables {
-        let name = variable.as_str();
-        if !name.starts_with(PREFIX) || [FILE_VARIABLE, PROFILE_VARIABLE].contains(&name) {
+        let selects_file = [FILE_VARIABLE, PROFILE_VARIABLE].contains(&variable.as_str());
+        if !variable.starts_with(PREFIX) || selects_file {
             continue;
         }
         match keys.get(variable) {

@@ -53,6 +53,7 @@ impl ManagedSettings {
         if document.pipeline.len() > PIPELINES_MAX {
             return Err(format!("the settings can have at most {PIPELINES_MAX} pipelines"));
         }
+
         let mut settings = Self { sync: document.sync, pipelines: BTreeMap::new() };
         for keys in document.pipeline {
             let name = keys.get("name").and_then(Value::as_str).ok_or("a pipeline has no name")?;
@@ -61,10 +62,13 @@ impl ManagedSettings {
                 return Err(format!("two pipelines have the name {name:?}"));
             }
         }
+
+        // A merge with the defaults finds the invalid values. Its result is not needed.
         settings.merge(SyncConfig { site: "any".to_owned(), ..SyncConfig::default() })?;
         Ok(settings)
     }
 
+    /// Returns the settings of `file`, in which the keys that the hub sets are replaced.
     fn merge(&self, mut file: SyncConfig) -> Result<SiteSettings, String> {
         file.up = self.sync.up.clone().unwrap_or(file.up);
         file.urgent = self.sync.urgent.clone().unwrap_or(file.urgent);
@@ -94,10 +98,14 @@ impl ManagedSettings {
                 check_key(key, file)?;
             }
         }
+
         let settings = self.merge(file.clone())?;
-        if file.bandwidth.0.is_some_and(|max| settings.bandwidth.is_none_or(|rate| rate > max.0)) {
+        if let Some(ByteSize(max_rate)) = file.bandwidth.0
+            && settings.bandwidth.is_none_or(|rate| rate > max_rate)
+        {
             return Err("the bandwidth exceeds sync.bandwidth in the file of the site".to_owned());
         }
+
         for filter in settings.up.iter().chain(&settings.urgent) {
             check_subjects(filter, &[&file.managed_subjects[..], &file.up, &file.urgent].concat())?;
         }
@@ -115,11 +123,10 @@ impl ManagedSettings {
     pub fn check_pipeline(plan: &Plan, file: &SyncConfig) -> Result<(), String> {
         check_key("pipeline", file)?;
         let mut allowed = [&file.managed_subjects[..], &file.up, &file.urgent, &file.down].concat();
-        plan.definition()
-            .input
-            .filter
-            .iter()
-            .try_for_each(|from| check_subjects(from, &allowed))?;
+        for from in plan.definition().input.filter.iter() {
+            check_subjects(from, &allowed)?;
+        }
+
         allowed.push(format!("dead-letter/pipeline/{}", plan.definition().name));
         plan.destinations().iter().try_for_each(|destination| match destination {
             Destination::Subjects(to) => check_subjects(to, &allowed),

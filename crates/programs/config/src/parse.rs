@@ -20,16 +20,16 @@ struct SourceFile<'a> {
 }
 
 impl SourceFile<'_> {
-    fn location(&self, at: usize) -> ValueSource {
-        let before = &self.text.as_bytes()[..at.min(self.text.len())];
+    fn location(&self, offset: usize) -> ValueSource {
+        let before = &self.text.as_bytes()[..offset.min(self.text.len())];
         ValueSource::File(
             self.name.to_owned(),
             1 + before.iter().filter(|byte| **byte == b'\n').count(),
         )
     }
 
-    fn invalid(&self, at: usize, message: String) -> ConfigError {
-        ConfigError { origin: self.location(at), message }
+    fn invalid(&self, offset: usize, message: String) -> ConfigError {
+        ConfigError { origin: self.location(offset), message }
     }
 }
 
@@ -42,13 +42,15 @@ pub(super) fn read(
 ) -> Result<(), ConfigError> {
     let source = SourceFile { name, text };
     let document = DeTable::parse(text).map_err(|error| {
-        let first = error.message().lines().next().unwrap_or("invalid TOML").to_owned();
-        source.invalid(error.span().map_or(0, |span| span.start), first)
+        let first_line = error.message().lines().next().unwrap_or("invalid TOML").to_owned();
+        source.invalid(error.span().map_or(0, |span| span.start), first_line)
     })?;
+
     for (key, value) in document.get_ref() {
-        let at = key.span().start;
+        let offset = key.span().start;
         let word = key.get_ref().as_ref();
         match value.get_ref() {
+            // These names are arrays of tables. `tables` reports a value of another type.
             _ if word == "stream" => tables(&mut loaded.config.streams, &source, value)?,
             _ if word == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
             _ if word == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
@@ -61,13 +63,14 @@ pub(super) fn read(
                 }
             }
             // A profile also has defaults for sections that this build can omit.
-            DeValue::Table(_) if !source.location(at).is_chosen() => {}
+            DeValue::Table(_) if !source.location(offset).is_chosen() => {}
             DeValue::Table(_) => {
                 let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
                 let message = not_built_error(sections, word)
                     .unwrap_or(format!("unknown section [{word}]{hint}"));
-                return Err(source.invalid(at, message));
+                return Err(source.invalid(offset, message));
             }
+            // A value outside any section belongs to a top-level key.
             DeValue::String(_)
             | DeValue::Integer(_)
             | DeValue::Float(_)
@@ -79,7 +82,7 @@ pub(super) fn read(
     Ok(())
 }
 
-/// Parses one key that is not part of a `[[stream]]`.
+/// Parses one key that is not part of an array of tables.
 fn entry(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -89,11 +92,14 @@ fn entry(
     value: &Spanned<DeValue<'_>>,
 ) -> Result<(), ConfigError> {
     let name: &str = key.get_ref();
-    let at = key.span().start;
+    let offset = key.span().start;
     let Some(target) = find(sections, section, name) else {
-        return Err(source.invalid(at, unknown(sections, section, name)));
+        return Err(source.invalid(offset, unknown(sections, section, name)));
     };
-    if !target.field(&mut loaded.config).is_some_and(|field| field.read(value.get_ref())) {
+
+    let is_stored =
+        target.field(&mut loaded.config).is_some_and(|field| field.read(value.get_ref()));
+    if !is_stored {
         let found = if target.is_secret() {
             "a value of another type".to_owned()
         } else {
@@ -102,13 +108,13 @@ fn entry(
         let message = bad_value(&path(section, name), target.expected(), &found);
         return Err(source.invalid(value.span().start, message));
     }
-    loaded.origins.insert(path(section, name), source.location(at));
+    loaded.origins.insert(path(section, name), source.location(offset));
     Ok(())
 }
 
 /// Parses an array of tables that declare named objects.
 fn tables<T: TableKeys>(
-    all: &mut Vec<Table<T>>,
+    declared: &mut Vec<Table<T>>,
     source: &SourceFile<'_>,
     value: &Spanned<DeValue<'_>>,
 ) -> Result<(), ConfigError> {
@@ -119,15 +125,16 @@ fn tables<T: TableKeys>(
             format!("this build of the server does not include {name}s; remove [[{name}]]");
         return Err(invalid(message));
     }
+
     let not_array =
         || invalid(format!("write [[{name}]] with double brackets, once for each {name}"));
     for item in value.get_ref().as_array().ok_or_else(not_array)?.iter() {
         let keys = item.get_ref().as_table().ok_or_else(not_array)?;
         let table = table(source, item.span().start, keys)?;
         if T::HAS_PLAIN_NAME {
-            check_name(&table, all)?;
+            check_name(&table, declared)?;
         }
-        all.push(table);
+        declared.push(table);
     }
     Ok(())
 }
@@ -141,28 +148,30 @@ pub(super) fn single_table<T: TableKeys>(text: &str) -> Result<Table<T>, ConfigE
     check_name(&table, &[]).map(|()| table)
 }
 
+/// Parses the keys of the table that starts at this byte offset in the file.
 fn table<T: TableKeys>(
     source: &SourceFile<'_>,
-    at: usize,
+    offset: usize,
     keys: &DeTable<'_>,
 ) -> Result<Table<T>, ConfigError> {
     let mut table =
-        Table { values: T::default(), source: source.location(at), key_sources: Vec::new() };
+        Table { values: T::default(), source: source.location(offset), key_sources: Vec::new() };
     for (key, value) in keys {
         let name = key.get_ref().as_ref();
-        let at = key.span().start;
+        let offset = key.span().start;
         let Some(row) = T::ROWS.iter().find(|row| row.name == name) else {
             let hint = hint(name, T::ROWS.iter().map(|row| row.name), |name| format!("{name:?}"));
             return Err(
-                source.invalid(at, format!("unknown key {name:?} in [[{}]]{hint}", T::NAME))
+                source.invalid(offset, format!("unknown key {name:?} in [[{}]]{hint}", T::NAME))
             );
         };
+
         if !row.read(&mut table.values, value.get_ref()) {
             let is_secret = row.expected == Secret::EXPECTED;
             let found = if is_secret { "a value of another type" } else { &found(source, value) };
-            return Err(source.invalid(at, bad_value(&row.path(), row.expected, found)));
+            return Err(source.invalid(offset, bad_value(&row.path(), row.expected, found)));
         }
-        table.key_sources.push((row.name, source.location(at)));
+        table.key_sources.push((row.name, source.location(offset)));
     }
     Ok(table)
 }
@@ -278,12 +287,14 @@ pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -
     if let Some(message) = not_built_error(sections, section) {
         return message;
     }
+
     let location = if section.is_empty() { "".to_owned() } else { format!(" in [{section}]") };
-    let here = all(sections).into_iter().filter(|(s, _)| *s == section).map(|(_, name)| name);
-    let hint = hint(name, here, |name| format!("{name:?}"));
+    let siblings = all(sections).into_iter().filter(|(parent, _)| *parent == section);
+    let hint = hint(name, siblings.map(|(_, name)| name), |name| format!("{name:?}"));
     if !hint.is_empty() {
         return format!("unknown key {name:?}{location}{hint}");
     }
+
     // Suggest another section only if no third section uses the word, even as part of a longer key.
     let using = all(sections).into_iter().filter(|(_, known)| known.contains(name));
     let mut others: Vec<&str> = using.map(|(other, _)| other).collect();

@@ -34,6 +34,7 @@ impl ReloadMode {
             | MIN_SESSION_TIMEOUT => Self::Dynamic,
             TLS_FIRST_TIMEOUT | HEADERS => Self::Dynamic,
             ADVERTISED_ADDRESS | TLS_ADVERTISED_ADDRESS | SERVER_REFERENCE => Self::Reload,
+            // These keys are exceptions in sections that are otherwise dynamic.
             "limits.max_connections_per_port"
             | "limits.max_delayed_bytes"
             | "jetstream.enabled"

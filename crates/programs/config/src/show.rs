@@ -25,6 +25,7 @@ pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
         let line = format!("{name} = {}", value(&loaded.config, sections, section, name));
         line_with_origin(&mut text, &line, &loaded.source(&path(section, name)));
     }
+
     for stream in &loaded.config.streams {
         text.push('\n');
         line_with_origin(&mut text, "[[stream]]", &stream.source);
@@ -32,6 +33,7 @@ pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
             let _ = writeln!(text, "{} = {}", key.name, key.show(&stream.values));
         }
     }
+
     tables::show(&mut text, &loaded.config.pipelines);
     tables::show(&mut text, &loaded.config.connectors);
     tables::show(&mut text, &loaded.config.exports);
@@ -79,20 +81,25 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
             value(config, sections, section, name) != value(other, sections, section, name)
         }
     };
-    let is_declared = |stream: &&StreamConfig| {
-        let is_same =
-            |one: &StreamConfig| StreamConfig::ROWS.iter().all(|key| key.is_same(one, stream));
-        config.streams.iter().any(|table| is_same(&table.values))
-    };
-    let keys = all(sections).into_iter().filter(differs).map(|(section, name)| path(section, name));
-    let keys = keys.chain(tables::differences(&config.pipelines, &other.pipelines));
-    let keys = keys.chain(tables::differences(&config.connectors, &other.connectors));
-    let keys = keys.chain(tables::differences(&config.exports, &other.exports));
-    let keys = keys.chain(tables::differences(&config.imports, &other.imports));
-    let keys = keys.chain(tables::differences(&config.listener_tables, &other.listener_tables));
-    let streams =
-        other.streams.iter().map(|table| &table.values).filter(|stream| !is_declared(stream));
-    keys.chain(streams.map(|stream| format!("[[stream]] {}", stream.name))).collect()
+    let changed_keys = all(sections).into_iter().filter(differs);
+    let mut changed: Vec<_> = changed_keys.map(|(section, name)| path(section, name)).collect();
+
+    changed.extend(tables::differences(&config.pipelines, &other.pipelines));
+    changed.extend(tables::differences(&config.connectors, &other.connectors));
+    changed.extend(tables::differences(&config.exports, &other.exports));
+    changed.extend(tables::differences(&config.imports, &other.imports));
+    changed.extend(tables::differences(&config.listener_tables, &other.listener_tables));
+
+    for new in &other.streams {
+        let is_unchanged = config
+            .streams
+            .iter()
+            .any(|old| StreamConfig::ROWS.iter().all(|key| key.is_same(&old.values, &new.values)));
+        if !is_unchanged {
+            changed.push(format!("[[stream]] {}", new.values.name));
+        }
+    }
+    changed
 }
 
 /// Returns `true` if the key `section.name` exists.
@@ -126,10 +133,12 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
     let defaults = Config::defaults(sections);
     let mut text = format!("{INTRODUCTION}```toml\n{EXAMPLE}```\n\n{FORMS}");
     let _ = writeln!(text, "The variable `{FILE_VARIABLE}` names the file, as `--config` does.");
+
     for section in sections_of(sections) {
         let title = if section.is_empty() { "Top-level keys" } else { section };
         let _ = writeln!(text, "\n## {title}\n");
         text.push_str("| Key | Default | Description |\n|---|---|---|\n");
+
         for (_, name) in all(sections).into_iter().filter(|(parent, _)| *parent == section) {
             let (about, expected) = match find(sections, section, name) {
                 Some(Target::Key(key)) => (key.description, key.expected),
@@ -147,12 +156,14 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
             );
         }
     }
+
     tables::reference::<StreamConfig>(&mut text);
     tables::reference::<super::PipelineConfig>(&mut text);
     tables::reference::<super::ConnectorConfig>(&mut text);
     tables::reference::<super::ExportConfig>(&mut text);
     tables::reference::<super::ImportConfig>(&mut text);
     tables::reference::<super::ListenerConfig>(&mut text);
+
     let _ = writeln!(text, "\n## Profiles\n\n{ABOUT_PROFILES} Variable `{PROFILE_VARIABLE}`.");
     for (name, profile) in PROFILES {
         let _ = write!(text, "\n### {name}\n\n```toml\n{profile}```\n");

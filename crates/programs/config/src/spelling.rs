@@ -86,11 +86,13 @@ pub fn subject(text: &str) -> Result<Subject, String> {
 ///
 /// Returns the reason why the grant is invalid.
 pub fn grant(text: &str) -> Result<security::Grant, String> {
+    // Skip the effect and the optional clauses, which leaves the actions, the kind and the pattern.
     let mut rest = text.split_once(' ').map_or("", |(_, rest)| rest);
     for clause in ["from ", "in ", "unless-key ", "as "] {
         let after = rest.strip_prefix(clause).and_then(|rest| rest.split_once(' '));
         rest = after.map_or(rest, |(_, after)| after);
     }
+
     let mut text = text.to_owned();
     if let [_, "subject", pattern] = rest.splitn(3, ' ').collect::<Vec<_>>()[..] {
         let glob = admin_api::subject_glob(pattern);
@@ -128,11 +130,12 @@ pub fn escape(canonical: &str) -> String {
     let mut text = String::with_capacity(canonical.len());
     for part in canonical.split_inclusive(['/', '.']) {
         let is_wildcard = FOREIGN_WILDCARDS.contains(&part.trim_end_matches(['/', '.']));
-        for (at, letter) in part.char_indices() {
+        for (index, letter) in part.char_indices() {
+            // Without a slash, a dot would select the NATS spelling.
             let is_ambiguous = if letter == '.' { is_single_level } else { is_wildcard };
             match ESCAPES.iter().find(|(escaped, _)| is_ambiguous && *escaped == letter) {
                 Some((_, code)) => text.extend(["%", code]),
-                None if letter == '%' && is_sequence(&part[at + 1..]) => text.push_str("%25"),
+                None if letter == '%' && is_sequence(&part[index + 1..]) => text.push_str("%25"),
                 None => text.push(letter),
             }
         }

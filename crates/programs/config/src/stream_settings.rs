@@ -131,6 +131,7 @@ pub fn check_change(old: &StreamSettings, new: &StreamSettings) -> Result<(), In
     ])
 }
 
+/// Converts the settings of retention. The rules of `old` are kept, except for their schema.
 fn retention(settings: &StreamSettings, old: &Retention) -> Result<Retention, InvalidSetting> {
     let mut rules = old.rules.clone();
     if rules.is_some() || settings.schema.is_some() {
@@ -169,6 +170,7 @@ fn retention(settings: &StreamSettings, old: &Retention) -> Result<Retention, In
     })
 }
 
+/// Converts the other settings. An option that has no setting keeps its value from `old`.
 fn options(
     settings: &StreamSettings,
     old: &StreamOptions,
@@ -215,8 +217,9 @@ fn options(
     })
 }
 
+/// Checks that the limits of retention do not contradict each other.
 fn check_limits(settings: &StreamSettings) -> Result<(), InvalidSetting> {
-    let is_bounded = settings.max_bytes.or(settings.max_records).is_some();
+    let is_bounded = settings.max_bytes.is_some() || settings.max_records.is_some();
     let discards_new = settings.discard == Discard::New;
     let per_subject = settings.discard_new_per_subject;
     let min_lag_ms = settings.min_compaction_lag_ms.unwrap_or(0);
@@ -251,6 +254,7 @@ fn check_limits(settings: &StreamSettings) -> Result<(), InvalidSetting> {
     ])
 }
 
+/// Checks that the options fit each other and the internal options in `old`.
 fn check_options(settings: &StreamSettings, old: &StreamOptions) -> Result<(), InvalidSetting> {
     // A sealed stream gets no records to which the options could apply.
     if settings.sealed {
@@ -258,7 +262,7 @@ fn check_options(settings: &StreamSettings, old: &StreamOptions) -> Result<(), I
     }
 
     let needs_rollup = settings.allow_schedules || old.markers.is_some();
-    let is_copy = old.sources.as_ref().is_some_and(|own| !own.sources.is_empty());
+    let is_copy = old.sources.as_ref().is_some_and(|copied| !copied.sources.is_empty());
     let can_count = settings.retention_policy == RetentionPolicy::Limits
         && settings.discard == Discard::Old
         && settings.message_ttl != MessageTtl::Remove
@@ -315,11 +319,14 @@ fn check_new_rules(options: &StreamOptions, old: &StreamDeclaration) -> Result<(
     const NO_MATCH: &str = "matches no subject of the stream; use NATS spelling, as in orders.>";
 
     let mut filters = old.filters.clone();
-    if filters.is_empty() && !options.no_capture {
-        let subject = model::render::stream_name::parse(&old.name).ok();
-        filters.extend(subject.as_ref().map(Filter::literal));
+    // A stream without filters captures the subject that equals its name.
+    if filters.is_empty()
+        && !options.no_capture
+        && let Ok(subject) = model::render::stream_name::parse(&old.name)
+    {
+        filters.push(Filter::literal(&subject));
     }
-    let captures = |filter: &Filter| filters.iter().any(|own| own.overlaps(filter));
+    let captures = |filter: &Filter| filters.iter().any(|captured| captured.overlaps(filter));
     // Copied records can have any subject.
     let has_copies = options.no_capture || options.sources.is_some();
     let has_input = |rule: &SubjectTransform| {

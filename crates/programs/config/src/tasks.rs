@@ -48,11 +48,11 @@ pub fn pipeline_plans(config: &Config) -> Result<Vec<Arc<Plan>>, ConfigError> {
 pub use connector::connector_definitions;
 pub use rule::RuleText;
 
-fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
+/// Checks that a pipeline has the keys that it needs, and none that would have no effect.
+fn check_pipeline_keys(table: &Table<PipelineConfig>) -> Result<(), ConfigError> {
     table.require(&["from", "to"])?;
     let keys = &table.values;
-    let given = |key: &str, text: &String| table.is_set(key).then(|| text.clone());
-    let ms = |span: ConfigDuration| span.0;
+
     if keys.window.0.is_none() {
         table.forbid(&WINDOW_KEYS, "without `window`")?;
     }
@@ -62,16 +62,27 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
     if keys.window.0.is_none() && !table.is_set("on_change") {
         table.forbid(&["max_keys", "key_expiry"], "without `window` or `on_change`")?;
     }
+
     if keys.time != "timestamp" && !table.is_set("time_unit") {
         return Err(
             table.invalid("time", "it needs a unit; set `time_unit` to s, ms, us, ns or rfc3339")
         );
     }
+    Ok(())
+}
+
+/// Validates and compiles one pipeline.
+fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
+    check_pipeline_keys(table)?;
+    let keys = &table.values;
     let time_unit_ns = choice(table, "time_unit", &keys.time_unit, &TIME_UNITS)?;
     let drop_late = choice(table, "late", &keys.late, &[("dead_letter", false), ("drop", true)])?;
-    let set = PipelineConfig::KEYS.iter().filter(|key| table.is_set(key.name));
+
+    let given = |key: &str, text: &String| table.is_set(key).then(|| text.clone());
+    let ms = |span: ConfigDuration| span.0;
+    let given_keys = PipelineConfig::KEYS.iter().filter(|key| table.is_set(key.name));
     let definition = Definition {
-        source: set.map(|key| format!("{} = {}\n", key.name, key.show(keys))).collect(),
+        source: given_keys.map(|key| format!("{} = {}\n", key.name, key.show(keys))).collect(),
         name: keys.name.clone(),
         tenant: keys.tenant.clone(),
         input: input(table, &keys.from, &keys.stream, &keys.start)?,
@@ -107,6 +118,7 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
             .unwrap_or(usize::MAX),
         key_expiry_ms: ms(keys.key_expiry),
     };
+
     Plan::compile(definition).map(Arc::new).map_err(|error| table.invalid(error.key, error.message))
 }
 

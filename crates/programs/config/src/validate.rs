@@ -13,7 +13,9 @@ use super::load::LoadedConfig;
 use super::sections::protocols;
 use super::sections::stream::is_stream_name;
 use super::value::Addresses;
-use super::{Config, ConfigError, Endpoints, ProtocolSection, StreamConfig, Table};
+use super::{
+    Config, ConfigError, Endpoints, ProtocolListener, ProtocolSection, StreamConfig, Table,
+};
 use crate::{spelling, stream_settings};
 
 /// The key of the message size limit.
@@ -87,52 +89,15 @@ impl LoadedConfig {
         self.check_agents()?;
         self.check_sync()?;
         self.check_leafnode()?;
+        let limits = self.session_limits()?;
+        self.check_subscriptions()?;
+        self.check_console()?;
+
         let workers = match config.node.workers {
             0 => u32::try_from(cores / 2).unwrap_or(u32::MAX).clamp(1, 64),
             given => given,
         };
-        let mut limits = Limits::default();
-        limits.max_message_bytes = to_usize(config.limits.max_message_bytes.0);
-        limits.max_record_bytes = to_usize(config.catalog.max_message_bytes.0);
-        limits.max_payload_bytes = to_usize(config.pub_sub.max_message_bytes.0);
-        limits.slow_consumer_bytes = to_usize(config.pub_sub.max_pending_bytes.0);
-        limits.max_headers = config.limits.max_headers as usize;
-        limits.max_pending_bytes = to_usize(config.limits.max_pending_bytes.0);
-        limits.max_queued_messages = config.limits.max_queued_messages as usize;
-        limits.max_subscriptions = config.limits.max_subscriptions as usize;
-        limits.max_filter_views = config.limits.max_filter_views as usize;
-        limits.max_tenants = config.limits.max_tenants as usize;
-        limits.max_partitions = config.limits.max_partitions as usize;
-        limits.max_policies = config.limits.max_policies as usize;
-        limits.max_stream_subscriptions = config.limits.max_stream_subscriptions as usize;
-        limits.max_queue_references = config.limits.max_queue_references as usize;
-        limits.max_group_members = config.limits.max_group_members as usize;
-        limits.max_assigned_group_members = config.limits.max_assigned_group_members as usize;
-        limits.max_group_bytes = to_usize(config.limits.max_group_bytes.0);
-        limits.max_group_offsets = config.limits.max_group_offsets as usize;
-        limits.max_schemas = config.limits.max_schemas as usize;
-        limits.max_schema_versions = config.limits.max_schema_versions as usize;
-        limits.max_keep_alive_secs = self.keep_alive_secs()?;
-        limits.max_session_expiry_ms = config.limits.max_session_expiry.0.map(|span| span.0);
-        limits.max_session_backlog_bytes = config.limits.max_session_backlog.0.map(|size| size.0);
-        limits.drops_offline_backlogs = config.limits.drop_offline_backlogs;
-        // With a tier, the oldest records are not on the disk, so their loss would free nothing.
-        #[cfg(feature = "standard")]
-        if !config.tier.url.is_empty() {
-            limits.drops_offline_backlogs = false;
-        }
-        let has_erasure_limit = self.source("storage.erase_within").is_chosen();
-        limits.max_spared_ms = has_erasure_limit.then_some(config.storage.erase_within.0);
-        for text in &config.clients.auto_subscribe {
-            let named = text.replace("${client}", "client").replace("${user}", "user");
-            spelling::slash_filter(&named)
-                .map_err(|message| self.invalid(protocols::AUTO_SUBSCRIBE, &message))?;
-        }
-        if config.clients.sys_interval.0.is_some_and(|span| span.0 < 1000) {
-            return Err(self.invalid(protocols::SYS_INTERVAL, "expected at least 1s, or \"none\""));
-        }
         let redirect = &config.clients.server_reference;
-        self.check_console()?;
         Ok(ValidatedConfig {
             limits,
             workers: u16::try_from(workers).unwrap_or(u16::MAX),
@@ -160,6 +125,61 @@ impl LoadedConfig {
         })
     }
 
+    /// Returns the limits of all protocol sessions.
+    fn session_limits(&self) -> Result<Limits, ConfigError> {
+        let config = &self.config;
+        let mut limits = Limits::default();
+        limits.max_message_bytes = to_usize(config.limits.max_message_bytes.0);
+        limits.max_record_bytes = to_usize(config.catalog.max_message_bytes.0);
+        limits.max_payload_bytes = to_usize(config.pub_sub.max_message_bytes.0);
+        limits.slow_consumer_bytes = to_usize(config.pub_sub.max_pending_bytes.0);
+        limits.max_headers = config.limits.max_headers as usize;
+        limits.max_pending_bytes = to_usize(config.limits.max_pending_bytes.0);
+        limits.max_queued_messages = config.limits.max_queued_messages as usize;
+        limits.max_subscriptions = config.limits.max_subscriptions as usize;
+        limits.max_filter_views = config.limits.max_filter_views as usize;
+        limits.max_tenants = config.limits.max_tenants as usize;
+        limits.max_partitions = config.limits.max_partitions as usize;
+        limits.max_policies = config.limits.max_policies as usize;
+        limits.max_stream_subscriptions = config.limits.max_stream_subscriptions as usize;
+        limits.max_queue_references = config.limits.max_queue_references as usize;
+        limits.max_group_members = config.limits.max_group_members as usize;
+        limits.max_assigned_group_members = config.limits.max_assigned_group_members as usize;
+        limits.max_group_bytes = to_usize(config.limits.max_group_bytes.0);
+        limits.max_group_offsets = config.limits.max_group_offsets as usize;
+        limits.max_schemas = config.limits.max_schemas as usize;
+        limits.max_schema_versions = config.limits.max_schema_versions as usize;
+        limits.max_keep_alive_secs = self.keep_alive_secs()?;
+        limits.max_session_expiry_ms = config.limits.max_session_expiry.0.map(|span| span.0);
+        limits.max_session_backlog_bytes = config.limits.max_session_backlog.0.map(|size| size.0);
+
+        limits.drops_offline_backlogs = config.limits.drop_offline_backlogs;
+        // With a tier, the oldest records are not on the disk, so their loss would free nothing.
+        #[cfg(feature = "standard")]
+        if !config.tier.url.is_empty() {
+            limits.drops_offline_backlogs = false;
+        }
+
+        // If the operator has set this key, it also limits how long compaction spares a record.
+        let has_erasure_limit = self.source("storage.erase_within").is_chosen();
+        limits.max_spared_ms = has_erasure_limit.then_some(config.storage.erase_within.0);
+        Ok(limits)
+    }
+
+    /// Validates the automatic subscriptions and the interval of the `$SYS` topics.
+    fn check_subscriptions(&self) -> Result<(), ConfigError> {
+        let config = &self.config;
+        for text in &config.clients.auto_subscribe {
+            let named = text.replace("${client}", "client").replace("${user}", "user");
+            spelling::slash_filter(&named)
+                .map_err(|message| self.invalid(protocols::AUTO_SUBSCRIBE, &message))?;
+        }
+        if config.clients.sys_interval.0.is_some_and(|span| span.0 < 1000) {
+            return Err(self.invalid(protocols::SYS_INTERVAL, "expected at least 1s, or \"none\""));
+        }
+        Ok(())
+    }
+
     /// Validates the name, the address for name server clients and the times of lame duck mode.
     fn check_node(&self) -> Result<(), ConfigError> {
         let address = &self.config.remoting.advertised_address;
@@ -169,8 +189,10 @@ impl LoadedConfig {
                 return Err(self.invalid(key, "must be at most 366d"));
             }
         }
+
         let node = &self.config.node;
-        let has_space = node.name.contains(|one: char| one.is_whitespace() || one.is_control());
+        let has_space =
+            node.name.contains(|letter: char| letter.is_whitespace() || letter.is_control());
         if has_space || !(1..=255).contains(&node.name.len()) {
             return Err(self.invalid("node.name", "expected 1 to 255 bytes without spaces"));
         }
@@ -181,10 +203,12 @@ impl LoadedConfig {
         Ok(())
     }
 
+    /// Validates `[http]` and `[history]`.
     fn check_console(&self) -> Result<(), ConfigError> {
         if self.config.http.session_idle_timeout.0 == 0 {
             return Err(self.invalid("http.session_idle_timeout", "must be greater than 0"));
         }
+
         let prefix = &self.config.http.path_prefix;
         if !prefix.is_empty() && !crate::is_path_prefix(prefix) {
             let message = "must be a path such as \"/mq\", without a final slash, whose segments \
@@ -196,12 +220,14 @@ impl LoadedConfig {
             let message = "must not begin with the path of one of the server's endpoints";
             return Err(self.invalid("http.path_prefix", message));
         }
+
         if !(100..=600_000).contains(&self.config.history.interval.0) {
             return Err(self.invalid("history.interval", "must be between 100 ms and 10 minutes"));
         }
         if self.config.http.management_port > u16::MAX.into() {
             return Err(self.invalid("http.management_port", "must be at most 65535"));
         }
+
         if self.config.http.management_port != 0 && !cfg!(feature = "standard") {
             let message = "the edge build has no management API; remove the setting, or use the \
                            standard build";
@@ -218,21 +244,24 @@ impl LoadedConfig {
     /// Reduces the limits that a memory budget of `budget` bytes cannot hold, and logs a reduced
     /// message size. The budget can depend on the machine, so [`Self::check`] cannot do this.
     pub fn fit_to_budget(&self, limits: &mut Limits, budget: u64) {
-        let most = to_usize(message_bytes_within(budget));
-        if limits.max_message_bytes > most {
-            limits.max_message_bytes = most;
+        let max_bytes = to_usize(message_bytes_within(budget));
+        if limits.max_message_bytes > max_bytes {
+            limits.max_message_bytes = max_bytes;
             tracing::info!(
-                "reducing {MAX_MESSAGE_BYTES} to {most}, because memory.budget is {budget} bytes"
+                "reducing {MAX_MESSAGE_BYTES} to {max_bytes}, because memory.budget is {budget} \
+                 bytes"
             );
         }
+
         if limits.slow_consumer_bytes == Limits::default().slow_consumer_bytes {
-            limits.slow_consumer_bytes = limits.slow_consumer_bytes.min(most);
+            limits.slow_consumer_bytes = limits.slow_consumer_bytes.min(max_bytes);
         }
         limits.max_transaction_bytes =
             limits.max_transaction_bytes.min(to_usize(budget / BUDGET_PER_TRANSACTION));
+
         // A request must fit one record of the maximum size with its key and headers.
-        let least = 2 * limits.record_limit().bytes;
-        limits.max_request_bytes = limits.max_request_bytes.min(most.max(least));
+        let min_request_bytes = 2 * limits.record_limit().bytes;
+        limits.max_request_bytes = limits.max_request_bytes.min(max_bytes.max(min_request_bytes));
     }
 
     /// Rejects a configured message size that the budget or the general limit does not allow. A
@@ -246,10 +275,12 @@ impl LoadedConfig {
             (protocols::MAX_RECORD_BYTES, catalog.max_message_bytes.0, defaults.max_record_bytes),
             (protocols::MAX_PAYLOAD_BYTES, pub_sub.max_message_bytes.0, defaults.max_payload_bytes),
         ];
+
         for (key, size, default) in sizes {
-            let remedy = if to_usize(size) == default {
+            if to_usize(size) == default {
                 continue;
-            } else if size > message_bytes_within(budget) {
+            }
+            let remedy = if size > message_bytes_within(budget) {
                 format!("memory.budget to at least {}", size * BUDGET_PER_MESSAGE)
             } else if size > limits.max_message_bytes.0 {
                 format!("{MAX_MESSAGE_BYTES} to at least {size}")
@@ -294,11 +325,13 @@ impl LoadedConfig {
         ConfigError { origin: self.source(path), message: format!("{path}: {message}") }
     }
 
+    /// Checks that the numeric keys are within their ranges. Durations are in milliseconds.
     fn ranges(&self) -> Result<(), ConfigError> {
         let config = &self.config;
         let Config { limits, catalog, pub_sub, .. } = config;
         let kib: u64 = 1 << 10;
         let mib: u64 = 1 << 20;
+
         let ranges: &[(&str, u64, RangeInclusive<u64>)] = &[
             ("node.workers", config.node.workers.into(), 0..=64),
             (MAX_MESSAGE_BYTES, limits.max_message_bytes.0, 1..=MESSAGE_BYTES_MAX as u64),
@@ -331,6 +364,7 @@ impl LoadedConfig {
             ),
             ("default_stream.partitions", config.default_stream.partitions.into(), 1..=1_000),
         ];
+
         self.within(ranges)?;
         self.storage_ranges()
     }
@@ -338,7 +372,9 @@ impl LoadedConfig {
     fn storage_ranges(&self) -> Result<(), ConfigError> {
         let storage = &self.config.storage;
         let mib: u64 = 1 << 20;
+        // Without a limit, the lowest valid rate is checked in its place.
         let rate = storage.flush_bytes_per_second.0.map_or(mib, |size| size.0);
+
         self.within(&[
             ("storage.segment_bytes", storage.segment_bytes.0, mib..=1024 * mib),
             ("storage.max_downtime", storage.max_downtime.0, 60_000..=u64::MAX >> 1),
@@ -366,6 +402,7 @@ impl LoadedConfig {
         ])
     }
 
+    /// Checks a table of keys, each with its value and its valid range.
     pub(super) fn within(
         &self,
         ranges: &[(&str, u64, RangeInclusive<u64>)],
@@ -388,6 +425,7 @@ impl LoadedConfig {
         secs.map(Some).ok_or_else(bad)
     }
 
+    /// Parses the `host:port` in a key. Returns `None` if the text is empty.
     pub(super) fn advertise(
         &self,
         key: &str,
@@ -396,6 +434,7 @@ impl LoadedConfig {
         if text.is_empty() {
             return Ok(None);
         }
+
         let parts = text.rsplit_once(':').and_then(|(host, port)| {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let port: u16 = port.parse().ok()?;
@@ -405,20 +444,26 @@ impl LoadedConfig {
         parts.map(Some).ok_or_else(bad)
     }
 
+    /// Returns the value of [`ValidatedConfig::remote`].
     fn remote(&self, sections: &[ProtocolSection]) -> Vec<(String, bool)> {
         let config = &self.config;
-        let listeners =
-            config.listeners().flat_map(|(protocol, transport, Endpoints(endpoints))| {
-                let name = sections.get(protocol).map_or("", |section| section.name);
-                let remote = endpoints.iter().filter(|endpoint| !endpoint.is_local());
-                remote.map(move |endpoint| (format!("{name} {endpoint}"), transport.is_encrypted()))
-            });
+        let mut remote = Vec::new();
+        for ProtocolListener { protocol, transport, endpoints: Endpoints(endpoints) } in
+            config.listeners()
+        {
+            let name = sections.get(protocol).map_or("", |section| section.name);
+            for endpoint in endpoints.iter().filter(|endpoint| !endpoint.is_local()) {
+                remote.push((format!("{name} {endpoint}"), transport.is_encrypted()));
+            }
+        }
+
         let http = [(&config.http.listen, false), (&config.http.tls_listen, true)];
-        let http = http.into_iter().flat_map(|(Addresses(addresses), encrypted)| {
-            let remote = addresses.iter().filter(|address| !address.ip().is_loopback());
-            remote.map(move |address| (format!("http {address}"), encrypted))
-        });
-        listeners.chain(http).collect()
+        for (Addresses(addresses), is_encrypted) in http {
+            for address in addresses.iter().filter(|address| !address.ip().is_loopback()) {
+                remote.push((format!("http {address}"), is_encrypted));
+            }
+        }
+        remote
     }
 }
 
@@ -426,6 +471,7 @@ fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
+/// Validates a `[[stream]]` table, and converts it.
 fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigError> {
     let stream = &table.values;
     let invalid = |key: &str, message: String| table.invalid(key, message);
@@ -440,6 +486,7 @@ fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigE
         let found = stream.partitions;
         return Err(invalid("partitions", format!("expected 0 to 1000, found {found}")));
     }
+
     let filter =
         |text: &String| spelling::filter(text).map_err(|message| invalid("filters", message));
     let mut declaration = StreamDeclaration {
@@ -456,6 +503,7 @@ fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigE
     {
         return Err(invalid("max_message_bytes", format!("expected up to 256MiB, found {bytes}")));
     }
+    // The key of a duration in the file lacks the suffix of its field in the API.
     stream_settings::apply(&settings, &mut declaration)
         .map_err(|error| invalid(error.field.trim_end_matches("_ms"), error.problem))?;
     Ok(declaration)

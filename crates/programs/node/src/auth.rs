@@ -205,7 +205,7 @@ struct AuthChain {
     roles: Vec<String>,
     certificate: CertificateUser,
     /// Whether a certificate's organization is the tenant.
-    tenant: bool,
+    has_certificate_tenant: bool,
     builtin: BuiltinAuthenticator,
     trusted_accounts: Arc<TrustedAccounts>,
     file: Option<PasswordFile>,
@@ -252,19 +252,22 @@ impl AuthService {
         trusted_accounts: Arc<TrustedAccounts>,
         state: &ServerState,
     ) -> Result<Arc<Self>, AuthConfigError> {
-        let system = |error: std::io::Error| AuthConfigError::new("login", &error.to_string());
+        let system_error =
+            |error: std::io::Error| AuthConfigError::new("login", &error.to_string());
         let path = &config.password_file.path;
-        let file = (!path.is_empty()).then(|| PasswordFile::open(path.as_ref())).transpose();
+        let file =
+            if path.is_empty() { Ok(None) } else { PasswordFile::open(path.as_ref()).map(Some) };
         let throttle = Arc::new(LoginThrottle::new(state.throttled_logins.clone()));
         let pool = |name, threads, capacity| {
             AttemptPool::new(name, threads, capacity, |(chain, attempt)| chain.advance(attempt))
         };
+
         let chain = Arc::new(AuthChain {
             roles: security.external_roles.clone(),
             certificate: security.certificate_user,
-            tenant: security.certificate_tenant,
+            has_certificate_tenant: security.certificate_tenant,
             builtin: BuiltinAuthenticator::new(secret, throttle.clone(), state.secrets.clone())
-                .map_err(system)?,
+                .map_err(system_error)?,
             file: file
                 .map_err(|error| AuthConfigError::new("password_file.path", &error.to_string()))?,
             trusted_accounts,
@@ -275,6 +278,7 @@ impl AuthService {
             external_pool: pool("login-ask", EXTERNAL_THREADS, QUEUE_CAPACITY),
             paced_pools: std::array::from_fn(|_| pool("login-paced", 1, HASH_QUEUE_CAPACITY)),
         });
+
         Ok(Arc::new(Self {
             #[cfg(feature = "standard")]
             single_sign_on: SingleSignOn::start(&config.oidc, chain.clone())?,
@@ -300,6 +304,7 @@ impl AuthService {
             let chain = self.chain.clone();
             let read = move || chain.file.as_ref().map(PasswordFile::users);
             let Ok(Some(users)) = tokio::task::spawn_blocking(read).await else { return };
+
             // A file that is still being written must not disconnect the users that it lacks.
             let is_stable = Arc::ptr_eq(&previous, &users);
             if is_stable && !is_applied {
@@ -359,7 +364,8 @@ impl Authenticator for AuthService {
     }
 
     fn status(&self, identity: &Identity) -> LoginStatus {
-        if let Some((file, id)) = self.chain.file.as_ref().zip(identity.file_entry)
+        if let Some(file) = &self.chain.file
+            && let Some(id) = identity.file_entry
             && self.follows_file.load(Ordering::Relaxed)
             && !file.has_entry(&identity.user, id)
         {
@@ -378,12 +384,16 @@ impl AuthChain {
         if methods == LoginMethods::only(LoginMethod::Certificate) && attempt.secret().is_some() {
             attempt.credentials = Credentials::None;
         }
-        let Some(secret) = attempt.secret().filter(|it| security::is_generated_secret(it)) else {
-            return self.enqueue(attempt);
+
+        let Some(secret) = attempt.secret().filter(|secret| security::is_generated_secret(secret))
+        else {
+            self.enqueue(attempt);
+            return;
         };
-        let result = builtin::check_generated(&attempt, secret)
-            .filter(|_| attempt.allows(LoginMethod::Builtin))
-            .unwrap_or_else(|| attempt.failure(attempt.user_name().unwrap_or_default().as_bytes()));
+        let result = match builtin::check_generated(&attempt, secret) {
+            Some(result) if attempt.allows(LoginMethod::Builtin) => result,
+            Some(_) | None => attempt.failure(attempt.user_name().unwrap_or_default().as_bytes()),
+        };
         (attempt.done)(result);
     }
 
@@ -393,11 +403,16 @@ impl AuthChain {
             Stage::First => std::slice::from_ref(&self.first_pool),
             Stage::Hash => std::slice::from_ref(&self.hash_pool),
             Stage::External => std::slice::from_ref(&self.external_pool),
-            Stage::Paced => &self.paced_pools[..=usize::from(self.has_known_secret(&attempt))],
+            // Only a known secret can use the second pool, so that guesses cannot fill it.
+            Stage::Paced if self.has_known_secret(&attempt) => &self.paced_pools[..],
+            Stage::Paced => &self.paced_pools[..1],
         };
+
         for pool in pools {
-            let Err((_, returned)) = pool.try_submit((self.clone(), attempt)) else { return };
-            attempt = returned;
+            match pool.try_submit((self.clone(), attempt)) {
+                Ok(()) => return,
+                Err((_, refused)) => attempt = refused,
+            }
         }
         (attempt.done)(AuthResult::Unavailable);
     }
@@ -411,20 +426,29 @@ impl AuthChain {
         match attempt.stage {
             Stage::First => attempt.throttle_keys = self.throttle_keys(&attempt),
             Stage::Hash | Stage::External => {
+                // A guess counts only once it has failed, so concurrent ones need a permit.
                 permit = keys.and_then(|keys| self.throttle.begin_guess(&keys, attempt.deadline));
             }
             Stage::Paced => {
+                // The repetition of a wrong secret is not a new guess.
                 is_paced_guess = !keys.is_some_and(|keys| self.throttle.is_wrong(&keys, started));
+                // The wait behind the guesses of others must not make a known secret time out.
                 if self.has_known_secret(&attempt) {
                     attempt.deadline = started + AUTH_TIMEOUT;
                 }
             }
         }
+
         let result = match self.run_stage(&attempt) {
             Ok(result) => result,
-            Err(stage) => return self.enqueue(AuthAttempt { stage, ..attempt }),
+            Err(stage) => {
+                self.enqueue(AuthAttempt { stage, ..attempt });
+                return;
+            }
         };
         drop(permit);
+
+        // A paced pool has one thread, so its pause limits the rate of guesses.
         let pauses = is_paced_guess && matches!(result, AuthResult::Failure(_));
         (attempt.done)(result);
         if pauses {
@@ -432,27 +456,34 @@ impl AuthChain {
         }
     }
 
+    /// Returns the keys under which an attempt is throttled, or `None` if it has nothing to guess.
     fn throttle_keys(&self, attempt: &AuthAttempt) -> Option<ThrottleKeys> {
         let address = attempt.origin.remote.map(|address| address.ip());
         if let Credentials::Sasl { message, .. } = &attempt.credentials {
             let user = self.builtin.guessed_user(attempt, &message.0)?;
             return Some(self.throttle.scram_keys(address, &user));
         }
+
         let user = attempt.user_name().and_then(|name| attempt.policy.user(name));
         let is_builtin = attempt.allows(LoginMethod::Builtin)
             && user.is_some_and(|user| user.has_local_credential());
         let file_hash = self.file_hash(attempt);
-        let mut stored = vec![u8::from(is_builtin)];
-        let verifier = match self.external(attempt).filter(|_| !is_builtin && file_hash.is_none()) {
-            Some(external) if external.needs_signature(attempt) => return None,
-            Some(_) => Verifier::Remote { client: &attempt.client },
-            None => {
-                stored.extend(user.map(|user| user.encode()).unwrap_or_default());
-                stored.extend(file_hash.unwrap_or_default().into_bytes());
-                Verifier::Local { stored: &stored }
+        let is_local = is_builtin || file_hash.is_some();
+        if let Some(external) = self.external(attempt)
+            && !is_local
+        {
+            if external.needs_signature(attempt) {
+                return None;
             }
-        };
-        self.throttle.keys(address, &attempt.credentials, verifier)
+            let verifier = Verifier::Remote { client: &attempt.client };
+            return self.throttle.keys(address, &attempt.credentials, verifier);
+        }
+
+        // The throttle remembers wrong secrets, which holds only for the same stored credentials.
+        let mut stored = vec![u8::from(is_builtin)];
+        stored.extend(user.map(|user| user.encode()).unwrap_or_default());
+        stored.extend(file_hash.unwrap_or_default().into_bytes());
+        self.throttle.keys(address, &attempt.credentials, Verifier::Local { stored: &stored })
     }
 
     /// Returns the external backends, if the listener uses any.
@@ -462,8 +493,10 @@ impl AuthChain {
 
     /// Returns the user's hash in the password file, if the listener uses that file.
     fn file_hash(&self, attempt: &AuthAttempt) -> Option<String> {
-        let file = self.file.as_ref().filter(|_| attempt.allows(LoginMethod::PasswordFile));
-        file?.hash(attempt.user_name()?)
+        if !attempt.allows(LoginMethod::PasswordFile) {
+            return None;
+        }
+        self.file.as_ref()?.hash(attempt.user_name()?)
     }
 
     /// Returns the result of an attempt, or its next stage. This is the only caller of the
@@ -480,10 +513,14 @@ impl AuthChain {
         if decision == ThrottleDecision::Pace && attempt.stage != Stage::Paced {
             return Err(Stage::Paced);
         }
+
         let result = match self.check(attempt) {
-            Err(_) if attempt.stage != Stage::First => self.check_external(attempt),
-            checked => checked?,
+            Ok(result) => result,
+            Err(next_stage) if attempt.stage == Stage::First => return Err(next_stage),
+            // Every later stage can hash, so only the external backends remain.
+            Err(_) => self.check_external(attempt),
         };
+
         match (keys, &result) {
             (Some(keys), AuthResult::Success(..)) => self.throttle.on_success(keys, Instant::now()),
             (Some(keys), AuthResult::Failure(_)) => self.throttle.on_failure(keys, Instant::now()),
@@ -501,12 +538,7 @@ impl AuthChain {
     /// Checks the local backends. Returns the next stage if they cannot decide in this pool.
     fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
         if attempt.credentials.is_none() {
-            let is_allowed = attempt.allows(LoginMethod::Certificate);
-            let certificate = attempt.origin.certificate.as_deref().filter(|_| is_allowed);
-            let external = certificate.and_then(|one| self.certificate_user(&attempt.policy, one));
-            return Ok(external.map_or(AuthResult::Failure(None), |external| {
-                self.accept_external(attempt, external)
-            }));
+            return Ok(self.check_certificate(attempt));
         }
         if let Credentials::UserJwt(credentials) = &attempt.credentials
             && attempt.allows(LoginMethod::OperatorMode)
@@ -514,31 +546,48 @@ impl AuthChain {
             let address = attempt.origin.remote.map(|address| address.ip());
             return Ok(self.trusted_accounts.authenticate(credentials, address));
         }
-        let builtin = attempt.allows(LoginMethod::Builtin).then(|| self.builtin.check(attempt));
-        let known = builtin.flatten().or_else(|| self.check_password_file(attempt));
-        known.unwrap_or_else(|| {
-            if self.external(attempt).is_none() {
-                self.builtin.reject_unknown_user(attempt)
-            } else {
-                Err(Stage::External)
-            }
-        })
+
+        if attempt.allows(LoginMethod::Builtin)
+            && let Some(result) = self.builtin.check(attempt)
+        {
+            return result;
+        }
+        if let Some(result) = self.check_password_file(attempt) {
+            return result;
+        }
+        if self.external(attempt).is_some() {
+            return Err(Stage::External);
+        }
+        self.builtin.reject_unknown_user(attempt)
     }
 
+    /// Authenticates a client without other credentials by its certificate.
+    fn check_certificate(&self, attempt: &AuthAttempt) -> AuthResult {
+        if attempt.allows(LoginMethod::Certificate)
+            && let Some(certificate) = attempt.origin.certificate.as_deref()
+            && let Some(user) = self.certificate_user(&attempt.policy, certificate)
+        {
+            return self.accept_external(attempt, user);
+        }
+        AuthResult::Failure(None)
+    }
+
+    /// Checks a password against the password file. Returns `None` if the file does not apply.
     fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         let Credentials::Password { user, password } = &attempt.credentials else { return None };
         let name = std::str::from_utf8(user).ok()?;
         let password = &password.0[..];
         let hash = self.file_hash(attempt)?;
+
         let check = || PasswordHash::parse(&hash).is_some_and(|hash| hash.is_password(password));
         let file_entry = Some(password_file::entry_id(&hash));
-        let is = || {
+        let accept = || {
             self.accept_external(
                 attempt,
                 ExternalUser { user: name.to_owned(), file_entry, ..ExternalUser::default() },
             )
         };
-        Some(self.builtin.verify_password(attempt, user, password, hash.as_bytes(), check, is))
+        Some(self.builtin.verify_password(attempt, user, password, hash.as_bytes(), check, accept))
     }
 
     /// Queries the external backends, until the attempt's deadline at most.
@@ -570,21 +619,22 @@ impl AuthChain {
         policy: &AccessPolicy,
         external: ExternalUser,
     ) -> Result<Identity, String> {
-        let own = policy.user(&external.user);
+        let builtin_user = policy.user(&external.user);
         if security::is_service_name(&external.user)
-            || own.is_some_and(|user| user.has_local_credential())
+            || builtin_user.is_some_and(|user| user.has_local_credential())
         {
             return Err(external.user);
         }
         let Some(tenant) = policy.tenant_of_external(&external.user, &external.tenant) else {
             return Err(external.user);
         };
+
         let roles = self.roles.iter().cloned().chain(external.roles).collect();
         Ok(Identity {
             tenant: tenant.into(),
             roles,
             grants: external.grants.into(),
-            builtin: own.is_some(),
+            builtin: builtin_user.is_some(),
             expires_ms: external.expires_ms,
             file_entry: external.file_entry,
             ..Identity::builtin(&external.user)
@@ -603,11 +653,16 @@ impl AuthChain {
             CertificateUser::AlternativeName => certificate.alternative_names.first().cloned(),
         };
         let user = user.filter(|name| security::check_name(name).is_ok())?;
-        let tenant = certificate.organization.clone().filter(|it| self.tenant && !it.is_empty());
-        if self.tenant && tenant.is_none() && policy.user(&user).is_none() {
-            return None;
+
+        let mut tenant = String::new();
+        if self.has_certificate_tenant {
+            tenant = certificate.organization.clone().unwrap_or_default();
+            // Without an organization, only a built-in user of this name can supply the tenant.
+            if tenant.is_empty() && policy.user(&user).is_none() {
+                return None;
+            }
         }
-        Some(ExternalUser { user, tenant: tenant.unwrap_or_default(), ..ExternalUser::default() })
+        Some(ExternalUser { user, tenant, ..ExternalUser::default() })
     }
 }
 

@@ -689,7 +689,9 @@ fn bind_protocols(
     if !loaded.config.cluster.has_role("broker") {
         return Ok(bound);
     }
-    for (index, transport, endpoints) in loaded.config.listeners() {
+    for config::ProtocolListener { protocol: index, transport, endpoints } in
+        loaded.config.listeners()
+    {
         let Some(protocol) = protocols.get(index) else { continue };
         for socket in bind(loaded, protocol.name(), transport, endpoints)? {
             bound.push((listener_info(&loaded.config, index, &socket), socket));

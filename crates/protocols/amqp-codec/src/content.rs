@@ -124,18 +124,12 @@ impl PropertyView<'_> {
     /// Encodes the properties. Strings longer than 255 bytes are omitted.
     pub fn encode(&self) -> Properties {
         let mut out = BytesMut::with_capacity(64);
+        // The flags are filled in at the end.
         out.put_u16(0);
         let mut flags = 0;
-        let short = |out: &mut BytesMut, text: Option<&[u8]>, flag: u16| match text {
-            Some(text) => u8::try_from(text.len()).map_or(0, |len| {
-                out.put_u8(len);
-                out.put_slice(text);
-                flag
-            }),
-            None => 0,
-        };
-        flags |= short(&mut out, self.content_type, CONTENT_TYPE);
-        flags |= short(&mut out, self.content_encoding, CONTENT_ENCODING);
+
+        flags |= put_short(&mut out, self.content_type, CONTENT_TYPE);
+        flags |= put_short(&mut out, self.content_encoding, CONTENT_ENCODING);
         if let Some(headers) = self.headers {
             flags |= HEADERS;
             table::put(&mut out, headers);
@@ -148,23 +142,34 @@ impl PropertyView<'_> {
             flags |= PRIORITY;
             out.put_u8(priority);
         }
-        flags |= short(&mut out, self.correlation_id, CORRELATION_ID);
-        flags |= short(&mut out, self.reply_to, REPLY_TO);
-        flags |= short(&mut out, self.expiration, EXPIRATION);
-        flags |= short(&mut out, self.message_id, MESSAGE_ID);
+        flags |= put_short(&mut out, self.correlation_id, CORRELATION_ID);
+        flags |= put_short(&mut out, self.reply_to, REPLY_TO);
+        flags |= put_short(&mut out, self.expiration, EXPIRATION);
+        flags |= put_short(&mut out, self.message_id, MESSAGE_ID);
         if let Some(seconds) = self.timestamp {
             flags |= TIMESTAMP;
             out.put_u64(seconds);
         }
-        flags |= short(&mut out, self.kind, KIND);
-        flags |= short(&mut out, self.user_id, USER_ID);
-        flags |= short(&mut out, self.app_id, APP_ID);
-        flags |= short(&mut out, self.cluster_id, CLUSTER_ID);
+        flags |= put_short(&mut out, self.kind, KIND);
+        flags |= put_short(&mut out, self.user_id, USER_ID);
+        flags |= put_short(&mut out, self.app_id, APP_ID);
+        flags |= put_short(&mut out, self.cluster_id, CLUSTER_ID);
+
         if let Some(head) = out.first_chunk_mut() {
             *head = flags.to_be_bytes();
         }
         Properties(out.freeze())
     }
+}
+
+/// Writes a short string and returns `flag`. Returns 0 if the string is absent or too long.
+#[inline]
+fn put_short(out: &mut BytesMut, text: Option<&[u8]>, flag: u16) -> u16 {
+    let Some(text) = text else { return 0 };
+    let Ok(len) = u8::try_from(text.len()) else { return 0 };
+    out.put_u8(len);
+    out.put_slice(text);
+    flag
 }
 
 /// The size of the header frame's fields that precede the properties.
@@ -237,6 +242,7 @@ fn take_view(mut rest: &[u8]) -> Result<(PropertyView<'_>, &[u8]), FieldError> {
     if flags & UNKNOWN != 0 {
         return Err(FieldError::PropertyFlag);
     }
+
     fn short<'a>(rest: &mut &'a [u8], present: u16) -> Result<Option<&'a [u8]>, FieldError> {
         if present == 0 {
             return Ok(None);
@@ -244,12 +250,15 @@ fn take_view(mut rest: &[u8]) -> Result<(PropertyView<'_>, &[u8]), FieldError> {
         let [len] = take_array(rest)?;
         take(rest, usize::from(len)).map(Some)
     }
+
     fn octet(rest: &mut &[u8], present: u16) -> Result<Option<u8>, FieldError> {
         if present == 0 {
             return Ok(None);
         }
         take_array(rest).map(|[octet]| Some(octet))
     }
+
+    // The fields are evaluated in this order, which is their order on the wire.
     let view = PropertyView {
         content_type: short(&mut rest, flags & CONTENT_TYPE)?,
         content_encoding: short(&mut rest, flags & CONTENT_ENCODING)?,

@@ -20,6 +20,8 @@ pub const FRAME_OVERHEAD: usize = 8;
 /// that do not count the overhead.
 const FRAME_MAX_FUDGE: usize = 8;
 const FRAME_HEAD: usize = 7;
+/// The payload size of basic.ack: the class, the method, the delivery tag and the flags.
+const ACK_SIZE: usize = 13;
 
 pub(crate) const METHOD: u8 = 1;
 pub(crate) const HEADER: u8 = 2;
@@ -82,20 +84,25 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
     if size.saturating_add(FRAME_OVERHEAD) > limits.frame_max as usize + FRAME_MAX_FUDGE {
         return Err(DecodeError::frame(channel, "frame_too_large"));
     }
+
     let Some(&end) = buffer.get(FRAME_HEAD + size) else { return Ok(None) };
     if end != FRAME_END {
         return Err(DecodeError::frame(channel, "invalid_frame_end_marker"));
     }
+
     // A consumer sends basic.ack for each message, and it needs no share of the buffer.
-    if (kind, size) == (METHOD, 13)
+    // Its class is 60 and its method 80.
+    if kind == METHOD
+        && size == ACK_SIZE
         && let Some(&[0, 60, 0, 80, tag @ .., flags]) =
-            buffer.get(FRAME_HEAD..).and_then(<[u8]>::first_chunk::<13>)
+            buffer.get(FRAME_HEAD..).and_then(<[u8]>::first_chunk::<ACK_SIZE>)
     {
         buffer.advance(size + FRAME_OVERHEAD);
         let ack =
             crate::basic::Ack { delivery_tag: u64::from_be_bytes(tag), multiple: flags & 1 == 1 };
         return Ok(Some(Frame::Method { channel, method: ack.into() }));
     }
+
     let mut payload = buffer.split_to(FRAME_HEAD + size + 1).freeze();
     payload.advance(FRAME_HEAD);
     payload.truncate(size);
@@ -103,6 +110,7 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
         METHOD => Frame::Method { channel, method: take_method(channel, &payload)? },
         HEADER => Frame::Header { channel, header: take_header(channel, payload)? },
         BODY => Frame::Body { channel, payload },
+        // The only other type that passes the check above is the heartbeat.
         _ if channel != 0 => {
             let error = DecodeError::frame(channel, "heartbeat on a channel");
             return Err(DecodeError { code: ReplyCode::UnexpectedFrame, ..error });

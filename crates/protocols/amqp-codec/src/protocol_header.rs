@@ -41,14 +41,16 @@ pub enum UnsupportedProtocol {
 pub fn decode_protocol_header(
     buffer: &mut BytesMut,
 ) -> Result<Option<ProtocolHeader>, UnsupportedProtocol> {
-    let shown = buffer.len().min(4);
-    if buffer.get(..shown) != HEADER.get(..shown) {
+    let prefix_len = buffer.len().min(b"AMQP".len());
+    if buffer.get(..prefix_len) != HEADER.get(..prefix_len) {
+        // A TLS handshake starts with 0x16, and an HTTP request with the name of its method.
         return Err(match buffer.first() {
             Some(0x16) => UnsupportedProtocol::Tls,
             Some(b'G' | b'P' | b'H' | b'O') => UnsupportedProtocol::Http,
             Some(_) | None => UnsupportedProtocol::Garbage,
         });
     }
+
     let Some(header) = buffer.first_chunk::<8>().copied() else { return Ok(None) };
     if header != HEADER && header != HEADER_0_9 {
         return Err(UnsupportedProtocol::Version(header));

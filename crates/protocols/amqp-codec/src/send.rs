@@ -52,10 +52,12 @@ pub fn put_deliver_method(out: &mut BytesMut, channel: u16, delivery: &Delivery<
     let texts = u32::from(tag_len) + u32::from(exchange_len) + u32::from(key_len);
     // The class and method IDs, three length octets, the delivery tag and the flags octet.
     let size = 4 + 3 + 8 + 1 + texts;
+
     let put_short = |out: &mut BytesMut, len: u8, text: &[u8]| {
         out.extend_from_slice(&[len]);
         out.extend_from_slice(text.get(..usize::from(len)).unwrap_or(text));
     };
+
     put_head(out, METHOD, channel, size);
     out.extend_from_slice(&basic::CLASS_ID.to_be_bytes());
     out.extend_from_slice(&basic::Deliver::METHOD_ID.to_be_bytes());

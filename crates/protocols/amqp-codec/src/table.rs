@@ -384,6 +384,7 @@ fn put_value(out: &mut BytesMut, value: Value<'_>) {
         out.put_u32(wire_len(bytes.len()));
         out.put_slice(bytes);
     };
+
     match value {
         Value::LongStr(bytes) => long(b'S', bytes),
         Value::Blob(bytes) => long(b'x', bytes),

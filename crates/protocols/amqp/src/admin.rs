@@ -220,7 +220,8 @@ impl Client<'_> {
         let request = self.publish_request(message, exchange.as_ref(), roles);
         let reply = self.broker.execute(request.map_err(|error| self.failed(error))?).await;
 
-        match was_routed(&reply, exchange.is_none()) {
+        let is_default_exchange = exchange.is_none();
+        match was_routed(&reply, is_default_exchange) {
             Ok(is_routed) => Ok(is_routed),
             Err(RequestError::Reserved) => Err(self.failed(exchange_resource(&name).internal())),
             Err(
@@ -263,7 +264,9 @@ impl Client<'_> {
 
         let view = message.properties.view();
         let is_impersonator = roles.iter().any(|role| role == IMPERSONATOR);
-        field_map::check(&view, if is_impersonator { None } else { Some(self.user_name()) })?;
+        let required_user_id = if is_impersonator { None } else { Some(self.user_name()) };
+        field_map::check(&view, required_user_id)?;
+        // Direct reply-to needs a consumer on the publisher's channel, and this caller has none.
         if view.reply_to == Some(field_map::DIRECT_REPLY_TO) {
             return Err(no_reply_consumer());
         }

@@ -91,6 +91,8 @@ const QUEUE_ARGUMENTS: &[(&str, ArgumentType, Support)] = &[
 const QUEUE_TYPE: &str = "x-queue-type";
 const CLASSIC: &[u8] = b"classic";
 
+/// Checks the type and the range of an argument. The reasons in braces are Erlang terms, as in
+/// RabbitMQ's error texts.
 fn check_type(
     object: &Resource<'_>,
     name: &str,
@@ -99,13 +101,8 @@ fn check_type(
 ) -> Result<(), AmqpError> {
     let invalid = |reason: &str| Err(object.invalid_argument(name, reason));
     let unacceptable = || invalid(&format!("{{unacceptable_type,{}}}", value.type_name()));
-    let integer = |min: i64| match value.as_integer() {
-        None => invalid(&format!("\"expected integer, got {}\"", value.type_name())).map(|()| 0),
-        Some(number) if number < 0 && number < min => {
-            invalid(&format!("{{value_negative,{number}}}")).map(|()| 0)
-        }
-        Some(number) => Ok(number),
-    };
+    let integer = |min: i64| checked_integer(object, name, value, min);
+
     match argument_type {
         ArgumentType::Integer(min) => integer(min).map(|_| ()),
         ArgumentType::Milliseconds(min) => match integer(0)? {
@@ -121,21 +118,38 @@ fn check_type(
         },
         ArgumentType::Text if text_of(value).is_some() => Ok(()),
         ArgumentType::Text => unacceptable(),
-        ArgumentType::Age => match text_of(value).map(age_ms) {
-            Some(Some(1..)) => Ok(()),
+        ArgumentType::Age => match text_of(value) {
+            Some(text) if age_ms(text).is_some_and(|ms| ms > 0) => Ok(()),
             Some(_) => invalid("invalid_max_age"),
             None => unacceptable(),
         },
         ArgumentType::Exchange if text_of(value).is_some() => Ok(()),
         ArgumentType::Exchange => Err(object.invalid_type(name, value.type_name())),
-        ArgumentType::Enumerated(allowed, otherwise) => match text_of(value) {
-            Some(text) if allowed.iter().any(|one| one.as_bytes() == text) => Ok(()),
-            Some(_) => invalid(otherwise),
+        ArgumentType::Enumerated(allowed, error_name) => match text_of(value) {
+            Some(text) if allowed.iter().any(|choice| choice.as_bytes() == text) => Ok(()),
+            Some(_) => invalid(error_name),
             None => unacceptable(),
         },
         ArgumentType::Bool if matches!(value, Value::Bool(_)) => Ok(()),
         ArgumentType::Bool => unacceptable(),
     }
+}
+
+/// Returns the value of an integer argument. A negative value must be at least `min`.
+fn checked_integer(
+    object: &Resource<'_>,
+    name: &str,
+    value: Value<'_>,
+    min: i64,
+) -> Result<i64, AmqpError> {
+    let Some(number) = value.as_integer() else {
+        let reason = format!("\"expected integer, got {}\"", value.type_name());
+        return Err(object.invalid_argument(name, &reason));
+    };
+    if number < 0 && number < min {
+        return Err(object.invalid_argument(name, &format!("{{value_negative,{number}}}")));
+    }
+    Ok(number)
 }
 
 pub(crate) fn text_of(value: Value<'_>) -> Option<&[u8]> {
@@ -185,6 +199,7 @@ pub(crate) fn check_size(object: &Resource<'_>, arguments: TableRef<'_>) -> Resu
     if bytes <= BYTES_MAX && values <= VALUES_MAX {
         return Ok(());
     }
+
     let text = format!(
         "the arguments for {} have {bytes} bytes and {values} values; use at most {BYTES_MAX} \
          bytes and {VALUES_MAX} values",
@@ -213,7 +228,11 @@ pub(crate) fn check_replicas(
     arguments: TableRef<'_>,
     node: &Node,
 ) -> Result<(), AmqpError> {
-    let Some(count) = node.topology.get().map(|_| node.replica_count()) else { return Ok(()) };
+    if node.topology.get().is_none() {
+        return Ok(());
+    }
+
+    let count = node.replica_count();
     for name in
         ["x-quorum-initial-group-size", "x-quorum-target-group-size", "x-initial-cluster-size"]
     {
@@ -268,6 +287,7 @@ pub(crate) fn queue(
         let argument = "x-dead-letter-routing-key";
         return Err(object.invalid_argument(argument, "routing_key_but_no_dlx_defined"));
     }
+
     let kind = queue_type(&object, arguments)?;
     check_guarantees(&object, arguments)?;
     for (argument, ..) in QUEUE_ARGUMENTS {
@@ -275,16 +295,30 @@ pub(crate) fn queue(
             return Err(object.invalid_argument(argument, "the queue type does not support it"));
         }
     }
-    for (property, wrong) in [("exclusive-owner", exclusive), ("non-durable", !durable)] {
-        if kind != QueueType::Classic && wrong {
-            return Err(object.invalid_property(property));
+    if kind != QueueType::Classic {
+        if exclusive {
+            return Err(object.invalid_property("exclusive-owner"));
+        }
+        if !durable {
+            return Err(object.invalid_property("non-durable"));
         }
     }
+
     let options = options(arguments, kind)?;
     Ok(QueueArguments {
         stored: sorted(arguments),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
     })
+}
+
+/// Like [`queue`], for a durable queue that is not exclusive. Such a queue can have any type.
+pub(crate) fn durable_queue(
+    arguments: TableRef<'_>,
+    name: &[u8],
+) -> Result<QueueArguments, AmqpError> {
+    let durable = true;
+    let exclusive = false;
+    queue(arguments, name, durable, exclusive)
 }
 
 /// Returns `true` if a queue gets the default type of its virtual host. As in RabbitMQ, a queue with
@@ -302,11 +336,11 @@ pub(crate) fn queue_of_type(
     kind: QueueType,
 ) -> Result<QueueArguments, AmqpError> {
     if kind == QueueType::Classic {
-        return queue(arguments, name, true, false);
+        return durable_queue(arguments, name);
     }
     let mut typed = TableWriter::new().with(QUEUE_TYPE, Value::LongStr(kind.name().as_bytes()));
     arguments.iter().for_each(|(argument, value)| typed.push(argument, value));
-    queue(typed.view(), name, true, false)
+    durable_queue(typed.view(), name)
 }
 
 /// Returns the encoded arguments with which a client would request these length, size and TTL
@@ -319,11 +353,13 @@ pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
     };
     let arguments = [
         ("x-message-ttl", limits.message_ttl_ms.map(number)),
+        // The default exchange, whose name is empty, routes by the name of the queue.
         ("x-dead-letter-exchange", dead_letter_queue.map(|_| Value::LongStr(b""))),
         ("x-dead-letter-routing-key", dead_letter_queue.map(Value::LongStr)),
         ("x-max-length", limits.max_messages.map(number)),
         ("x-max-length-bytes", limits.max_bytes.map(number)),
     ];
+
     let mut table = TableWriter::new();
     for (name, value) in arguments {
         if let Some(value) = value {
@@ -352,23 +388,29 @@ fn queue_type(object: &Resource<'_>, arguments: TableRef<'_>) -> Result<QueueTyp
 
 /// Converts validated arguments to queue options.
 fn options(arguments: TableRef<'_>, kind: QueueType) -> Result<QueueOptions, AmqpError> {
-    let quorum = kind == QueueType::Quorum;
-    let is_stream = kind == QueueType::Stream;
     let number = |name: &str| {
         let number = arguments.get(name).and_then(|value| value.as_integer());
         number.and_then(|number| u64::try_from(number).ok())
     };
     let text = |name: &str| arguments.get(name).and_then(text_of);
+
+    let quorum = kind == QueueType::Quorum;
+    let is_stream = kind == QueueType::Stream;
     let single_active = arguments.get("x-single-active-consumer") == Some(Value::Bool(true));
-    let has_default_limit = quorum && arguments.get("x-delivery-limit").is_none();
-    let delivery_limit =
-        number("x-delivery-limit").or(has_default_limit.then_some(QUORUM_DELIVERY_LIMIT));
+    let delivery_limit = if quorum && arguments.get("x-delivery-limit").is_none() {
+        Some(QUORUM_DELIVERY_LIMIT)
+    } else {
+        // The value -1 gives `None`, which means no limit.
+        number("x-delivery-limit")
+    };
     let max_priority =
         number("x-max-priority").and_then(|max| u8::try_from(max).ok()).filter(|max| *max > 0);
+
     let key = text("x-dead-letter-routing-key");
     let dead_letter = text("x-dead-letter-exchange")
         .map(|exchange| exchange::dead_letter(exchange, key))
         .transpose()?;
+
     Ok(QueueOptions {
         message_ttl_ms: number("x-message-ttl"),
         unused_ms: number("x-expires"),
@@ -416,6 +458,7 @@ pub(crate) fn consumer(
         check_type(&Resource::Queue(queue), name, ArgumentType::Integer(min), value)
             .map(|()| value.as_integer())
     };
+
     let priority = integer("x-priority", i64::MIN)?.unwrap_or_default();
     Ok(ConsumerArguments {
         priority: i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX }),
@@ -433,6 +476,7 @@ pub(crate) fn queue_difference(
     if requested.exclusive != current.exclusive {
         return Some(object.locked());
     }
+
     let flags = [
         ("durable", requested.durable, current.durable),
         ("auto_delete", requested.auto_delete, current.auto_delete),
@@ -442,6 +486,7 @@ pub(crate) fn queue_difference(
             return Some(object.inequivalent(field, &quoted(received), &quoted(existing)));
         }
     }
+
     let names = QUEUE_ARGUMENTS.iter().map(|(name, ..)| *name).chain([QUEUE_TYPE]);
     argument_difference(&object, names, [&requested.arguments, &current.arguments])
 }
@@ -453,12 +498,11 @@ pub(crate) fn argument_difference<'a>(
     names: impl IntoIterator<Item = &'a str>,
     tables: [&Bytes; 2],
 ) -> Option<AmqpError> {
-    let tables = tables.map(|arguments| Table::checked(arguments.clone()).unwrap_or_default());
+    let [requested, current] =
+        tables.map(|arguments| Table::checked(arguments.clone()).unwrap_or_default());
     for name in names {
-        let default = (name == QUEUE_TYPE).then_some(Value::LongStr(CLASSIC));
-        let [received, existing] = tables
-            .each_ref()
-            .map(|table| table.view().get(name).filter(|it| *it != Value::Void).or(default));
+        let received = compared_value(requested.view(), name);
+        let existing = compared_value(current.view(), name);
         match (received, existing) {
             (None, None) => {}
             (Some(received), Some(existing)) => {
@@ -474,6 +518,16 @@ pub(crate) fn argument_difference<'a>(
         }
     }
     None
+}
+
+/// Returns an argument for the equivalence check. A void value counts as absent, and a queue
+/// without a type is classic.
+fn compared_value<'a>(arguments: TableRef<'a>, name: &str) -> Option<Value<'a>> {
+    match arguments.get(name) {
+        None | Some(Value::Void) if name == QUEUE_TYPE => Some(Value::LongStr(CLASSIC)),
+        None | Some(Value::Void) => None,
+        Some(value) => Some(value),
+    }
 }
 
 /// Compares two values, treating integers of different widths as equal.

@@ -32,6 +32,7 @@ pub fn binding(
         | ExchangeType::Random
         | ExchangeType::LocalRandom => None,
     };
+
     let weight = if exchange.kind == ExchangeType::ConsistentHash { weight(key)? } else { 1 };
     let identity = identity(key, arguments);
     Ok(Binding { source, target, filter, headers, identity, durable: true, weight })
@@ -72,6 +73,8 @@ fn with_widest(value: Value<'_>, take: &mut dyn FnMut(Value<'_>)) {
     }
 }
 
+/// Converts the arguments of a binding to a headers exchange. Names that start with `x-` count only
+/// in the `-with-x` modes.
 fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, AmqpError> {
     let invalid = |shown: String| {
         let text = format!(
@@ -89,12 +92,14 @@ fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, AmqpError> {
         }
         Some(value) => return Err(invalid(format!("of type {}", value.type_name()))),
     };
+
     let headers = arguments
         .iter()
         .filter(|(name, _)| *name != b"x-match" && (with_x || !name.starts_with(b"x-")))
         .map(|(name, value)| {
-            let any = matches!(value, Value::Void);
-            (Bytes::copy_from_slice(name), (!any).then(|| normalize(value)))
+            // A void value requires only that the header is present.
+            let expected = if matches!(value, Value::Void) { None } else { Some(normalize(value)) };
+            (Bytes::copy_from_slice(name), expected)
         })
         .collect();
     Ok(HeaderMatch { mode, headers })
@@ -105,6 +110,7 @@ pub(crate) fn routing_headers(headers: TableRef<'_>) -> Vec<(Bytes, Bytes)> {
     headers.iter().map(|(name, value)| (Bytes::copy_from_slice(name), normalize(value))).collect()
 }
 
+/// Returns a type letter and the value, with all integers and all floats in one width.
 fn normalize(value: Value<'_>) -> Bytes {
     let mut out = BytesMut::with_capacity(16);
     match value {

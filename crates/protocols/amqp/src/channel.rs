@@ -202,7 +202,9 @@ impl ContentAssembler {
         if remaining > 0 {
             self.parts.extend_from_slice(&part);
             return Ok(None);
-        } else if !self.parts.is_empty() {
+        }
+
+        if !self.parts.is_empty() {
             self.parts.extend_from_slice(&part);
             part = std::mem::take(&mut self.parts).freeze();
         }

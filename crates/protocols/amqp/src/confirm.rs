@@ -67,6 +67,7 @@ impl LastAck {
         covers_earlier: bool,
     ) {
         let buffer = cx.out.buffer();
+        // The frame ends with the 8 bytes of the tag, the flag `multiple` and the end marker.
         if covers_earlier
             && self.0 == Some((channel, buffer.len()))
             && let Some([tag @ .., multiple, _frame_end]) = buffer.last_chunk_mut::<10>()
@@ -75,6 +76,7 @@ impl LastAck {
             *multiple = 1;
             return;
         }
+
         cx.send(channel, basic::Ack { delivery_tag, multiple: false });
         self.0 = Some((channel, cx.out.buffer().len()));
     }

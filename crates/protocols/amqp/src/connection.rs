@@ -361,6 +361,7 @@ impl OpenConnection {
             }
             Some(_) | None => 0,
         };
+
         self.channels.values().map(memory_of).sum::<usize>()
             + committing
             + self.consumers.allocation_size()
@@ -417,16 +418,19 @@ impl OpenConnection {
     /// Retires the window of a cancelled consumer. It is reused once its channel has no
     /// unacknowledged deliveries.
     pub(crate) fn retire_window(&mut self, channel: u16, window: u32) {
-        let Some(open) = self.channel(channel) else { return self.windows_free.push(window) };
-        open.retired.push(window);
-        let freed = if open.unacked.is_empty() {
-            std::mem::take(&mut open.retired)
-        } else if open.retired.len() > RETIRED_MAX {
-            vec![open.retired.remove(0)]
-        } else {
-            Vec::new()
+        let Some(open) = self.channel(channel) else {
+            self.windows_free.push(window);
+            return;
         };
-        self.windows_free.extend(freed);
+
+        open.retired.push(window);
+        if open.unacked.is_empty() {
+            let retired = std::mem::take(&mut open.retired);
+            self.windows_free.extend(retired);
+        } else if open.retired.len() > RETIRED_MAX {
+            let oldest = open.retired.remove(0);
+            self.windows_free.push(oldest);
+        }
     }
 
     /// Handles a failed method: closes the channel for a soft error and the connection for a hard
@@ -443,11 +447,14 @@ impl OpenConnection {
         if channel == 0 || error.code.is_hard() {
             return Err(Termination::Error(error));
         }
+
+        // A channel that is already closing or closed needs no further channel.close.
         if !matches!(self.channels.get(&channel), Some(ChannelSlot::Open(_))) {
             return Ok(());
         }
         self.release_channel(cx, channel);
         self.channels.insert(channel, ChannelSlot::Closing);
+
         let (class_id, method_id) = error.method;
         let reply_code = error.code.number();
         let reply_text = error.reply_text();
@@ -459,18 +466,24 @@ impl OpenConnection {
     /// deliveries.
     pub(crate) fn release_channel(&mut self, cx: &mut Context<'_>, number: u16) {
         let Some(ChannelSlot::Open(mut channel)) = self.channels.remove(&number) else { return };
-        for consumer in channel.consumers.values() {
-            let Some(known) = self.consumers.remove(consumer) else { continue };
-            known.end(cx, *consumer);
-            self.windows_free.extend(known.window);
+        for consumer_number in channel.consumers.values() {
+            let Some(consumer) = self.consumers.remove(consumer_number) else { continue };
+            consumer.end(cx, *consumer_number);
+            if let Some(window) = consumer.window {
+                self.windows_free.push(window);
+            }
         }
+
         self.assembling = self.assembling.saturating_sub(channel.assembler.buffered_bytes());
         if let Some(transaction) = channel.transaction.take() {
             self.uncommitted = self.uncommitted.saturating_sub(transaction.bytes);
             transaction.abandon(cx);
         }
         settle(cx, channel.unacked.take_all(), Settlement::Requeue);
-        self.windows_free.extend(channel.window);
+
+        if let Some(window) = channel.window {
+            self.windows_free.push(window);
+        }
         self.windows_free.append(&mut channel.retired);
     }
 
@@ -503,6 +516,7 @@ impl OpenConnection {
         if consumer.stream.is_some() {
             cx.out.send_oneway(SessionRequest::Unsubscribe(number));
         }
+
         if let Some(channel) = self.channel(consumer.channel) {
             channel.consumers.remove(&consumer.tag);
             if consumer.direct_reply_to {
@@ -519,7 +533,8 @@ impl OpenConnection {
     /// `connection.blocked` capability are notified.
     pub(crate) fn set_blocked(&mut self, cx: &mut Context<'_>, on: bool) {
         self.blocking.blocked = on;
-        if !on && std::mem::take(&mut self.blocking.notified) {
+        if !on && self.blocking.notified {
+            self.blocking.notified = false;
             cx.send(0, connection::Unblocked {});
         }
         self.notify_blocked(cx);
@@ -555,20 +570,21 @@ impl OpenConnection {
         if consume.no_ack {
             return consume;
         }
-        let shared = match self.channel(channel) {
-            Some(open) => (open.window, u32::from(open.prefetch_shared)),
-            None => return consume,
-        };
-        let window = match shared {
-            (Some(window), _) => window,
-            (None, size) => {
-                let window = self.window(cx, crate::consume::channel_window(size));
+        let Some(open) = self.channel(channel) else { return consume };
+
+        // The first such consumer of a channel creates the window.
+        let window = match open.window {
+            Some(window) => window,
+            None => {
+                let size = crate::consume::channel_window(open.prefetch_shared.into());
+                let window = self.window(cx, size);
                 if let Some(open) = self.channel(channel) {
                     open.window = Some(window);
                 }
                 window
             }
         };
+
         let mut prefetch_ids = consume.prefetch_ids;
         prefetch_ids.insert(0, window);
         Consume { prefetch_ids, ..consume }

@@ -49,6 +49,7 @@ impl OpenConnection {
             let text = format!("prefetch_size!=0 ({})", qos.prefetch_size);
             return Err(not_implemented(text));
         }
+
         if let Some(channel) = self.channel(number) {
             if qos.global {
                 channel.prefetch_shared = qos.prefetch_count;
@@ -76,6 +77,7 @@ impl OpenConnection {
         } else {
             detached(&consume.consumer_tag)
         };
+
         if self.channel(number).is_some_and(|channel| channel.consumers.contains_key(&tag)) {
             let text = format!("attempt to reuse consumer tag '{tag}'");
             return Err(AmqpError::new(ReplyCode::NotAllowed, text));
@@ -88,9 +90,11 @@ impl OpenConnection {
             );
             return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         }
+
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self.consume_replies(cx, number, consume.no_ack, tag, consume.nowait);
         }
+        // The type of the queue decides how it is consumed, so the queue is looked up first.
         let request = Request::Queue(QueueRequest::Describe(queue.clone().into_bytes()));
         let step =
             Continuation::ConsumeFrom(basic::Consume { queue, consumer_tag: tag, ..consume });
@@ -109,31 +113,34 @@ impl OpenConnection {
         let basic::Consume { queue, consumer_tag: tag, no_ack, exclusive, nowait, .. } = consume;
         let name = queue.as_bytes();
         let table = consume.arguments.view();
-        let unknown = QueueOptions::default();
+        let default_options = QueueOptions::default();
         let options = if let Reply::Queue(status) = reply {
             status.declaration.options()
         } else if let Reply::Error(RequestError::PermissionDenied) = reply {
             // The permission to consume is separate, and the next request checks it.
-            &unknown
+            &default_options
         } else {
             return Err(reply_error(&Resource::Queue(name), reply));
         };
+
         let arguments = arguments::consumer(table, name)?;
         let prefetch = self.channel(channel).map_or(0, |open| open.prefetch);
         let stream = if !options.is_stream {
-            stream::check_no_arguments(table, name).map(|()| None)?
+            stream::check_no_arguments(table, name)?;
+            None
         } else if no_ack {
             return Err(Resource::Queue(name).not_for_streams("automatic acknowledgement"));
         } else {
             let name = queue.clone().into_bytes();
             Some(Box::new(StreamReader::new(name, &consume.arguments, prefetch, cx.now.unix_ms)?))
         };
+
+        // A stream reader counts its prefetch credit itself.
         let has_window = prefetch > 0 && !no_ack && stream.is_none();
-        let window = has_window.then(|| self.window(cx, prefetch.into()));
+        let window = if has_window { Some(self.window(cx, prefetch.into())) } else { None };
         let timeout =
             arguments.timeout_ms.or(options.consumer_timeout_ms).map(Duration::from_millis);
-        let encoded =
-            Some(&consume.arguments.as_bytes()[..]).filter(|it| it.len() <= ARGUMENTS_MAX);
+        let encoded = &consume.arguments.as_bytes()[..];
         let consumer = Consumer {
             channel,
             tag,
@@ -141,9 +148,10 @@ impl OpenConnection {
             window,
             direct_reply_to: false,
             timeout,
-            arguments: encoded.unwrap_or_default().into(),
+            arguments: if encoded.len() <= ARGUMENTS_MAX { encoded.into() } else { Box::default() },
             stream,
         };
+
         let number = self.next_number();
         let request = Consume {
             number,
@@ -214,12 +222,14 @@ impl OpenConnection {
         if !no_ack {
             return reject("reply consumer cannot acknowledge");
         }
+
         let subject = self.names.reply();
         let Some(channel) = self.channel(number) else { return Ok(()) };
         if channel.reply_address.is_some() {
             return reject("reply consumer already set");
         }
         channel.reply_address = Some(subject.clone());
+
         let consumer = Consumer {
             channel: number,
             tag,
@@ -230,13 +240,14 @@ impl OpenConnection {
             arguments: Box::default(),
             stream: None,
         };
-        let next = self.next_number();
-        let subscribe = Subscribe::live(next, Exchange::SHARED, Filter::literal(&subject));
+
+        let consumer_number = self.next_number();
+        let subscribe =
+            Subscribe::live(consumer_number, Exchange::SHARED, Filter::literal(&subject));
         let request = Request::Session(SessionRequest::Subscribe(subscribe));
         let queue = ShortStr::default();
-        let step =
-            Continuation::Consume(StartingConsumer { number: next, consumer, queue, nowait });
-        self.submit(cx, number, CONSUME, step, request);
+        let starting = StartingConsumer { number: consumer_number, consumer, queue, nowait };
+        self.submit(cx, number, CONSUME, Continuation::Consume(starting), request);
         Ok(())
     }
 
@@ -245,7 +256,8 @@ impl OpenConnection {
         let StartingConsumer { number, consumer, nowait, .. } = starting;
         let Some(channel) = self.channel(consumer.channel) else {
             // The channel was closed in the meantime.
-            return consumer.end(cx, number);
+            consumer.end(cx, number);
+            return;
         };
         channel.consumers.insert(consumer.tag.clone(), number);
         if !nowait {
@@ -264,9 +276,10 @@ impl OpenConnection {
             }
             return;
         };
-        let replies =
+
+        let is_direct_reply_to =
             self.consumers.get(&consumer).is_some_and(|consumer| consumer.direct_reply_to);
-        let request = if replies {
+        let request = if is_direct_reply_to {
             Request::Session(SessionRequest::Unsubscribe(consumer))
         } else {
             Request::Queue(QueueRequest::Cancel(consumer))

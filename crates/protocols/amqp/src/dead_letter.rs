@@ -50,7 +50,8 @@ pub(crate) fn with_server_headers(
     if !has_server_headers(message, deliveries) {
         return plain;
     }
-    let view = plain.view();
+
+    let mut view = plain.view();
     let mut headers = TableWriter::new();
     for (name, value) in view.headers.into_iter().flatten() {
         let replaced = (deliveries.is_some() && name == DELIVERY_COUNT)
@@ -59,10 +60,10 @@ pub(crate) fn with_server_headers(
             headers.push(name, value);
         }
     }
+
     if let Some(deliveries) = deliveries {
         headers.push(DELIVERY_COUNT, Value::I64(i64::from(deliveries)));
     }
-    let mut view = view;
     if !deaths.is_empty() {
         put_history(&mut headers, deaths, view.headers);
         // Dead-lettering removes the original expiration. Properties built for messages from other
@@ -80,15 +81,20 @@ pub fn is_history(name: &[u8]) -> bool {
     name == DEATH || name.starts_with(b"x-first-death-") || name.starts_with(b"x-last-death-")
 }
 
+/// Adds `x-death` and the headers of the first and the last event. `deaths` has the newest event
+/// first, and `original` has the publisher's headers.
 fn put_history(headers: &mut TableWriter, deaths: &[Death], original: Option<TableRef<'_>>) {
     let mut entries = ArrayWriter::new();
     for death in deaths {
-        let entry = entry(death, original.filter(|_| death.first));
+        // Only the first event lists the publisher's `CC` keys.
+        let entry = entry(death, if death.first { original } else { None });
         entries.push(Value::Table(entry.view()));
     }
     headers.push(DEATH, Value::Array(entries.view()));
-    let first = deaths.iter().find(|death| death.first).or(deaths.last());
-    for (which, death) in [("first", first), ("last", deaths.first())] {
+
+    let oldest = deaths.iter().find(|death| death.first).or(deaths.last());
+    let newest = deaths.first();
+    for (which, death) in [("first", oldest), ("last", newest)] {
         let Some(death) = death else { continue };
         let (exchange, _) = exchange::origin(&death.address);
         for (field, value) in
@@ -105,16 +111,17 @@ fn entry(death: &Death, headers: Option<TableRef<'_>>) -> Table {
     let (exchange, key) = exchange::origin(&death.address);
     let mut keys = ArrayWriter::new();
     keys.push(Value::LongStr(&key));
-    headers
-        .into_iter()
-        .flat_map(extra_keys::visible)
-        .for_each(|key| keys.push(Value::LongStr(key)));
-    let expiration = death.ttl_ms.map(|ttl| ttl.to_string());
+    if let Some(headers) = headers {
+        for cc_key in extra_keys::visible(headers) {
+            keys.push(Value::LongStr(cc_key));
+        }
+    }
+
     let mut entry = TableWriter::new()
         .with("count", Value::I64(i64::try_from(death.count).unwrap_or(i64::MAX)))
         .with("exchange", Value::LongStr(exchange));
-    if let Some(expiration) = &expiration {
-        entry.push(b"original-expiration", Value::LongStr(expiration.as_bytes()));
+    if let Some(ttl_ms) = death.ttl_ms {
+        entry.push(b"original-expiration", Value::LongStr(ttl_ms.to_string().as_bytes()));
     }
     entry.push(b"queue", Value::LongStr(&death.queue));
     entry.push(b"reason", Value::LongStr(reason(death.reason)));

@@ -32,6 +32,7 @@ pub(crate) fn put_content(
         send::put_content(out.buffer(), channel, properties, body, frame_max);
         return;
     }
+
     send::put_content_header(out.buffer(), channel, properties, body.len() as u64);
     for part in send::body_parts(body, frame_max) {
         send::put_body_head(out.buffer(), channel, part.len());
@@ -75,8 +76,11 @@ impl OpenConnection {
             for number in delivery.matched.as_slice() {
                 delivered |= self.deliver(cx, *number, delivery);
             }
+            if delivered {
+                continue;
+            }
+
             match delivery.tag {
-                _ if delivered => {}
                 Some(tag) => undelivered.push(tag),
                 None => cx.out.dropped.push((delivery.message.clone(), "its consumer has ended")),
             }
@@ -84,21 +88,26 @@ impl OpenConnection {
         settle(cx, undelivered, Settlement::RequeueUndelivered);
     }
 
+    /// Sends a delivery to the consumer `number`. Returns `false` if the consumer is gone.
     fn deliver(&mut self, cx: &mut Context<'_>, number: u32, delivery: &Delivery) -> bool {
         let message = &*delivery.message;
-        let mut rendered;
+        let routing_key;
         let origin = match &message.address {
+            // The default exchange has an empty name, and its routing key is the queue name.
             Address::Queue(name) => (&[][..], &name[..]),
             Address::Subject(_, subject) => {
-                rendered = exchange::origin(&message.address);
-                if subject.is_inbox()
-                    && self.consumers.get(&number).is_some_and(|consumer| consumer.direct_reply_to)
-                {
-                    rendered.1 = exchange::direct_reply_key(subject).unwrap_or_default();
-                }
-                (rendered.0, &rendered.1[..])
+                let (exchange_name, key) = exchange::origin(&message.address);
+                let is_direct_reply = subject.is_inbox()
+                    && self.consumers.get(&number).is_some_and(|consumer| consumer.direct_reply_to);
+                routing_key = if is_direct_reply {
+                    exchange::direct_reply_key(subject).unwrap_or_default()
+                } else {
+                    key
+                };
+                (exchange_name, &routing_key[..])
             }
         };
+
         let outgoing = Outgoing {
             origin,
             properties: &properties(delivery, cx.now.unix_ms),
@@ -118,21 +127,22 @@ impl OpenConnection {
     ) -> bool {
         let Outgoing { origin: (exchange, routing_key), properties, body, tag, redelivered } =
             outgoing;
-        let empty = Bytes::new();
-        let body = body.unwrap_or(&empty);
-        let frame_max = self.params.frame_max;
         let Some(consumer) = self.consumers.get(&number) else { return false };
         let Some(crate::channel::ChannelSlot::Open(channel)) =
             self.channels.get_mut(&consumer.channel)
         else {
             return false;
         };
+
         let event = MessageEvent::deliver(!consumer.no_ack);
         let delivery_tag = channel.next_delivery(cx.now.unix_ms, event, redelivered);
         let due = consumer.timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
-        if let Some(tag) = tag.filter(|_| !consumer.no_ack) {
+        if let Some(tag) = tag
+            && !consumer.no_ack
+        {
             channel.unacked.push(delivery_tag, tag, due);
         }
+
         let head = Head {
             consumer_tag: consumer.tag.as_bytes(),
             delivery_tag,
@@ -140,6 +150,9 @@ impl OpenConnection {
             exchange,
             routing_key,
         };
+        let empty = Bytes::new();
+        let body = body.unwrap_or(&empty);
+        let frame_max = self.params.frame_max;
         if body.len() <= COPY_MAX {
             let out = cx.out.buffer();
             send::put_deliver(out, consumer.channel, &head, properties, body, frame_max);
@@ -147,6 +160,7 @@ impl OpenConnection {
             send::put_deliver_method(cx.out.buffer(), consumer.channel, &head);
             put_content(cx.out, consumer.channel, properties, body, frame_max);
         }
+
         if due.is_some() {
             self.watch_timeout(due);
         }
@@ -161,15 +175,18 @@ impl OpenConnection {
         no_ack: bool,
         pulled: Option<Box<Pulled>>,
     ) {
-        let frame_max = self.params.frame_max;
         let Some(channel) = self.channel(number) else {
+            // The channel was closed while the request was in flight.
             let tag = pulled.and_then(|pulled| pulled.delivery.tag);
-            return settle(cx, tag, Settlement::RequeueUndelivered);
+            settle(cx, tag, Settlement::RequeueUndelivered);
+            return;
         };
         let Some(pulled) = pulled else {
             channel.meter.add(cx.now.unix_ms, MessageEvent::GetEmpty, 1);
-            return cx.send(number, basic::GetEmpty::default());
+            cx.send(number, basic::GetEmpty::default());
+            return;
         };
+
         let Pulled { delivery, remaining } = *pulled;
         let event = MessageEvent::get(!no_ack);
         let delivery_tag = channel.next_delivery(cx.now.unix_ms, event, delivery.redelivered);
@@ -178,6 +195,7 @@ impl OpenConnection {
         {
             channel.unacked.push(delivery_tag, tag, None);
         }
+
         let message = &*delivery.message;
         let (exchange, routing_key) = exchange::origin(&message.address);
         let short = |bytes: Bytes| ShortStr::new(bytes).unwrap_or_default();
@@ -189,8 +207,9 @@ impl OpenConnection {
             message_count: u32::try_from(remaining).unwrap_or(u32::MAX),
         };
         cx.send(number, get_ok);
+
         let properties = properties(&delivery, cx.now.unix_ms);
         let body = message.record.value.clone().unwrap_or_default();
-        put_content(cx.out, number, &properties, &body, frame_max);
+        put_content(cx.out, number, &properties, &body, self.params.frame_max);
     }
 }

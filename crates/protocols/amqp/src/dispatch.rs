@@ -29,6 +29,7 @@ impl OpenConnection {
             | Frame::Header { channel, .. }
             | Frame::Body { channel, .. } => *channel,
         };
+
         let channel = match self.channels.get_mut(&number) {
             None => return self.on_unopened_channel(cx, number, frame),
             Some(ChannelSlot::Closing) => {
@@ -37,11 +38,13 @@ impl OpenConnection {
             }
             Some(ChannelSlot::Open(channel)) => channel,
         };
+
         let result = match frame {
             Frame::Heartbeat => Ok(()),
             Frame::Method { method, .. } => {
                 channel.assembler.check_method_allowed()?;
-                // The methods of each message never wait, so they need no copy.
+                // basic.publish and basic.ack come with each message. They never wait for earlier
+                // publishes, so they need no copy.
                 let result = if let Method::Basic(basic::Method::Publish(publish)) = method {
                     self.publish_method(cx, number, publish)
                 } else if let Method::Basic(basic::Method::Ack(ack)) = method {
@@ -60,6 +63,7 @@ impl OpenConnection {
             }
             Frame::Body { payload, .. } => self.content_body(cx, number, std::mem::take(payload)),
         };
+        // Only content frames get here, and their errors name basic.publish.
         result.or_else(|error| self.on_error(cx, number, Self::publish_id(), error))
     }
 
@@ -85,6 +89,7 @@ impl OpenConnection {
             let error = AmqpError::new(ReplyCode::ChannelError, "expected 'channel.open'");
             return Err(error.with_method(id).into());
         };
+
         let max = self.params.channel_max;
         if number > max {
             let text = format!(
@@ -93,6 +98,7 @@ impl OpenConnection {
             );
             return Err(AmqpError::new(ReplyCode::NotAllowed, text).with_method(id).into());
         }
+
         let generation = self.next_generation();
         let opened = Channel::new(generation, self.node.channel_totals.clone());
         self.channels.insert(number, ChannelSlot::Open(Box::new(opened)));
@@ -133,20 +139,13 @@ impl OpenConnection {
         number: u16,
         method: Method,
     ) -> Result<(), Termination> {
+        // A response without a request to the broker could precede the denial of a publish.
         if self.unchecked != UncheckedPublishes::None && is_answered_locally(&method) {
             self.await_authorization(cx, number, Some(method));
             return Ok(());
         }
-        let depends_on_publishes = matches!(
-            &method,
-            Method::Channel(channel::Method::Close(_))
-                | Method::Connection(connection::Method::Close(_))
-                | Method::Basic(basic::Method::Get(_))
-                | Method::Queue(
-                    queue::Method::Declare(_) | queue::Method::Purge(_) | queue::Method::Delete(_)
-                )
-        );
-        if depends_on_publishes && !self.publishes.is_empty() {
+
+        if depends_on_publishes(&method) && !self.publishes.is_empty() {
             let id = method.id();
             let step = Continuation::AfterPublishes(method);
             self.pending_method = Some(PendingMethod { channel: number, method: id, step });
@@ -170,6 +169,7 @@ impl OpenConnection {
             self.on_closing_channel(cx, number, &Frame::Method { channel: number, method });
             return Ok(());
         }
+
         let id = method.id();
         let result = match method {
             Method::Connection(_) => Err(AmqpError::new(
@@ -178,6 +178,7 @@ impl OpenConnection {
             )),
             Method::Channel(method) => self.channel_method(cx, number, method),
             Method::Access(access::Method::Request(_)) => {
+                // Access tickets are obsolete, and are never checked.
                 cx.send(number, access::RequestOk { ticket: 1 });
                 Ok(())
             }
@@ -186,24 +187,33 @@ impl OpenConnection {
             Method::Queue(method) => self.queue_method(cx, number, method),
             Method::Basic(method) => self.basic_method(cx, number, method),
             Method::Confirm(confirm::Method::Select(select)) => {
-                if let Some(channel) = self.channel(number) {
-                    if channel.transaction.is_some() {
-                        let text = "cannot switch from tx to confirm mode";
-                        let error = AmqpError::new(ReplyCode::PreconditionFailed, text);
-                        return self.on_error(cx, number, id, error);
-                    }
-                    channel.confirms.get_or_insert_default();
-                }
-                self.uses_confirms = true;
-                if !select.nowait {
-                    cx.send(number, confirm::SelectOk {});
-                }
-                Ok(())
+                self.select_confirms(cx, number, &select)
             }
             Method::Confirm(confirm::Method::SelectOk(_)) => Err(unimplemented_method()),
             Method::Tx(method) => self.tx_method(cx, number, &method),
         };
         result.or_else(|error| self.on_error(cx, number, id, error))
+    }
+
+    fn select_confirms(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        select: &confirm::Select,
+    ) -> Result<(), AmqpError> {
+        if let Some(channel) = self.channel(number) {
+            if channel.transaction.is_some() {
+                let text = "cannot switch from tx to confirm mode";
+                return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
+            }
+            channel.confirms.get_or_insert_default();
+        }
+        self.uses_confirms = true;
+
+        if !select.nowait {
+            cx.send(number, confirm::SelectOk {});
+        }
+        Ok(())
     }
 
     fn channel_method(
@@ -285,6 +295,7 @@ impl OpenConnection {
             self.submit(cx, 0, method.id(), Continuation::UpdateSecret, request);
             return Ok(());
         }
+
         let text = "unexpected method in connection state running";
         Err(AmqpError::new(ReplyCode::ChannelError, text).with_method(method.id()).into())
     }
@@ -301,6 +312,19 @@ impl OpenConnection {
         self.submit(cx, 0, id, Continuation::Close, QueueRequest::Delete(Delete::ExclusiveQueues));
         Ok(())
     }
+}
+
+/// Returns `true` if a method must wait for the replies to all earlier publishes.
+fn depends_on_publishes(method: &Method) -> bool {
+    matches!(
+        method,
+        Method::Channel(channel::Method::Close(_))
+            | Method::Connection(connection::Method::Close(_))
+            | Method::Basic(basic::Method::Get(_))
+            | Method::Queue(
+                queue::Method::Declare(_) | queue::Method::Purge(_) | queue::Method::Delete(_)
+            )
+    )
 }
 
 /// Returns `true` if the session can send the response to a method without asking the broker.

@@ -257,10 +257,13 @@ impl Resource<'_> {
                 precondition(format!("{}: {rejection}", self.description()))
             }
             RequestError::TooLarge(limit) => too_large(None, *limit),
+            // `with_user` completes this text.
             RequestError::PermissionDenied => AmqpError {
                 denied: true,
                 ..AmqpError::new(ReplyCode::AccessRefused, self.description())
             },
+
+            // The remaining codes close the connection.
             RequestError::ResourceExhausted => AmqpError::new(
                 ReplyCode::ResourceError,
                 "insufficient disk space or memory; retry later",

@@ -267,7 +267,7 @@ fn reply_subject(key: &[u8]) -> Option<Subject> {
     if let Some(inbox) = direct_reply_inbox(key) {
         return render::amqp::parse(&inbox).ok();
     }
-    key.starts_with(INBOX).then(|| render::amqp::parse(key).ok())?
+    if key.starts_with(INBOX) { render::amqp::parse(key).ok() } else { None }
 }
 
 /// Returns the name of the inbox behind a direct reply-to address.
@@ -288,6 +288,7 @@ pub(crate) fn direct_reply_key(inbox: &Subject) -> Option<Bytes> {
 pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, Filter), AmqpError> {
     let exchange_id = exchange.id.clone();
     match exchange.kind {
+        // These types do not match the routing key against the binding key.
         ExchangeType::Fanout
         | ExchangeType::Headers
         | ExchangeType::ConsistentHash
@@ -303,6 +304,8 @@ pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, F
             if !exchange_id.is_shared() {
                 return Ok((exchange_id, filter.with_scope(WildcardScope::All)));
             }
+
+            // On `amq.topic`, keys that start with `$` stay private to AMQP.
             let private = matches!(filter.tokens().next(),
                 Some(FilterToken::Literal(word)) if word.starts_with(b"$"));
             Ok((if private { Exchange::named(PRIVATE) } else { exchange_id }, filter))

@@ -68,6 +68,7 @@ pub(crate) fn exchange(
         };
         return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
     };
+
     check_guarantees(&object, arguments)?;
     for argument in effective_arguments(kind, arguments) {
         match arguments.get(argument) {
@@ -78,24 +79,29 @@ pub(crate) fn exchange(
             }
         }
     }
+
     let text = |name| arguments.get(name).and_then(text_of);
-    let alternate = text(ALTERNATE).filter(|name| !name.is_empty()).map(|name| {
-        std::str::from_utf8(name).map_err(|_| object.invalid_argument(ALTERNATE, "not UTF-8"))
-    });
-    let options = ExchangeOptions {
-        alternate: alternate.transpose()?.map(exchange_id_of),
-        shared: text(SHARED_SUBJECTS).map(|key| shared_filter(&object, key)).transpose()?,
-        selector: match routing {
-            ExchangeType::ConsistentHash => {
-                Some(hashed_value(&object, text(HASH_HEADER), text(HASH_PROPERTY))?)
-            }
-            ExchangeType::Random | ExchangeType::LocalRandom => Some(Selector::Random),
-            ExchangeType::Direct
-            | ExchangeType::Fanout
-            | ExchangeType::Topic
-            | ExchangeType::Headers => None,
-        },
+    let alternate = match text(ALTERNATE) {
+        None | Some([]) => None,
+        Some(name) => {
+            let name = std::str::from_utf8(name)
+                .map_err(|_| object.invalid_argument(ALTERNATE, "not UTF-8"))?;
+            Some(exchange_id_of(name))
+        }
     };
+    let shared = text(SHARED_SUBJECTS).map(|key| shared_filter(&object, key)).transpose()?;
+    let selector = match routing {
+        ExchangeType::ConsistentHash => {
+            Some(hashed_value(&object, text(HASH_HEADER), text(HASH_PROPERTY))?)
+        }
+        ExchangeType::Random | ExchangeType::LocalRandom => Some(Selector::Random),
+        ExchangeType::Direct
+        | ExchangeType::Fanout
+        | ExchangeType::Topic
+        | ExchangeType::Headers => None,
+    };
+
+    let options = ExchangeOptions { alternate, shared, selector };
     Ok(ExchangeArguments {
         stored: sorted(arguments),
         options: (options != ExchangeOptions::default()).then(|| Box::new(options)),
@@ -104,10 +110,11 @@ pub(crate) fn exchange(
 
 fn shared_filter(object: &Resource<'_>, key: &[u8]) -> Result<Filter, AmqpError> {
     let is_public = !key.is_empty() && !key.starts_with(b"$") && !key.starts_with(b"_INBOX");
-    Filter::amqp(key).ok().filter(|_| is_public).ok_or_else(|| {
-        let reason = "expected a binding key that does not start with $ or _INBOX";
-        object.invalid_argument(SHARED_SUBJECTS, reason)
-    })
+    if is_public && let Ok(filter) = Filter::amqp(key) {
+        return Ok(filter);
+    }
+    let reason = "expected a binding key that does not start with $ or _INBOX";
+    Err(object.invalid_argument(SHARED_SUBJECTS, reason))
 }
 
 fn hashed_value(
@@ -138,19 +145,19 @@ pub(crate) fn exchange_difference(
         let text = |kind: &Bytes| quoted(String::from_utf8_lossy(kind));
         return Some(object.inequivalent("type", &text(&requested.kind), &text(&current.kind)));
     }
+
     let flags = [
         ("durable", requested.durable, current.durable),
         ("auto_delete", requested.auto_delete, current.auto_delete),
         ("internal", requested.internal, current.internal),
     ];
-    match flags.into_iter().find(|(_, received, existing)| received != existing) {
-        Some((field, received, existing)) => {
-            Some(object.inequivalent(field, &quoted(received), &quoted(existing)))
-        }
-        None => {
-            let arguments = Table::checked(current.arguments.clone()).unwrap_or_default();
-            let names = effective_arguments(&current.kind, arguments.view());
-            argument_difference(&object, names, [&requested.arguments, &current.arguments])
+    for (field, received, existing) in flags {
+        if received != existing {
+            return Some(object.inequivalent(field, &quoted(received), &quoted(existing)));
         }
     }
+
+    let arguments = Table::checked(current.arguments.clone()).unwrap_or_default();
+    let names = effective_arguments(&current.kind, arguments.view());
+    argument_difference(&object, names, [&requested.arguments, &current.arguments])
 }

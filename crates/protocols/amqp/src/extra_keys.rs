@@ -32,7 +32,7 @@ pub(crate) fn visible(headers: TableRef<'_>) -> impl Iterator<Item = &[u8]> {
 /// Returns 406 if a header is not an array, or has an invalid key or too many keys.
 pub(crate) fn addresses(headers: TableRef<'_>, first: &Address) -> Result<Vec<Address>, AmqpError> {
     let invalid = |text: String| Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
-    let mut all = Vec::new();
+    let mut addresses = Vec::new();
     for name in [CC, BCC] {
         let Some(value) = headers.get(name) else { continue };
         if !matches!(value, Value::Array(_)) {
@@ -41,16 +41,17 @@ pub(crate) fn addresses(headers: TableRef<'_>, first: &Address) -> Result<Vec<Ad
                 "invalid message: {{unacceptable_type_in_header,\"{name}\",{kind}}}"
             ));
         }
+
         for key in keys_in(headers, name) {
-            if all.len() == EXTRA_ADDRESSES_MAX || key.len() > usize::from(u8::MAX) {
+            if addresses.len() == EXTRA_ADDRESSES_MAX || key.len() > usize::from(u8::MAX) {
                 return invalid(format!(
                     "CC and BCC can have at most {EXTRA_ADDRESSES_MAX} keys of at most 255 bytes"
                 ));
             }
-            all.push(exchange::extra_address(first, key)?);
+            addresses.push(exchange::extra_address(first, key)?);
         }
     }
-    Ok(all)
+    Ok(addresses)
 }
 
 /// Returns `true` if a dead-letter routing key has replaced the keys of a message.
@@ -69,6 +70,7 @@ pub(crate) fn of_message(message: &Message) -> Vec<Address> {
 
 /// Returns `false` for most encoded properties without the header `BCC`, and does not decode them.
 pub(crate) fn may_have_bcc(properties: &[u8]) -> bool {
+    // The entry starts with the length of its name, the name and the type letter of an array.
     properties.windows(5).any(|entry| entry == b"\x03BCCA")
 }
 

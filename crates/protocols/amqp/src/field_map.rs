@@ -52,7 +52,9 @@ pub fn check(view: &PropertyView<'_>, user: Option<&[u8]>) -> Result<(), AmqpErr
             "invalid expiration '{text}': not an integer from 0 to {MILLISECONDS_MAX}"
         ));
     }
-    if let Some((user_id, user)) = view.user_id.zip(user)
+
+    if let Some(user_id) = view.user_id
+        && let Some(user) = user
         && user_id != user
     {
         return precondition(format!(
@@ -144,6 +146,7 @@ pub(crate) fn record_of_view(
     if let Some(headers) = view.headers {
         read_headers(headers, block, &mut record);
     }
+
     let neutral = record.properties_mut();
     neutral.content_type = view.content_type.map(shared);
     neutral.correlation = view.correlation_id.map(shared);
@@ -156,6 +159,8 @@ pub(crate) fn record_of_view(
     record
 }
 
+/// Converts headers as the module's table describes. The first key header with a value becomes the
+/// record's key. `headers` must be a part of `block`.
 fn read_headers(headers: TableRef<'_>, block: &Bytes, record: &mut Record) {
     for (name, value) in headers {
         let value = match value {
@@ -176,6 +181,7 @@ fn read_headers(headers: TableRef<'_>, block: &Bytes, record: &mut Record) {
             | Value::Array(_)
             | Value::Table(_) => continue,
         };
+
         if name == key_header().as_bytes() && record.key.is_none() && value.is_some() {
             record.key = value;
         } else {
@@ -192,10 +198,11 @@ pub(crate) fn with_reply_to(properties: &Properties, reply_to: &[u8]) -> Propert
 /// Returns the properties to deliver to an AMQP consumer.
 pub(crate) fn properties(message: &Message, unix_ms: i64) -> Properties {
     let record = &message.record;
-    let neutral = record.properties.as_deref();
     if let Some(raw) = raw_properties(record) {
         return extra_keys::without_bcc(raw);
     }
+
+    // The message comes from another protocol.
     let headers = headers(record);
     let mut view = PropertyView {
         headers: headers.as_ref().map(Table::view),
@@ -203,17 +210,20 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Properties {
         timestamp: u64::try_from(record.timestamp_ms / 1000).ok().filter(|seconds| *seconds > 0),
         ..PropertyView::default()
     };
+
     let reply_to = reply_to(message);
     view.reply_to = reply_to.as_deref();
-    let mut left = None;
-    if let Some(neutral) = neutral {
+    let mut remaining_ms = None;
+    if let Some(neutral) = record.properties.as_deref() {
         view.content_type = neutral.content_type.as_deref();
         view.correlation_id = neutral.correlation.as_deref();
         view.message_id = neutral.message_id.as_deref();
         view.priority = neutral.priority;
-        left = neutral.expires_at_ms.map(|at| at.saturating_sub(unix_ms).max(0).to_string());
+        remaining_ms = neutral.expires_at_ms.map(|expiry| expiry.saturating_sub(unix_ms).max(0));
     }
-    view.expiration = left.as_deref().map(str::as_bytes);
+
+    let expiration = remaining_ms.map(|ms| ms.to_string());
+    view.expiration = expiration.as_deref().map(str::as_bytes);
     view.encode()
 }
 
@@ -235,16 +245,19 @@ fn headers(record: &Record) -> Option<Table> {
     if record.headers.is_empty() && record.key.is_none() {
         return None;
     }
+
     let mut table = TableWriter::new();
     if let Some(key) = &record.key {
         table.push(key_header().as_bytes(), Value::LongStr(key));
     }
+
+    // Reading backward finds the last value of each name, and the loop restores the order.
     let mut seen = hashbrown::HashSet::<&[u8], foldhash::fast::RandomState>::default();
     let last: Vec<&Header> =
         record.headers.iter().rev().filter(|header| seen.insert(&header.name)).collect();
     for Header { name, value } in last.into_iter().rev() {
         let is_key = record.key.is_some() && name == key_header().as_bytes();
-        if name.len() <= 255 && !is_key {
+        if name.len() <= amqp_codec::ShortStr::LEN_MAX && !is_key {
             table.push(name, value.as_deref().map_or(Value::Void, Value::LongStr));
         }
     }

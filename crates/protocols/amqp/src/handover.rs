@@ -28,9 +28,10 @@ impl TransientTopology {
         if self.queues.iter().any(|known| known == name) {
             return;
         }
-        match self.queues.len() < REMEMBERED_QUEUES {
-            true => self.queues.push(Bytes::copy_from_slice(name)),
-            false => self.has_others = true,
+        if self.queues.len() < REMEMBERED_QUEUES {
+            self.queues.push(Bytes::copy_from_slice(name));
+        } else {
+            self.has_others = true;
         }
     }
 
@@ -70,6 +71,7 @@ impl OpenConnection {
             let settled = channel.transaction.iter_mut().flat_map(|open| &mut open.settled);
             settled.filter_map(|(entry, _)| entry.tag.as_mut()).for_each(detach);
         }
+
         // The next leader reports it if it blocks publishers too.
         self.set_blocked(cx, false);
     }

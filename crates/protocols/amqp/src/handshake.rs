@@ -33,6 +33,9 @@ pub const RABBITMQ_VERSION: &str = "4.1.0";
 /// The role that stands for RabbitMQ's user tag `impersonator`.
 pub const IMPERSONATOR: &str = "tag.impersonator";
 
+/// The number of bytes that are kept of the client properties `platform` and `version`.
+const LIBRARY_BYTES_MAX: usize = 32;
+
 /// The identity and capabilities of the client.
 #[derive(Debug, Default)]
 pub(crate) struct ClientInfo {
@@ -58,6 +61,36 @@ pub(crate) struct ClientInfo {
 }
 
 impl ClientInfo {
+    /// Describes a client by the properties in its connection.start-ok. The user is still empty.
+    fn from_start_ok(ok: &connection::StartOk) -> Self {
+        let properties = ok.client_properties.view();
+        let name = match properties.get("connection_name") {
+            Some(Value::LongStr(name)) => Bytes::copy_from_slice(name),
+            Some(_) | None => Bytes::new(),
+        };
+        let library: [Box<str>; 2] = ["platform", "version"].map(|key| match properties.get(key) {
+            Some(Value::LongStr(text)) => {
+                String::from_utf8_lossy(&text[..text.len().min(LIBRARY_BYTES_MAX)]).into()
+            }
+            Some(_) | None => Box::default(),
+        });
+
+        let capabilities = match properties.get("capabilities") {
+            Some(Value::Table(capabilities)) => capabilities,
+            Some(_) | None => TableRef::default(),
+        };
+        let supports = |capability| capabilities.get(capability) == Some(Value::Bool(true));
+        Self {
+            name,
+            library,
+            auth_failure_close: supports("authentication_failure_close"),
+            mechanism: ok.mechanism.to_string(),
+            cancel_notify: supports("consumer_cancel_notify"),
+            blocked_notify: supports("connection.blocked"),
+            ..Self::default()
+        }
+    }
+
     /// Records the result of the login.
     pub(crate) fn set_identity(&mut self, identity: &Authenticated) {
         if !identity.user.is_empty() {
@@ -142,44 +175,19 @@ pub(crate) fn unexpected() -> AmqpError {
 ///
 /// Returns 503 for a mechanism that was not offered and 403 for a malformed SASL response.
 pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(ClientInfo, Authenticate), Termination> {
-    let id = (connection::CLASS_ID, connection::StartOk::METHOD_ID);
-    let properties = ok.client_properties.view();
-    let name = match properties.get("connection_name") {
-        Some(Value::LongStr(name)) => Bytes::copy_from_slice(name),
-        Some(_) | None => Bytes::new(),
-    };
-    let capabilities = match properties.get("capabilities") {
-        Some(Value::Table(capabilities)) => capabilities,
-        Some(_) | None => TableRef::default(),
-    };
-    let can = |name| capabilities.get(name) == Some(Value::Bool(true));
-    let client = |user| ClientInfo {
-        user,
-        vhost: None,
-        is_identified: false,
-        is_impersonator: false,
-        library: ["platform", "version"].map(|key| match properties.get(key) {
-            Some(Value::LongStr(text)) => {
-                String::from_utf8_lossy(&text[..text.len().min(32)]).into()
-            }
-            Some(_) | None => Box::default(),
-        }),
-        name: name.clone(),
-        auth_failure_close: can("authentication_failure_close"),
-        mechanism: ok.mechanism.to_string(),
-        cancel_notify: can("consumer_cancel_notify"),
-        blocked_notify: can("connection.blocked"),
-    };
+    let mut client = ClientInfo::from_start_ok(&ok);
     match sasl::read(ok.mechanism.as_bytes(), &ok.response) {
         Ok(login) => {
-            let request = Authenticate::new(login.credentials(), name.clone());
-            Ok((client(login.user), request))
+            let request = Authenticate::new(login.credentials(), client.name.clone());
+            client.user = login.user;
+            Ok((client, request))
         }
         Err(SaslError::Mechanism) => {
+            let id = (connection::CLASS_ID, connection::StartOk::METHOD_ID);
             let text = format!("unknown authentication mechanism '{}'", ok.mechanism);
             Err(AmqpError::new(ReplyCode::CommandInvalid, text).with_method(id).into())
         }
-        Err(SaslError::Response) => Err(login_refused(&client(Vec::new()))),
+        Err(SaslError::Response) => Err(login_refused(&client)),
     }
 }
 
@@ -226,6 +234,7 @@ pub(crate) fn tune_ok(ok: &connection::TuneOk) -> Result<TuneParams, AmqpError> 
     Ok(TuneParams { channel_max: ok.channel_max, frame_max: ok.frame_max, heartbeat: ok.heartbeat })
 }
 
+/// Checks the range of a negotiated limit. The value 0 means no limit, so it exceeds the maximum.
 fn within(field: &str, value: u32, min: u32, max: u32) -> Result<(), AmqpError> {
     let (relation, bound, limit) = match value {
         0 => ("higher", "maximum", max),

@@ -62,6 +62,8 @@ pub fn to_table<'a>(entries: impl IntoIterator<Item = (&'a String, &'a Json)>) -
     Some(table.finish())
 }
 
+/// Passes the field value of a JSON value to `take`, because it can borrow a temporary buffer.
+/// Returns `None` if there is no such value.
 fn with_value(json: &Json, take: &mut dyn FnMut(Value<'_>)) -> Option<()> {
     match json {
         Json::Null => take(Value::Void),

@@ -7,6 +7,7 @@
 use amqp_codec::{Table, TableRef, TableWriter, Value};
 use broker_api::{AppliedPolicies, Declare, PolicyDefinition, PolicyValue, ResourcePolicy};
 
+use crate::error::AmqpError;
 use crate::{arguments, exchange_arguments};
 
 /// The types of resources, as the values of `apply-to` that select only them.
@@ -18,21 +19,67 @@ const EXCHANGE: &str = "exchanges";
 /// Maximum length of a text value in bytes.
 const TEXT_MAX: usize = 255;
 
-/// Each key with an effect: its argument, its types of resources, and whether an operator policy can
-/// have it.
-const KEYS: &[(&str, &str, &[&str], bool)] = &[
-    ("expires", "x-expires", &[CLASSIC, QUORUM], true),
-    ("message-ttl", "x-message-ttl", &[CLASSIC, QUORUM], true),
-    ("max-length", "x-max-length", &[CLASSIC, QUORUM], true),
-    ("max-length-bytes", "x-max-length-bytes", &[CLASSIC, QUORUM, STREAM], true),
-    ("overflow", "x-overflow", &[CLASSIC, QUORUM], true),
-    ("dead-letter-exchange", DEAD_LETTER_EXCHANGE, &[CLASSIC, QUORUM], false),
-    ("dead-letter-routing-key", DEAD_LETTER_KEY, &[CLASSIC, QUORUM], false),
-    ("dead-letter-strategy", "x-dead-letter-strategy", &[QUORUM], false),
-    ("delivery-limit", "x-delivery-limit", &[QUORUM], true),
-    ("consumer-timeout", "x-consumer-timeout", &[CLASSIC, QUORUM, STREAM], false),
-    ("max-age", "x-max-age", &[STREAM], false),
-    ("alternate-exchange", "alternate-exchange", &[EXCHANGE], false),
+/// A key of a policy that has an effect.
+struct Key {
+    name: &'static str,
+    /// The argument with the same meaning.
+    argument: &'static str,
+    /// The types of resources that it applies to.
+    kinds: &'static [&'static str],
+    /// Whether an operator policy can have it.
+    is_for_operators: bool,
+}
+
+impl Key {
+    const fn new(
+        name: &'static str,
+        argument: &'static str,
+        kinds: &'static [&'static str],
+    ) -> Self {
+        Self { name, argument, kinds, is_for_operators: false }
+    }
+
+    const fn for_operators(self) -> Self {
+        Self { is_for_operators: true, ..self }
+    }
+
+    fn named(name: &str) -> Option<&'static Self> {
+        KEYS.iter().find(|key| key.name == name)
+    }
+
+    /// Validates a value as the argument of a sample resource that supports this key.
+    fn check_value(&self, value: &PolicyValue) -> Result<(), AmqpError> {
+        let mut table = TableWriter::new().with(self.argument, to_value(value));
+        if self.kinds == [EXCHANGE] {
+            return exchange_arguments::exchange(table.view(), b"x", b"direct").map(drop);
+        }
+
+        // A dead-letter routing key is valid only with a dead-letter exchange.
+        if self.argument == DEAD_LETTER_KEY {
+            table.push(DEAD_LETTER_EXCHANGE.as_bytes(), Value::LongStr(b""));
+        }
+        if self.kinds == [QUORUM] {
+            table.push(b"x-queue-type", Value::LongStr(b"quorum"));
+        } else if self.kinds == [STREAM] {
+            table.push(b"x-queue-type", Value::LongStr(b"stream"));
+        }
+        arguments::durable_queue(table.view(), b"q").map(drop)
+    }
+}
+
+const KEYS: &[Key] = &[
+    Key::new("expires", "x-expires", &[CLASSIC, QUORUM]).for_operators(),
+    Key::new("message-ttl", "x-message-ttl", &[CLASSIC, QUORUM]).for_operators(),
+    Key::new("max-length", "x-max-length", &[CLASSIC, QUORUM]).for_operators(),
+    Key::new("max-length-bytes", "x-max-length-bytes", &[CLASSIC, QUORUM, STREAM]).for_operators(),
+    Key::new("overflow", "x-overflow", &[CLASSIC, QUORUM]).for_operators(),
+    Key::new("dead-letter-exchange", DEAD_LETTER_EXCHANGE, &[CLASSIC, QUORUM]),
+    Key::new("dead-letter-routing-key", DEAD_LETTER_KEY, &[CLASSIC, QUORUM]),
+    Key::new("dead-letter-strategy", "x-dead-letter-strategy", &[QUORUM]),
+    Key::new("delivery-limit", "x-delivery-limit", &[QUORUM]).for_operators(),
+    Key::new("consumer-timeout", "x-consumer-timeout", &[CLASSIC, QUORUM, STREAM]),
+    Key::new("max-age", "x-max-age", &[STREAM]),
+    Key::new("alternate-exchange", "alternate-exchange", &[EXCHANGE]),
 ];
 const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
 const DEAD_LETTER_KEY: &str = "x-dead-letter-routing-key";
@@ -58,8 +105,10 @@ const STORAGE_HINTS: &[&str] = &[
 ///
 /// Returns the reason if it is not.
 pub fn check_policy_key(key: &str, is_operator: bool) -> Result<(), String> {
-    match KEYS.iter().find(|(known, ..)| *known == key) {
-        Some((.., false)) if is_operator => Err(format!("an operator policy cannot set {key}")),
+    match Key::named(key) {
+        Some(known) if is_operator && !known.is_for_operators => {
+            Err(format!("an operator policy cannot set {key}"))
+        }
         Some(_) => Ok(()),
         None if STORAGE_HINTS.contains(&key) => Ok(()),
         None if key.starts_with("ha-") => {
@@ -82,28 +131,17 @@ pub fn check_policy(policy: &ResourcePolicy) -> Result<(), String> {
              or {EXCHANGE}"
         ));
     }
+
     for (key, value) in &policy.definition {
         check_policy_key(key, policy.is_operator)?;
         if matches!(value, PolicyValue::Text(text) if text.len() > TEXT_MAX) {
             return Err(format!("the value of {key} is longer than {TEXT_MAX} bytes"));
         }
-        let Some((_, argument, kinds, _)) = KEYS.iter().find(|(known, ..)| known == key) else {
-            continue;
-        };
-        let mut table = TableWriter::new().with(argument, to_value(value));
-        if *argument == DEAD_LETTER_KEY {
-            table.push(DEAD_LETTER_EXCHANGE.as_bytes(), Value::LongStr(b""));
-        }
-        if *kinds == [QUORUM] {
-            table.push(b"x-queue-type", Value::LongStr(b"quorum"));
-        } else if *kinds == [STREAM] {
-            table.push(b"x-queue-type", Value::LongStr(b"stream"));
-        }
-        let error = match *kinds == [EXCHANGE] {
-            true => exchange_arguments::exchange(table.view(), b"x", b"direct").err(),
-            false => arguments::queue(table.view(), b"q", true, false).err(),
-        };
-        if let Some(error) = error {
+
+        // A storage hint has no effect, so its value needs no further check.
+        let Some(known) = Key::named(key) else { continue };
+        if let Err(error) = known.check_value(value) {
+            // The text names the sample resource before the reason.
             let reason = error.text.rsplit_once("': ").map_or(&*error.text, |(_, reason)| reason);
             return Err(format!("invalid value of {key}: {reason}"));
         }
@@ -156,16 +194,17 @@ pub fn check_policy_effect(
     else {
         return Err("no policy can apply to it".to_owned());
     };
-    let Some(&(_, argument, ..)) =
-        KEYS.iter().find(|(known, _, kinds, _)| *known == key && kinds.contains(&kind))
+    let Some(&Key { argument, .. }) = Key::named(key).filter(|known| known.kinds.contains(&kind))
     else {
         return Err(format!("{key} has no effect on the type {kind}"));
     };
+
     let wanted = matching.first().and_then(|policy| policy.definition.get(key));
     if applied.definition.get(key) != wanted {
         let operator = applied.operator_policy.unwrap_or_default();
         return Err(format!("the operator policy {operator} overrides {key}"));
     }
+
     let merged = merge(arguments.view(), &applied.definition, kind);
     match merged.view().get(argument) {
         value if value == wanted.map(to_value) => Ok(()),
@@ -181,53 +220,78 @@ pub fn check_policy_effect(
 pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<AppliedPolicies> {
     let (arguments, kind) = arguments_and_kind(declared)?;
     let selects = |to: &str| to == kind || to == "all" || (to == "queues" && kind != EXCHANGE);
-    let first = |flag| matching.iter().find(|it| it.is_operator == flag && selects(&it.apply_to));
-    let policy = first(false);
-    let operator = first(true).filter(|_| kind != EXCHANGE);
-    policy.or(operator)?;
+    let mut applicable = matching.iter().filter(|policy| selects(&policy.apply_to));
+    let policy = applicable.clone().find(|policy| !policy.is_operator);
+    let operator =
+        if kind == EXCHANGE { None } else { applicable.find(|policy| policy.is_operator) };
+    if policy.is_none() && operator.is_none() {
+        return None;
+    }
+
     let mut definition = policy.map(|policy| policy.definition.clone()).unwrap_or_default();
-    for (key, value) in operator.iter().flat_map(|policy| &policy.definition) {
+    if let Some(operator) = operator {
+        add_operator_settings(&mut definition, &operator.definition);
+    }
+
+    let merged = merge(arguments.view(), &definition, kind);
+    let mut effective = declared.clone();
+    if let Declare::Queue(queue) = &mut effective {
+        queue.options = arguments::durable_queue(merged.view(), &queue.name).ok()?.options;
+    } else if let Declare::Exchange(exchange) = &mut effective {
+        let parsed = exchange_arguments::exchange(merged.view(), &exchange.name, &exchange.kind);
+        exchange.options = parsed.ok()?.options;
+    }
+
+    Some(AppliedPolicies {
+        policy: policy.map(|policy| policy.name.clone()),
+        operator_policy: operator.map(|policy| policy.name.clone()),
+        definition,
+        effective,
+    })
+}
+
+/// Adds the settings of an operator policy. Of two limits the lower one wins, and otherwise the
+/// operator's value does.
+fn add_operator_settings(definition: &mut PolicyDefinition, operator: &PolicyDefinition) {
+    for (key, value) in operator {
         let value = match (definition.get(key), value) {
-            (Some(PolicyValue::Number(one)), PolicyValue::Number(other)) => {
-                PolicyValue::Number(lower(*one, *other))
+            (Some(PolicyValue::Number(limit)), PolicyValue::Number(operator_limit)) => {
+                PolicyValue::Number(lower(*limit, *operator_limit))
             }
             _ => value.clone(),
         };
         definition.insert(key.clone(), value);
     }
-    let merged = merge(arguments.view(), &definition, kind);
-    let mut effective = declared.clone();
-    if let Declare::Queue(queue) = &mut effective {
-        queue.options = arguments::queue(merged.view(), &queue.name, true, false).ok()?.options;
-    } else if let Declare::Exchange(exchange) = &mut effective {
-        let parsed = exchange_arguments::exchange(merged.view(), &exchange.name, &exchange.kind);
-        exchange.options = parsed.ok()?.options;
-    }
-    let name = |policy: &&ResourcePolicy| policy.name.clone();
-    let policy = policy.map(name);
-    let operator_policy = operator.map(name);
-    Some(AppliedPolicies { policy, operator_policy, definition, effective })
 }
 
 /// Returns the arguments with the settings that apply to a type of resource.
 fn merge(arguments: TableRef<'_>, definition: &PolicyDefinition, kind: &str) -> TableWriter {
     let mut merged: Vec<_> = arguments.iter().filter(|(_, value)| *value != Value::Void).collect();
-    for (key, argument, ..) in KEYS.iter().filter(|(_, _, kinds, _)| kinds.contains(&kind)) {
-        let Some(value) = definition.get(*key).map(to_value) else { continue };
-        let position = |name: &str| merged.iter().position(|(own, _)| *own == name.as_bytes());
+    for key in KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
+        let Some(value) = definition.get(key.name).map(to_value) else { continue };
+        let position =
+            |argument: &str| merged.iter().position(|(name, _)| *name == argument.as_bytes());
+
         // A quorum queue cannot dead-letter the messages that it rejects.
-        let is_unsupported = (kind == QUORUM && value == Value::LongStr(b"reject-publish-dlx"))
-            || (*argument == DEAD_LETTER_KEY && position(DEAD_LETTER_EXCHANGE).is_none());
-        match position(argument) {
-            _ if is_unsupported => {}
-            None => merged.push((argument.as_bytes(), value)),
-            Some(at) => {
-                if let (Some(one), Some(other)) = (merged[at].1.as_integer(), value.as_integer()) {
-                    merged[at].1 = Value::I64(lower(one, other));
-                }
-            }
+        if kind == QUORUM && value == Value::LongStr(b"reject-publish-dlx") {
+            continue;
+        }
+        // A dead-letter routing key needs an exchange, which precedes it in `KEYS`.
+        if key.argument == DEAD_LETTER_KEY && position(DEAD_LETTER_EXCHANGE).is_none() {
+            continue;
+        }
+
+        let Some(index) = position(key.argument) else {
+            merged.push((key.argument.as_bytes(), value));
+            continue;
+        };
+        // A declared argument wins, unless the policy has a lower limit.
+        let (_, declared) = &mut merged[index];
+        if let (Some(limit), Some(policy_limit)) = (declared.as_integer(), value.as_integer()) {
+            *declared = Value::I64(lower(limit, policy_limit));
         }
     }
+
     let mut table = TableWriter::new();
     merged.into_iter().for_each(|(name, value)| table.push(name, value));
     table

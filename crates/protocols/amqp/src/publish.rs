@@ -30,6 +30,7 @@ use crate::exchange::{self, ExchangeInfo};
 use crate::extra_keys;
 use crate::field_map;
 use crate::session::{Context, Termination};
+use crate::transaction::Transaction;
 
 /// The maximum total size of the incomplete messages on all channels of a connection, unless
 /// the message size limit is higher.
@@ -53,6 +54,7 @@ impl OpenConnection {
             return Err(not_implemented("immediate=true"));
         }
         self.on_publish_started(cx);
+
         if publish.exchange.is_empty() {
             return self.publish_to(number, None, publish);
         }
@@ -78,8 +80,10 @@ impl OpenConnection {
         if target.is_some_and(|target| target.internal) {
             return Err(exchange_resource(exchange).internal());
         }
+
         let Some(channel) = self.channel(number) else { return Ok(()) };
         let is_delayed = target.is_some_and(|target| target.is_delayed);
+        // A repeated exchange and routing key reuse the address, which saves parsing the key.
         if let Some(last) = &mut channel.last_publish
             && last.routing_key == *routing_key
             && last.exchange == *exchange
@@ -94,10 +98,12 @@ impl OpenConnection {
             let exchange = detached(exchange);
             let routing_key = detached(routing_key);
             let method = PublishMethod { exchange, routing_key, address, mandatory, is_delayed };
-            if channel.last_publish.replace(method).is_none() {
+            if channel.last_publish.is_none() {
                 channel.totals.publishers_opened.add(1);
             }
+            channel.last_publish = Some(method);
         }
+
         channel.assembler.expected = Expected::Header;
         Ok(())
     }
@@ -144,24 +150,30 @@ impl OpenConnection {
         Ok(())
     }
 
+    /// Submits a complete message to the broker, or adds it to the channel's transaction.
     fn publish(
         &mut self,
         cx: &mut Context<'_>,
         number: u16,
         mut properties: Properties,
-        mut body: Bytes,
+        body: Bytes,
     ) -> Result<(), AmqpError> {
         let mut view = properties.view();
-        field_map::check(&view, (!self.client.is_impersonator).then_some(&self.client.user[..]))?;
-        let uses_quorum = self.uses_quorum;
+        let required_user_id =
+            if self.client.is_impersonator { None } else { Some(&self.client.user[..]) };
+        field_map::check(&view, required_user_id)?;
         self.check_uncommitted(number)?;
+
         let Some(ChannelSlot::Open(channel)) = self.channels.get_mut(&number) else {
             return Ok(());
         };
         let method = channel.last_publish.as_ref().expect("content follows a basic.publish");
+        // The messages of a transaction are counted at its commit.
         if channel.transaction.is_none() {
             channel.meter.add(cx.now.unix_ms, MessageEvent::Publish, 1);
         }
+
+        // The name of the pseudo-queue stands for the reply address of this channel.
         if view.reply_to == Some(field_map::DIRECT_REPLY_TO) {
             let Some(address) = channel.reply_address.as_ref().and_then(exchange::direct_reply_key)
             else {
@@ -170,28 +182,18 @@ impl OpenConnection {
             properties = field_map::with_reply_to(&properties, &address);
             view = properties.view();
         }
+
         if let Some(transaction) = &mut channel.transaction {
-            // The message waits for the commit, so it must not keep the read buffer alive.
-            properties = Properties::from_stored(Bytes::copy_from_slice(properties.as_bytes()));
-            body = Bytes::copy_from_slice(&body);
-            let publish = build_publish(cx, method, &properties, &properties.view(), body.clone())?;
-            let routing_key = method.routing_key.clone();
-            let returned =
-                method.mandatory.then_some(ReturnableMessage { routing_key, properties, body });
-            // The default exchange has no bindings, and a delayed message is routed when it is due.
-            let find = (!method.exchange.is_empty() && publish.extras.delay_ms == 0).then(|| {
-                let mut probe = Box::new(publish.clone());
-                probe.record.value = None;
-                Request::Write(WriteRequest::FindQueues(probe))
-            });
-            let exchange = method.exchange.clone();
-            self.uncommitted +=
-                transaction.add(publish, exchange.clone(), returned, cx.now.unix_ms);
-            if let Some(find) = find {
-                self.submit(cx, number, PUBLISH, Continuation::FindQueues(exchange), find);
+            let (bytes, find_queues) =
+                add_to_transaction(cx, transaction, method, &properties, &body)?;
+            self.uncommitted += bytes;
+            if let Some(request) = find_queues {
+                let step = Continuation::FindQueues(method.exchange.clone());
+                self.submit(cx, number, PUBLISH, step, request);
             }
             return Ok(());
         }
+
         let returned = method.mandatory.then(|| {
             let routing_key = method.routing_key.clone();
             let properties = properties.clone();
@@ -204,22 +206,24 @@ impl OpenConnection {
         let block_when_full = persistent && channel.confirms.is_none();
         publish.block_when_full = block_when_full;
         publish.report_queue_drops = channel.confirms.is_some();
+
         let confirm = channel.confirms.as_mut().map(Confirms::next_sequence);
+        // The broker can still deny the message, and the denial must reach this channel.
         if self.client.is_identified {
             self.unchecked.add(channel.generation);
         }
-        if confirm.is_none() && !method.mandatory && !persistent && !uses_quorum {
+        let needs_reply = confirm.is_some() || method.mandatory || persistent || self.uses_quorum;
+        if !needs_reply {
             cx.out.send_oneway(Request::Publish(publish));
             return Ok(());
         }
-        let generation = channel.generation;
-        let exchange = method.exchange.clone();
+
         let pending = PendingPublish {
             channel: number,
-            generation,
+            generation: channel.generation,
             confirm,
             block_when_full,
-            exchange,
+            exchange: method.exchange.clone(),
             returned,
         };
         let token = self.publishes.push(pending);
@@ -227,7 +231,7 @@ impl OpenConnection {
         Ok(())
     }
 
-    /// Handles the broker's reply to a publish.
+    /// Handles the broker's reply to a publish. An error comes with the number of its channel.
     pub(crate) fn on_published(
         &mut self,
         cx: &mut Context<'_>,
@@ -235,22 +239,26 @@ impl OpenConnection {
         reply: &Reply,
     ) -> Result<(), (u16, AmqpError)> {
         let number = pending.channel;
-        let frame_max = self.params.frame_max;
-        let covers_earlier = match self.channel(number) {
-            Some(channel) if channel.generation == pending.generation => {
-                let confirm = channel.confirms.as_mut().zip(pending.confirm);
-                confirm.is_some_and(|(confirms, sequence)| confirms.answer(sequence))
-            }
-            _ => return Ok(()),
+        // The channel may have been closed since the publish, and its number may have been reused.
+        let Some(channel) = self.channel(number) else { return Ok(()) };
+        if channel.generation != pending.generation {
+            return Ok(());
+        }
+        let covers_earlier = match (&mut channel.confirms, pending.confirm) {
+            (Some(confirms), Some(sequence)) => confirms.answer(sequence),
+            _ => false,
         };
-        match was_routed(reply, pending.exchange.is_empty()) {
+
+        let is_default_exchange = pending.exchange.is_empty();
+        match was_routed(reply, is_default_exchange) {
             Ok(routed) => {
                 if let Some(returned) = pending.returned
                     && !routed
                 {
+                    // The confirm must follow the return, so it cannot extend an earlier ack.
                     self.last_ack.clear();
                     self.count(cx, number, MessageEvent::ReturnUnroutable, 1);
-                    send_return(cx, number, pending.exchange, *returned, frame_max);
+                    send_return(cx, number, pending.exchange, *returned, self.params.frame_max);
                 }
                 if let Some(delivery_tag) = pending.confirm {
                     self.count(cx, number, MessageEvent::Confirm, 1);
@@ -258,6 +266,7 @@ impl OpenConnection {
                 }
                 Ok(())
             }
+            // The exchange is internal, so its cached attributes are out of date.
             Err(RequestError::Reserved) => {
                 self.exchanges.remove(&pending.exchange);
                 Err((number, exchange_resource(&pending.exchange).internal()))
@@ -270,6 +279,7 @@ impl OpenConnection {
                 self.exchanges.remove(&pending.exchange);
                 Err((number, exchange_resource(&pending.exchange).rejected(rejection)))
             }
+            // Without confirms, only an exception can report the loss of a persistent message.
             Err(
                 rejection @ (RequestError::ResourceExhausted | RequestError::StorageUnavailable),
             ) if pending.block_when_full => {
@@ -291,7 +301,8 @@ impl OpenConnection {
         cx: &mut Context<'_>,
         address: &Address,
     ) -> Result<(), Termination> {
-        let found = self.channels.iter().find_map(|(number, slot)| {
+        // The denial names no channel. Unless only one is possible, the address identifies it.
+        let sender = self.channels.iter().find_map(|(number, slot)| {
             let ChannelSlot::Open(channel) = slot else { return None };
             let is_sender = match self.unchecked {
                 UncheckedPublishes::One(generation) => generation == channel.generation,
@@ -301,9 +312,10 @@ impl OpenConnection {
             };
             is_sender.then_some(*number)
         });
-        let Some(number) = found else { return Ok(()) };
-        let exchange = Bytes::copy_from_slice(exchange::origin(address).0);
-        let exchange = ShortStr::new(exchange).unwrap_or_default();
+        let Some(number) = sender else { return Ok(()) };
+
+        let (name, _) = exchange::origin(address);
+        let exchange = ShortStr::new(Bytes::copy_from_slice(name)).unwrap_or_default();
         let error = exchange_resource(&exchange).rejected(&RequestError::PermissionDenied);
         self.on_error(cx, number, PUBLISH, error)
     }
@@ -312,6 +324,35 @@ impl OpenConnection {
     pub(crate) const fn publish_id() -> (u16, u16) {
         PUBLISH
     }
+}
+
+/// Adds a message to a transaction. Returns its memory in bytes, and the request that finds its
+/// queues if the current bindings choose them.
+fn add_to_transaction(
+    cx: &Context<'_>,
+    transaction: &mut Transaction,
+    method: &PublishMethod,
+    properties: &Properties,
+    body: &[u8],
+) -> Result<(usize, Option<Request>), AmqpError> {
+    // The message waits for the commit, so it must not keep the read buffer alive.
+    let properties = Properties::from_stored(Bytes::copy_from_slice(properties.as_bytes()));
+    let body = Bytes::copy_from_slice(body);
+    let publish = build_publish(cx, method, &properties, &properties.view(), body.clone())?;
+
+    // The default exchange has no bindings, and a delayed message is routed when it is due.
+    let find_queues = if method.exchange.is_empty() || publish.extras.delay_ms != 0 {
+        None
+    } else {
+        let mut without_body = Box::new(publish.clone());
+        without_body.record.value = None;
+        Some(Request::Write(WriteRequest::FindQueues(without_body)))
+    };
+
+    let routing_key = method.routing_key.clone();
+    let returned = method.mandatory.then_some(ReturnableMessage { routing_key, properties, body });
+    let bytes = transaction.add(publish, method.exchange.clone(), returned, cx.now.unix_ms);
+    Ok((bytes, find_queues))
 }
 
 /// Builds the broker's request for a complete message.
@@ -357,10 +398,11 @@ pub fn publish_request(
     body: Bytes,
     unix_ms: i64,
 ) -> Result<Publish, AmqpError> {
-    let ack_level =
-        if field_map::is_persistent(view) { AckLevel::Stored } else { AckLevel::Routed };
-    let delay = view.headers.filter(|_| to.is_delayed).and_then(|headers| headers.get(DELAY));
-    let (record, delay_ms) = match delay.and_then(delay_ms) {
+    let requested_delay_ms = match view.headers {
+        Some(headers) if to.is_delayed => headers.get(DELAY).and_then(delay_ms),
+        Some(_) | None => None,
+    };
+    let (record, delay_ms) = match requested_delay_ms {
         None => (field_map::record_of_view(properties, view, body, unix_ms), 0),
         Some(delay_ms) => {
             // RabbitMQ's plugin negates the header, so that a republished message is not delayed
@@ -370,9 +412,12 @@ pub fn publish_request(
             (field_map::to_record(&properties, body, unix_ms + delay), delay_ms)
         }
     };
+
     let mut publish = Publish::new(to.address, record);
-    publish.ack_level = ack_level;
+    publish.ack_level =
+        if field_map::is_persistent(view) { AckLevel::Stored } else { AckLevel::Routed };
     publish.unroutable = to.unroutable;
+
     if let Some(headers) = view.headers {
         let extra_addresses = extra_keys::addresses(headers, &publish.to)?;
         let routing_headers =

@@ -33,9 +33,11 @@ impl OpenConnection {
         if let Some(number) = stream::reader_of(token) {
             self.on_stream_read(cx, number, reply);
             return Ok(());
-        } else if !Self::is_awaited(token) {
+        }
+        if !Self::is_awaited(token) {
             return self.on_publish_reply(cx, token, &reply);
         }
+
         let Some(PendingMethod { channel, method, step }) = self.pending_method.take() else {
             return Ok(());
         };
@@ -61,6 +63,7 @@ impl OpenConnection {
                 }
             },
             Continuation::FindQueues(exchange) => self.on_queues_found(channel, &exchange, reply),
+
             // These steps change broker state that must be undone if the channel was closed in the
             // meantime.
             Continuation::Consume(starting) => self.on_consume(cx, starting, &reply),
@@ -75,6 +78,8 @@ impl OpenConnection {
                 }
                 reply => Err(Resource::Queue(queue.as_bytes()).get_rejected(reply.error())),
             },
+
+            // All other steps end without a response if their channel has been closed.
             step if self.channel(channel).is_some() => self.resume(cx, channel, step, &reply),
             _ => Ok(()),
         };
@@ -91,6 +96,8 @@ impl OpenConnection {
         if let Err((channel, error)) = self.on_published(cx, pending, reply) {
             self.on_error(cx, channel, Self::publish_id(), error)?;
         }
+
+        // After the last reply, a method that has waited for the publishes can run.
         if !self.publishes.is_empty() {
             return Ok(());
         }
@@ -105,6 +112,7 @@ impl OpenConnection {
         }
     }
 
+    /// Continues a method of the open channel `number` with the broker's reply.
     pub(crate) fn resume(
         &mut self,
         cx: &mut Context<'_>,
@@ -129,12 +137,15 @@ impl OpenConnection {
             }
             Continuation::ConsumeFrom(consume) => self.consume_from(cx, number, consume, reply),
             Continuation::BindFrom(bind) => self.on_bind_from(cx, number, bind, reply),
+            // Some keys need a second binding.
             Continuation::Bind(bind, Some(next)) if matches!(reply, Reply::Done) => {
                 self.submit_binding(cx, number, bind, *next);
                 Ok(())
             }
             Continuation::Bind(bind, _) => self.on_bind(cx, number, &bind, reply),
+
             Continuation::DeclareQueue { declaration, declare } => {
+                // The request has assumed the wrong default queue type, so it is repeated.
                 if let Reply::Error(RequestError::DifferentQueue(other)) = reply
                     && other.default_type.is_some()
                 {
@@ -145,34 +156,10 @@ impl OpenConnection {
             Continuation::DeclareReserved { declaration, declare } => {
                 self.on_declare_reserved(cx, number, declaration, declare, reply)
             }
-            Continuation::CheckQueue { name, nowait } => match reply {
-                Reply::Queue(status) => {
-                    self.uses_quorum |= status.declaration.options().store_all;
-                    self.send_queue_declare_ok(
-                        cx,
-                        number,
-                        &name,
-                        nowait,
-                        status.ready,
-                        status.consumers,
-                    );
-                    Ok(())
-                }
-                reply => Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
-            },
-            Continuation::Purge { name, nowait } => match reply {
-                Reply::Purged(count) => {
-                    if !nowait {
-                        let message_count = u32::try_from(*count).unwrap_or(u32::MAX);
-                        cx.send(number, queue::PurgeOk { message_count });
-                    }
-                    Ok(())
-                }
-                Reply::Error(RequestError::Reserved) => {
-                    Err(Resource::Queue(name.as_bytes()).not_for_streams("queue.purge"))
-                }
-                reply => Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
-            },
+            Continuation::CheckQueue { name, nowait } => {
+                self.on_check_queue(cx, number, &name, nowait, reply)
+            }
+            Continuation::Purge { name, nowait } => on_purge(cx, number, &name, nowait, reply),
             Continuation::DeleteQueue { name, nowait } => {
                 self.on_delete_queue(cx, number, &name, nowait, reply)
             }
@@ -184,6 +171,8 @@ impl OpenConnection {
                 }
                 Ok(())
             }
+
+            // `on_reply` and `on_publish_reply` complete these steps.
             Continuation::AfterPublishes(_)
             | Continuation::AfterAuthorization(_)
             | Continuation::Consume(_)
@@ -206,6 +195,8 @@ impl OpenConnection {
             self.on_consumer_added(cx, starting);
             return Ok(());
         }
+
+        // The broker has refused the consumer, so its reply address and window are released.
         let StartingConsumer { consumer, queue, .. } = starting;
         if let Some(channel) = self.channel(consumer.channel)
             && consumer.direct_reply_to
@@ -215,6 +206,7 @@ impl OpenConnection {
         if let Some(window) = consumer.window {
             self.retire_window(consumer.channel, window);
         }
+
         let object = Resource::Queue(queue.as_bytes());
         Err(match reply {
             Reply::Error(RequestError::InUse) => object.in_exclusive_use(),
@@ -230,19 +222,17 @@ impl OpenConnection {
         reply: &Reply,
     ) -> Result<ExchangeInfo, AmqpError> {
         let object = Resource::Exchange(name.as_bytes());
-        if matches!(reply, Reply::Exchange(status) if !status.declaration.durable) {
+        let Reply::Exchange(status) = reply else {
+            self.exchanges.remove(name);
+            return Err(reply_error(&object, reply));
+        };
+
+        if !status.declaration.durable {
             self.transient.add_exchange();
         }
-        match reply {
-            Reply::Exchange(status) => self
-                .exchanges
-                .insert(name.as_bytes(), &status.declaration, cx.now.instant)
-                .ok_or_else(|| object.not_found()),
-            reply => {
-                self.exchanges.remove(name);
-                Err(reply_error(&object, reply))
-            }
-        }
+        self.exchanges
+            .insert(name.as_bytes(), &status.declaration, cx.now.instant)
+            .ok_or_else(|| object.not_found())
     }
 
     fn on_publish_to(
@@ -275,6 +265,7 @@ impl OpenConnection {
             Reply::Error(RequestError::DifferentExchange(existing)) => {
                 match arguments::exchange_difference(declaration, existing) {
                     Some(error) => Err(error),
+                    // The declarations differ only in arguments without an effect.
                     None => self.send_exchange_declare_ok(cx, number, nowait),
                 }
             }
@@ -358,6 +349,7 @@ impl OpenConnection {
         if exists && !declaration.durable {
             self.transient.add_queue(&declaration.name);
         }
+
         match reply {
             Reply::Declared(Declared::Queue(QueueStatus { ready, consumers, .. })) => {
                 self.exclusive |= declaration.exclusive;
@@ -379,6 +371,25 @@ impl OpenConnection {
         }
     }
 
+    fn on_check_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        name: &ShortStr,
+        nowait: bool,
+        reply: &Reply,
+    ) -> MethodResult {
+        let Reply::Queue(status) = reply else {
+            return Err(reply_error(&Resource::Queue(name.as_bytes()), reply));
+        };
+
+        self.uses_quorum |= status.declaration.options().store_all;
+        self.send_queue_declare_ok(cx, number, name, nowait, status.ready, status.consumers);
+        Ok(())
+    }
+
+    /// Continues queue.declare after the lookup of a reserved name. Such a queue can be declared
+    /// again, but not created.
     fn on_declare_reserved(
         &mut self,
         cx: &mut Context<'_>,
@@ -392,13 +403,8 @@ impl OpenConnection {
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
                 let request =
                     Request::Queue(QueueRequest::Declare(Declare::Queue(declaration.clone())));
-                self.submit(
-                    cx,
-                    number,
-                    id,
-                    Continuation::DeclareQueue { declaration, declare },
-                    request,
-                );
+                let step = Continuation::DeclareQueue { declaration, declare };
+                self.submit(cx, number, id, step, request);
                 Ok(())
             }
             Reply::Error(RequestError::NotFound) => {
@@ -421,12 +427,34 @@ impl OpenConnection {
             Reply::Error(RequestError::NotFound) => 0,
             reply => return Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
         };
+
         self.transient.remove_queue(name.as_bytes());
         if !nowait {
             let message_count = u32::try_from(count).unwrap_or(u32::MAX);
             cx.send(number, queue::DeleteOk { message_count });
         }
         Ok(())
+    }
+}
+
+fn on_purge(
+    cx: &mut Context<'_>,
+    number: u16,
+    name: &ShortStr,
+    nowait: bool,
+    reply: &Reply,
+) -> MethodResult {
+    let object = Resource::Queue(name.as_bytes());
+    match reply {
+        Reply::Purged(count) => {
+            if !nowait {
+                let message_count = u32::try_from(*count).unwrap_or(u32::MAX);
+                cx.send(number, queue::PurgeOk { message_count });
+            }
+            Ok(())
+        }
+        Reply::Error(RequestError::Reserved) => Err(object.not_for_streams("queue.purge")),
+        reply => Err(reply_error(&object, reply)),
     }
 }
 

@@ -21,8 +21,12 @@ fn byte_of(character: char) -> Option<u8> {
 
 /// Returns the bytes as text, unless they contain a byte or character that must be converted.
 fn plain(bytes: &[u8]) -> Option<&str> {
-    let text = std::str::from_utf8(bytes).ok().filter(|_| !bytes.contains(&0))?;
-    (text.is_ascii() || text.chars().all(|one| byte_of(one).is_none())).then_some(text)
+    let text = std::str::from_utf8(bytes).ok()?;
+    if bytes.contains(&0) {
+        return None;
+    }
+    let is_plain = text.is_ascii() || text.chars().all(|character| byte_of(character).is_none());
+    is_plain.then_some(text)
 }
 
 /// Returns a routing key or a binding key as text that a subject or a filter can contain.
@@ -55,6 +59,8 @@ pub(crate) fn of_subject(subject: &Subject) -> Bytes {
     if subject.as_bytes().is_ascii() || plain(subject.as_bytes()).is_some() {
         return render::amqp::to_bytes(subject).unwrap_or_default();
     }
+
+    // Some words have converted bytes, which are restored. The others are rendered as usual.
     let mut key = Vec::new();
     for (token, unescaped) in subject.tokens().zip(subject.plain_tokens()) {
         if plain(token).is_some() {
@@ -70,6 +76,8 @@ pub(crate) fn of_subject(subject: &Subject) -> Bytes {
         }
         key.push(b'.');
     }
+
+    // The last word needs no separator.
     key.pop();
     if key.len() > render::amqp::ROUTING_KEY_BYTES_MAX { Bytes::new() } else { key.into() }
 }

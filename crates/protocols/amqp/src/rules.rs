@@ -43,7 +43,8 @@ pub async fn execute(
     const CHANNEL: u16 = 1;
     let method = method.into();
     let id = method.id();
-    // No name is generated, so the seed is not used.
+
+    // A temporary connection runs the method. It generates no name, so the seed is not used.
     let names = NameGenerator::new(Seed([0; 32]));
     let client = ClientInfo::default();
     let params = TuneParams::default();
@@ -57,12 +58,16 @@ pub async fn execute(
     } else {
         return Err(unimplemented_method());
     }
+
+    // Each step of the method waits for one request.
     while let Some(pending) = connection.pending_method.take() {
         let (_, request) = cx.out.requests.drain(..).next().ok_or_else(unexpected_reply)?;
         let reply = calls.call(request).await.unwrap_or_else(Reply::Error);
         let resumed = connection.resume(cx, CHANNEL, pending.step, &reply);
         resumed.map_err(|error| error.with_method(id))?;
     }
+
+    // The connection has written the response as a frame.
     match decode(&mut BytesMut::from(&out.take_bytes()[..]), &Limits::default())? {
         Some(Frame::Method { method, .. }) => Ok(method),
         Some(_) | None => Err(unexpected_reply()),

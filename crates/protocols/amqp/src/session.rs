@@ -109,6 +109,7 @@ impl AmqpSession {
         }
     }
 
+    /// Handles the frames in the buffer, until one is incomplete or waits for the broker.
     fn bytes(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Close> {
         if matches!(self.stage, Stage::AwaitingHeader) {
             match decode_protocol_header(buffer) {
@@ -120,42 +121,56 @@ impl AmqpSession {
                 Err(unsupported) => return Err(reject_protocol(cx, unsupported)),
             }
         }
+
         // The messages of one read usually have the same basic.publish, which is decoded once.
-        let mut publish_bytes = Vec::new();
-        let mut publish = None;
+        let mut cached_bytes = Vec::new();
+        let mut cached_publish = None;
         while !self.is_waiting() {
             let next_publish = publish_frame(buffer);
             let is_publish = next_publish.is_some();
             if let Some(bytes) = next_publish {
-                if let Some(frame) = publish.as_mut().filter(|_| bytes == publish_bytes) {
-                    buffer.advance(publish_bytes.len());
+                if let Some(frame) = cached_publish.as_mut()
+                    && bytes == cached_bytes
+                {
+                    buffer.advance(cached_bytes.len());
                     self.frame(cx, frame)?;
                     continue;
                 }
-                bytes.clone_into(&mut publish_bytes);
-                publish = None;
+                bytes.clone_into(&mut cached_bytes);
+                cached_publish = None;
             }
+
+            // Decoding can consume an invalid frame, so the channel for its error is read first.
             let header_channel = content_header_channel(buffer);
             match decode(buffer, &self.limits()) {
                 Ok(None) => break,
-                Ok(Some(frame)) if is_publish => self.frame(cx, publish.insert(frame))?,
+                Ok(Some(frame)) if is_publish => self.frame(cx, cached_publish.insert(frame))?,
                 Ok(Some(ref mut frame)) => self.frame(cx, frame)?,
-                Err(error) => {
-                    let lost = error.code == ReplyCode::FrameError;
-                    let unexpected = match (&mut self.stage, header_channel) {
-                        (Stage::Open(open), Some(number)) if !lost => {
-                            open.unexpected_header(number)
-                        }
-                        _ => None,
-                    };
-                    let close = self.fail(cx, unexpected.unwrap_or_else(|| error.into()));
-                    if lost {
-                        // The frame boundaries are lost, so close-ok could not be read.
-                        return Err(close);
-                    }
-                }
+                Err(error) => self.on_invalid_frame(cx, error.into(), header_channel)?,
             }
         }
+        Ok(())
+    }
+
+    /// Sends connection.close for a frame that cannot be decoded. `header_channel` is the channel
+    /// of the frame if it is a content header.
+    fn on_invalid_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        error: AmqpError,
+        header_channel: Option<u16>,
+    ) -> Result<(), Close> {
+        if error.code == ReplyCode::FrameError {
+            // The frame boundaries are lost, so close-ok could not be read.
+            return Err(self.fail(cx, error));
+        }
+
+        // A header that is out of sequence is reported as such, whatever it contains.
+        let unexpected = match (&mut self.stage, header_channel) {
+            (Stage::Open(open), Some(number)) => open.unexpected_header(number),
+            _ => None,
+        };
+        self.fail(cx, unexpected.unwrap_or(error));
         Ok(())
     }
 
@@ -201,6 +216,7 @@ impl AmqpSession {
         let result = match &mut self.stage {
             Stage::Open(open_connection) => open_connection.on_frame(cx, frame),
             Stage::Closing(reason) => {
+                // Only close and close-ok end the wait, and all other frames are discarded.
                 let Frame::Method { channel: 0, method: Method::Connection(method) } = frame else {
                     return Ok(());
                 };
@@ -223,15 +239,19 @@ impl AmqpSession {
 
     /// Handles one frame of the handshake.
     fn handshake(&mut self, cx: &mut Context<'_>, frame: Frame) -> Result<(), Termination> {
-        let heartbeat = frame == Frame::Heartbeat;
+        if frame == Frame::Heartbeat {
+            return Ok(());
+        }
         let Frame::Method { channel: 0, method: Method::Connection(method) } = frame else {
-            return if heartbeat { Ok(()) } else { Err(handshake::unexpected().into()) };
+            return Err(handshake::unexpected().into());
         };
         if let connection::Method::Close(_) = method {
             cx.send(0, connection::CloseOk {});
             return Err(Termination::Close(Close::Done));
         }
+
         let id = (connection::CLASS_ID, method.id());
+        // `Starting` is a placeholder while the data of the stage moves to the next one.
         let stage = std::mem::replace(&mut self.stage, Stage::Starting);
         self.stage = match (stage, method) {
             (Stage::Starting, connection::Method::StartOk(ok)) => {
@@ -267,6 +287,33 @@ impl AmqpSession {
         let mut open_connection = OpenConnection::new(node, names, client, params);
         open_connection.set_blocked(cx, self.blocked);
         Stage::Open(Box::new(open_connection))
+    }
+
+    /// Passes a reply of the broker to the stage that waits for it.
+    #[inline]
+    fn on_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        token: RequestId,
+        reply: Reply,
+    ) -> Result<(), Termination> {
+        match &mut self.stage {
+            Stage::Open(open_connection) => open_connection.on_reply(cx, token, reply),
+            Stage::Authenticating(client) => {
+                let Reply::Authenticated(identity) = &reply else {
+                    return Err(handshake::authentication_failed(client, &reply));
+                };
+                client.set_identity(identity);
+                self.on_authenticated(cx);
+                Ok(())
+            }
+            Stage::SelectingVhost(..) => self.on_vhost_selected(cx, &reply),
+            Stage::AwaitingHeader
+            | Stage::Starting
+            | Stage::Tuning(_)
+            | Stage::Opening(..)
+            | Stage::Closing(_) => Ok(()),
+        }
     }
 
     /// Handles the result of the virtual host access check.
@@ -309,7 +356,8 @@ impl AmqpSession {
         }
     }
 
-    /// Sends connection.close and starts discarding further input.
+    /// Sends connection.close and starts discarding further input. Returns the reason of the
+    /// connection's first failure.
     fn fail(&mut self, cx: &mut Context<'_>, error: AmqpError) -> Close {
         let reason = if error.code == ReplyCode::AccessRefused {
             Close::Rejected(error.text.clone())
@@ -319,6 +367,7 @@ impl AmqpSession {
         if let Stage::Closing(reason) = &self.stage {
             return reason.clone();
         }
+
         if let Stage::Open(open_connection) = &mut self.stage {
             open_connection.release(cx);
         }
@@ -329,8 +378,13 @@ impl AmqpSession {
     }
 
     fn notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
-        let can_continue =
-            !matches!(&self.stage, Stage::Open(connection) if !connection.transient.is_empty());
+        // A change of the leader interrupts the connection, and ends its transient resources.
+        let can_continue = if let Stage::Open(connection) = &self.stage {
+            connection.transient.is_empty()
+        } else {
+            true
+        };
+
         match notice {
             Notice::Interrupted if can_continue => {
                 self.blocked = false;
@@ -395,6 +449,7 @@ impl AmqpSession {
             let checked = open_connection.check_timeouts(cx);
             self.handle_result(cx, checked)?;
         }
+
         match &self.stage {
             Stage::AwaitingHeader
             | Stage::Starting
@@ -435,12 +490,14 @@ impl AmqpSession {
 
 /// Returns the channel of the next frame if that is a content header (AMQP 0-9-1 §4.2.3).
 fn content_header_channel(buffer: &[u8]) -> Option<u16> {
+    // A content header has the frame type 2.
     let [2, high, low] = *buffer.first_chunk()? else { return None };
     Some(u16::from_be_bytes([high, low]))
 }
 
 /// Returns the bytes of the next frame if that is a complete basic.publish.
 fn publish_frame(buffer: &[u8]) -> Option<&[u8]> {
+    // The type 1 (method), the channel, a size below 64 KiB, the class 60 and the method 40.
     let [1, _, _, 0, 0, high, low, 0, 60, 0, 40] = *buffer.first_chunk()? else { return None };
     buffer.get(..usize::from(u16::from_be_bytes([high, low])) + FRAME_OVERHEAD)
 }
@@ -463,11 +520,13 @@ fn reject_protocol(cx: &mut Context<'_>, unsupported: UnsupportedProtocol) -> Cl
 impl Session for AmqpSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         let mut cx = Context { now, out };
+        // Only consecutive confirms can share a basic.ack frame.
         if let Stage::Open(open_connection) = &mut self.stage
             && !matches!(input, Input::Reply(_, Reply::Published(_)))
         {
             open_connection.last_ack.clear();
         }
+
         let result = match input {
             Input::Opened | Input::End => Ok(()),
             Input::Bytes(buffer) => {
@@ -480,25 +539,7 @@ impl Session for AmqpSession {
                 Err(Close::Rejected(error.to_string()))
             }
             Input::Reply(token, reply) => {
-                let result = match &mut self.stage {
-                    Stage::Open(open_connection) => open_connection.on_reply(&mut cx, token, reply),
-                    Stage::Authenticating(client) if !matches!(reply, Reply::Authenticated(_)) => {
-                        Err(handshake::authentication_failed(client, &reply))
-                    }
-                    Stage::Authenticating(client) => {
-                        if let Reply::Authenticated(identity) = &reply {
-                            client.set_identity(identity);
-                        }
-                        self.on_authenticated(&mut cx);
-                        Ok(())
-                    }
-                    Stage::SelectingVhost(..) => self.on_vhost_selected(&mut cx, &reply),
-                    Stage::AwaitingHeader
-                    | Stage::Starting
-                    | Stage::Tuning(_)
-                    | Stage::Opening(..)
-                    | Stage::Closing(_) => Ok(()),
-                };
+                let result = self.on_reply(&mut cx, token, reply);
                 self.handle_result(&mut cx, result)
             }
             Input::Deliveries(deliveries) => {
@@ -512,6 +553,7 @@ impl Session for AmqpSession {
             Input::Notice(notice) => self.notice(&mut cx, notice),
             Input::Timeout => self.timeout(&mut cx),
         };
+
         self.end_input(now, out);
         result
     }
@@ -565,11 +607,9 @@ impl Session for AmqpSession {
                 let heartbeat = open_connection.params.interval().map(|interval| {
                     (self.last_sent + interval / 2).min(self.last_received + interval * 2)
                 });
-                heartbeat
-                    .into_iter()
-                    .chain(open_connection.timeout_check)
-                    .chain(open_connection.report_due)
-                    .min()
+                let deadlines =
+                    [heartbeat, open_connection.timeout_check, open_connection.report_due];
+                deadlines.into_iter().flatten().min()
             }
         }
     }

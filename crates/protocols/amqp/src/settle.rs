@@ -84,7 +84,8 @@ impl OpenConnection {
         reject: &basic::Reject,
     ) -> Result<(), AmqpError> {
         let outcome = negative_settlement(reject.requeue);
-        self.settle_deliveries(cx, number, reject.delivery_tag, false, outcome)
+        let multiple = false;
+        self.settle_deliveries(cx, number, reject.delivery_tag, multiple, outcome)
     }
 
     /// Settles the deliveries that a delivery tag selects, or adds them to the channel's transaction.
@@ -98,15 +99,19 @@ impl OpenConnection {
         outcome: Settlement,
     ) -> Result<(), AmqpError> {
         let Some(channel) = self.channel(number) else { return Ok(()) };
+        // A transaction keeps the entries, so that a rollback can restore them.
         if let Some(transaction) = &mut channel.transaction {
             let selected = channel.unacked.peek(delivery_tag, multiple);
             transaction.settled.extend(selected.into_iter().map(|entry| (entry, outcome)));
         }
+
         let unknown = || unknown_delivery_tag(delivery_tag);
-        let (one, mut many);
+        // A single tag stays on the stack, because most messages are acknowledged one by one.
+        let single;
+        let mut many;
         let tags: &[DeliveryTag] = if !multiple {
-            one = [channel.unacked.take(delivery_tag).ok_or_else(unknown)?];
-            &one
+            single = [channel.unacked.take(delivery_tag).ok_or_else(unknown)?];
+            &single
         } else if delivery_tag == 0 {
             many = channel.unacked.take_all();
             &many
@@ -117,9 +122,12 @@ impl OpenConnection {
             }
             &many
         };
+
+        // The settlements of a transaction take effect at its commit.
         if channel.transaction.is_some() {
             return Ok(());
-        } else if outcome == Settlement::Ack {
+        }
+        if outcome == Settlement::Ack {
             channel.meter.add(cx.now.unix_ms, MessageEvent::Ack, tags.len());
         }
         self.return_credit(cx, tags.iter().copied());
@@ -135,18 +143,22 @@ impl OpenConnection {
     /// Closes the channels that have not settled a delivery within its consumer timeout.
     pub(crate) fn check_timeouts(&mut self, cx: &mut Context<'_>) -> Result<(), Termination> {
         let now = cx.now.instant;
-        if self.timeout_check.take_if(|at| *at <= now).is_none() {
+        if self.timeout_check.is_none_or(|check| check > now) {
             return Ok(());
         }
+        self.timeout_check = None;
+
         let due_of = |(number, slot): (&u16, &ChannelSlot)| match slot {
             ChannelSlot::Open(channel) => Some((*number, channel.unacked.next_due()?)),
             ChannelSlot::Closing => None,
         };
-        for (number, due) in self.channels.iter().filter_map(due_of).collect::<Vec<_>>() {
+        let deadlines: Vec<_> = self.channels.iter().filter_map(due_of).collect();
+        for (number, due) in deadlines {
             if due > now {
                 self.watch_timeout(Some(due.max(now + TIMEOUT_CHECK_INTERVAL)));
                 continue;
             }
+
             let text = format!(
                 "delivery acknowledgement on channel {number} timed out; acknowledge sooner or \
                  raise x-consumer-timeout"

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{ChannelDetails, ChannelStats, ConsumerStats, MessageEvent, SessionStats};
 
-use crate::channel::ChannelSlot;
+use crate::channel::{Channel, ChannelSlot};
 use crate::confirm::Confirms;
 use crate::connection::OpenConnection;
 use crate::session::Context;
@@ -39,6 +39,23 @@ impl OpenConnection {
         }
     }
 
+    /// Describes at most `max` consumers of a channel.
+    fn consumer_stats(&self, channel: &Channel, max: usize) -> Vec<ConsumerStats> {
+        let consumers = channel.consumers.iter().take(max).filter_map(|(tag, number)| {
+            let consumer = self.consumers.get(number)?;
+            Some(ConsumerStats {
+                number: *number,
+                tag: tag.to_string(),
+                no_ack: consumer.no_ack,
+                timeout_ms: consumer
+                    .timeout
+                    .and_then(|timeout| timeout.as_millis().try_into().ok()),
+                arguments: consumer.arguments.clone().into(),
+            })
+        });
+        consumers.collect()
+    }
+
     pub(crate) fn stats(&self) -> SessionStats {
         let open = self.channels.iter().filter_map(|(number, slot)| match slot {
             ChannelSlot::Open(channel) => Some((*number, channel)),
@@ -46,21 +63,12 @@ impl OpenConnection {
         });
         let mut open: Vec<_> = open.collect();
         open.sort_unstable_by_key(|(number, _)| *number);
+
         let mut channels = Vec::new();
-        let mut room = REPORTED_MAX;
+        let mut consumer_budget = REPORTED_MAX;
         for (number, channel) in open.iter().take(REPORTED_MAX) {
-            let consumers = channel.consumers.iter().take(room).filter_map(|(tag, number)| {
-                let consumer = self.consumers.get(number)?;
-                Some(ConsumerStats {
-                    number: *number,
-                    tag: tag.to_string(),
-                    no_ack: consumer.no_ack,
-                    timeout_ms: consumer.timeout.and_then(|it| it.as_millis().try_into().ok()),
-                    arguments: consumer.arguments.clone().into(),
-                })
-            });
-            let consumers: Vec<_> = consumers.collect();
-            room -= consumers.len();
+            let consumers = self.consumer_stats(channel, consumer_budget);
+            consumer_budget -= consumers.len();
             channels.push(ChannelStats {
                 number: *number,
                 confirms: channel.confirms.is_some(),
@@ -71,6 +79,7 @@ impl OpenConnection {
                 consumers,
             });
         }
+
         let [language, version] = self.client.library.clone().map(String::from);
         let name = &self.client.name[..self.client.name.len().min(NAME_MAX)];
         let heartbeat_secs = self.params.heartbeat;

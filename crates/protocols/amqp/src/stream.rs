@@ -93,6 +93,7 @@ impl StreamReader {
         if prefetch == 0 {
             return Err(object.needs_prefetch());
         }
+
         let Some(from) = start_position(view.get(OFFSET), unix_ms) else {
             let reason = "expected first, last, next, an offset, a timestamp or an age such as 1h";
             return Err(object.invalid_argument(OFFSET, reason));
@@ -100,10 +101,12 @@ impl StreamReader {
         let filter = match view.get(FILTER) {
             None => None,
             Some(Value::LongStr(_) | Value::Array(_)) => {
+                // The copy does not keep the read buffer alive.
                 Table::checked(Bytes::copy_from_slice(arguments.as_bytes())).ok()
             }
             Some(_) => return Err(object.invalid_argument(FILTER, "expected a string or an array")),
         };
+
         let waiting = VecDeque::new();
         let credit = prefetch.into();
         Ok(Self { name, from: Some(from), waiting, waiting_bytes: 0, credit, filter })
@@ -160,8 +163,12 @@ impl StreamReader {
     }
 
     fn pop_with_credit(&mut self) -> Option<(u64, Arc<Message>)> {
-        let rest = self.credit.checked_sub(1)?;
-        self.pop().inspect(|_| self.credit = rest)
+        if self.credit == 0 {
+            return None;
+        }
+        let next = self.pop()?;
+        self.credit -= 1;
+        Some(next)
     }
 
     /// Removes the next message with its offset, whatever the prefetch count.
@@ -194,6 +201,7 @@ impl OpenConnection {
 
     /// Handles the reply to a read. If the read has failed, the consumer is cancelled.
     pub(crate) fn on_stream_read(&mut self, cx: &mut Context<'_>, number: u32, reply: Reply) {
+        // The consumer may have been cancelled during the read.
         let Some(reader) = self.reader(number) else { return };
         if let Reply::TailBatch(batch) = reply {
             reader.seek(StartPosition::Offsets(batch.next_offsets));
@@ -223,9 +231,12 @@ impl OpenConnection {
             };
             self.send_delivery(cx, number, outgoing);
         }
-        let idle =
-            self.reader(number).filter(|reader| reader.waiting.is_empty() && reader.credit > 0);
-        if let Some(read) = idle.and_then(|reader| reader.take_read(number)) {
+
+        if let Some(reader) = self.reader(number)
+            && reader.waiting.is_empty()
+            && reader.credit > 0
+            && let Some(read) = reader.take_read(number)
+        {
             cx.out.send_request(RequestId(READ_REQUEST | u64::from(number)), read);
         }
     }
@@ -236,6 +247,7 @@ impl OpenConnection {
         cx: &mut Context<'_>,
         tags: impl Iterator<Item = DeliveryTag>,
     ) {
+        // The offset of a stream delivery's tag is the number of its consumer.
         for number in tags.filter(is_of_stream).filter_map(|tag| u32::try_from(tag.offset).ok()) {
             if let Some(reader) = self.reader(number) {
                 reader.credit += 1;

@@ -7,7 +7,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 
-use crate::arguments;
+use crate::arguments::{self, QueueArguments};
 use crate::bind;
 use crate::connection::{BindDestination, BindRequest, Continuation, OpenConnection};
 use crate::dispatch::unimplemented_method;
@@ -75,15 +75,11 @@ impl OpenConnection {
             queue::Method::Declare(declare) => self.declare_queue(cx, number, declare, None),
             queue::Method::Bind(bind) => {
                 let queue = self.queue_name(number, &bind.queue)?;
-                let key = if bind.queue.is_empty() && bind.routing_key.is_empty() {
-                    queue.clone()
-                } else {
-                    bind.routing_key
-                };
+                let key = binding_key(bind.routing_key, &bind.queue, &queue);
                 let bind = BindRequest {
                     source: stripped(&bind.exchange),
                     target: BindDestination::Queue(queue),
-                    key: key.into_bytes(),
+                    key,
                     arguments: bind.arguments,
                     unbind: false,
                     nowait: bind.nowait,
@@ -92,21 +88,18 @@ impl OpenConnection {
             }
             queue::Method::Unbind(unbind) => {
                 let queue = self.queue_name(number, &unbind.queue)?;
-                let key = if unbind.queue.is_empty() && unbind.routing_key.is_empty() {
-                    queue.clone()
-                } else {
-                    unbind.routing_key
-                };
+                let key = binding_key(unbind.routing_key, &unbind.queue, &queue);
                 let bind = BindRequest {
                     source: stripped(&unbind.exchange),
                     target: BindDestination::Queue(queue),
-                    key: key.into_bytes(),
+                    key,
                     arguments: unbind.arguments,
                     unbind: true,
                     nowait: false,
                 };
                 self.bind(cx, number, bind)
             }
+
             queue::Method::Purge(purge) => {
                 let name = self.queue_name(number, &purge.queue)?;
                 let request = Request::Queue(QueueRequest::Purge(name.clone().into_bytes()));
@@ -127,6 +120,7 @@ impl OpenConnection {
                 self.submit(cx, number, id, step, request);
                 Ok(())
             }
+
             queue::Method::DeclareOk(_)
             | queue::Method::BindOk(_)
             | queue::Method::UnbindOk(_)
@@ -158,6 +152,8 @@ impl OpenConnection {
         let id = id(exchange::CLASS_ID, exchange::Declare::METHOD_ID);
         let name = stripped(&declare.exchange);
         let nowait = declare.nowait;
+
+        // A passive declaration only checks that the exchange exists.
         if declare.passive {
             if name.is_empty() {
                 return Err(default_exchange());
@@ -169,6 +165,7 @@ impl OpenConnection {
             self.submit(cx, number, id, Continuation::CheckExchange { name, nowait }, request);
             return Ok(());
         }
+
         let kind = declare.kind.as_bytes();
         let arguments = arguments::exchange(declare.arguments.view(), name.as_bytes(), kind)?;
         if name.is_empty() {
@@ -186,6 +183,8 @@ impl OpenConnection {
             options: arguments.options,
             builtin: false,
         };
+
+        // A predeclared exchange can be declared again, although its name is reserved.
         if let Some(existing) = predeclared(name.as_bytes()) {
             let existing = predeclared_declaration(&declaration, &existing);
             if let Some(error) = arguments::exchange_difference(&declaration, &existing) {
@@ -199,6 +198,7 @@ impl OpenConnection {
         if std::str::from_utf8(name.as_bytes()).is_err() {
             return Err(invalid_name());
         }
+
         let request = Request::Queue(QueueRequest::Declare(Declare::Exchange(declaration.clone())));
         self.submit(cx, number, id, Continuation::DeclareExchange { declaration, nowait }, request);
         Ok(())
@@ -229,6 +229,7 @@ impl OpenConnection {
         if name.as_bytes().starts_with(RESERVED) {
             return Err(Resource::Exchange(name.as_bytes()).undeletable());
         }
+
         let request = Request::Queue(QueueRequest::Delete(Delete::Exchange {
             name: name.clone().into_bytes(),
             if_unused: delete.if_unused,
@@ -252,6 +253,7 @@ impl OpenConnection {
             return Err(default_exchange());
         }
         arguments::check_size(&Resource::Exchange(bind.source.as_bytes()), bind.arguments.view())?;
+
         match predeclared(bind.source.as_bytes()) {
             Some(source) => self.bind_from(cx, number, &source, bind),
             None => {
@@ -323,15 +325,20 @@ impl OpenConnection {
         known_default: Option<QueueType>,
     ) -> Result<(), AmqpError> {
         let id = id(queue::CLASS_ID, queue::Declare::METHOD_ID);
+        // A second attempt is not counted again.
         if !declare.passive && known_default.is_none() {
             self.node.channel_totals.queues_declared.add(1);
         }
+
         let nowait = declare.nowait;
         let mut name = stripped(&declare.queue);
+        // The pseudo-queue always exists, and reports no messages and one consumer.
         if name.as_bytes() == DIRECT_REPLY_TO {
             self.send_queue_declare_ok(cx, number, &name, nowait, 0, 1);
             return Ok(());
         }
+
+        // The declaration of a direct reply-to address only looks up its inbox.
         let inbox = direct_reply_inbox(name.as_bytes());
         if declare.passive || inbox.is_some() {
             let name = self.queue_name(number, &name)?;
@@ -341,61 +348,56 @@ impl OpenConnection {
             self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);
             return Ok(());
         }
+
+        // A generated name has the reserved prefix too, so the client's name is tested first.
         let reserved = name.as_bytes().starts_with(RESERVED);
         if name.is_empty() {
             name = ShortStr::new(self.names.queue()).unwrap_or_default();
         }
-        let durable = declare.durable && !declare.exclusive;
-        let table = declare.arguments.view();
-        arguments::check_size(&Resource::Queue(name.as_bytes()), table)?;
-        arguments::check_replicas(&Resource::Queue(name.as_bytes()), table, &self.node)?;
-        let of_type = |kind| {
-            arguments::queue_of_type(table, name.as_bytes(), kind).map(|it| (it, Some(kind)))
-        };
-        let (arguments, default_type) = if !arguments::has_default_type(&declare) {
-            (arguments::queue(table, name.as_bytes(), declare.durable, declare.exclusive)?, None)
-        } else if let Some(kind) = known_default {
-            of_type(kind)?
+        let declaration = self.queue_declaration(&declare, &name, known_default)?;
+
+        if reserved {
+            // A queue with a reserved name can be declared only if it already exists.
+            let request = Request::Queue(QueueRequest::Describe(name.into_bytes()));
+            let step = Continuation::DeclareReserved { declaration, declare };
+            self.submit(cx, number, id, step, request);
         } else {
-            // The first attempt assumes a type for which the arguments are valid.
-            of_type(QueueType::Classic)
-                .or_else(|error| of_type(QueueType::Stream).map_err(|_| error))?
-        };
-        if declare.auto_delete
-            && arguments.options.as_ref().is_some_and(|options| options.is_stream)
-        {
-            return Err(Resource::Queue(name.as_bytes()).invalid_property("auto-delete"));
+            let request =
+                Request::Queue(QueueRequest::Declare(Declare::Queue(declaration.clone())));
+            let step = Continuation::DeclareQueue { declaration, declare };
+            self.submit(cx, number, id, step, request);
         }
-        let declaration = QueueDeclaration {
+        Ok(())
+    }
+
+    /// Validates queue.declare and converts it to the broker's declaration.
+    fn queue_declaration(
+        &self,
+        declare: &queue::Declare,
+        name: &ShortStr,
+        known_default: Option<QueueType>,
+    ) -> Result<QueueDeclaration, AmqpError> {
+        let object = Resource::Queue(name.as_bytes());
+        arguments::check_size(&object, declare.arguments.view())?;
+        arguments::check_replicas(&object, declare.arguments.view(), &self.node)?;
+
+        let (arguments, default_type) =
+            parse_queue_arguments(declare, name.as_bytes(), known_default)?;
+        let is_stream = arguments.options.as_ref().is_some_and(|options| options.is_stream);
+        if declare.auto_delete && is_stream {
+            return Err(object.invalid_property("auto-delete"));
+        }
+
+        Ok(QueueDeclaration {
             name: name.clone().into_bytes(),
-            durable,
+            // An exclusive queue ends with its connection.
+            durable: declare.durable && !declare.exclusive,
             exclusive: declare.exclusive,
             auto_delete: declare.auto_delete,
             arguments: arguments.stored,
             options: arguments.options,
             default_type,
-        };
-        if reserved {
-            let request = Request::Queue(QueueRequest::Describe(name.into_bytes()));
-            self.submit(
-                cx,
-                number,
-                id,
-                Continuation::DeclareReserved { declaration, declare },
-                request,
-            );
-        } else {
-            let request =
-                Request::Queue(QueueRequest::Declare(Declare::Queue(declaration.clone())));
-            self.submit(
-                cx,
-                number,
-                id,
-                Continuation::DeclareQueue { declaration, declare },
-                request,
-            );
-        }
-        Ok(())
+        })
     }
 
     /// Records the queue as the channel's last declared queue and sends declare-ok, unless `nowait`
@@ -420,6 +422,35 @@ impl OpenConnection {
             );
         }
     }
+}
+
+/// Validates the arguments of queue.declare. If the queue gets the default type of its virtual
+/// host, the result also has the type that was assumed for it.
+fn parse_queue_arguments(
+    declare: &queue::Declare,
+    name: &[u8],
+    known_default: Option<QueueType>,
+) -> Result<(QueueArguments, Option<QueueType>), AmqpError> {
+    let table = declare.arguments.view();
+    if !arguments::has_default_type(declare) {
+        return Ok((arguments::queue(table, name, declare.durable, declare.exclusive)?, None));
+    }
+
+    let parse_as =
+        |kind| arguments::queue_of_type(table, name, kind).map(|parsed| (parsed, Some(kind)));
+    if let Some(kind) = known_default {
+        return parse_as(kind);
+    }
+    // The first attempt assumes a type for which the arguments are valid.
+    parse_as(QueueType::Classic)
+        .or_else(|classic_error| parse_as(QueueType::Stream).map_err(|_| classic_error))
+}
+
+/// Returns the key of queue.bind or queue.unbind. If the client has sent neither a queue name nor
+/// a key, the key is the resolved name of the queue.
+fn binding_key(key: ShortStr, sent_name: &ShortStr, resolved_name: &ShortStr) -> Bytes {
+    let key = if sent_name.is_empty() && key.is_empty() { resolved_name.clone() } else { key };
+    key.into_bytes()
 }
 
 fn bind_id(bind: &BindRequest) -> (u16, u16) {

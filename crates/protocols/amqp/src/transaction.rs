@@ -59,9 +59,13 @@ impl Transaction {
             + publish.to.memory()
             + publish.record.memory()
             + publish.extras.memory();
+
         let (first, has_others) = self.exchange.get_or_insert_with(|| (exchange.clone(), false));
         *has_others |= *first != exchange;
-        self.mandatory.extend(returned.map(|message| (self.publishes.len(), exchange, message)));
+
+        if let Some(message) = returned {
+            self.mandatory.push((self.publishes.len(), exchange, message));
+        }
         self.publishes.push(UncommittedPublish { publish, received_ms, queues: None });
         self.bytes += bytes;
         bytes
@@ -78,24 +82,29 @@ impl Transaction {
         settle(cx, tags, Settlement::Requeue);
     }
 
+    /// Moves the messages into the request of a commit, and copies the settlements into it.
     fn take_request(&mut self, unix_ms: i64) -> AtomicPublish {
-        let same_outcome = self.settled.chunk_by(|one, next| one.1 == next.1);
+        let same_outcome = self.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
         let settlements = same_outcome.map(|run| {
             let tags = run.iter().filter_map(|(entry, _)| entry.tag);
-            let outcome = run[0].1;
+            let (_, outcome) = run[0];
             Settle { tags: tags.filter(|tag| must_send(tag, outcome)).collect(), outcome }
         });
         let mut request =
             AtomicPublish { settlements: settlements.collect(), ..Default::default() };
+
         self.submitted = self.publishes.len();
         let publishes = std::mem::take(&mut self.publishes);
         // The broker counts the messages from now on. Only those that can be returned stay here.
         let returnable = self.mandatory.iter().filter_map(|(index, ..)| publishes.get(*index));
         self.bytes = returnable.map(|kept| kept.publish.record.memory()).sum();
+
         request.publishes.reserve_exact(publishes.len());
         for UncommittedPublish { mut publish, received_ms, queues } in publishes {
-            let properties = publish.record.properties.as_mut();
-            if let Some(expiry) = properties.and_then(|all| all.expires_at_ms.as_mut()) {
+            // The TTL starts at the commit.
+            if let Some(properties) = publish.record.properties.as_mut()
+                && let Some(expiry) = &mut properties.expires_at_ms
+            {
                 *expiry = expiry.saturating_add(unix_ms - received_ms);
             }
             request.publishes.push(publish);
@@ -106,6 +115,7 @@ impl Transaction {
 
     /// Returns the exception for a commit that the broker has rejected.
     fn error(&self, rejection: &RequestError) -> AmqpError {
+        // The broker does not name the exchange, so it is known only if there is just one.
         let exchange = match &self.exchange {
             Some((name, false)) => exchange_resource(name),
             Some((_, true)) | None => Resource::Exchange(b"(one of the transaction)"),
@@ -142,6 +152,7 @@ impl OpenConnection {
                 channel.transaction.get_or_insert_default();
                 cx.send(number, tx::SelectOk {});
             }
+
             tx::Method::Commit(_) => {
                 let mut transaction = self.take_transaction(number)?;
                 if transaction.publishes.is_empty() && transaction.settled.is_empty() {
@@ -154,15 +165,20 @@ impl OpenConnection {
                 let id = (tx::CLASS_ID, tx::Commit::METHOD_ID);
                 self.submit(cx, number, id, Continuation::Commit(transaction), request);
             }
+
             tx::Method::Rollback(_) => {
                 let settled = self.take_transaction(number)?.settled;
-                if let Some(channel) = self.channel(number).filter(|_| !settled.is_empty()) {
+                // The deliveries become unacknowledged again, and are not requeued.
+                if !settled.is_empty()
+                    && let Some(channel) = self.channel(number)
+                {
                     channel.unacked.restore(settled.into_iter().map(|(entry, _)| entry));
                     let due = channel.unacked.next_due();
                     self.watch_timeout(due);
                 }
                 cx.send(number, tx::RollbackOk {});
             }
+
             tx::Method::SelectOk(_) | tx::Method::CommitOk(_) | tx::Method::RollbackOk(_) => {
                 return Err(unimplemented_method());
             }
@@ -182,6 +198,7 @@ impl OpenConnection {
         if let Reply::Error(denied @ RequestError::PermissionDenied) = &reply {
             return Err(exchange_resource(exchange).rejected(denied));
         }
+
         // After any other error, the commit routes the message or reports the error.
         if let (Reply::FoundQueues(queues), Some(last)) = (reply, transaction.publishes.last_mut())
         {
@@ -235,9 +252,11 @@ impl OpenConnection {
             transaction.abandon(cx);
             return Err(error);
         };
+        // The channel may have been closed during the commit.
         if self.channel(number).is_none() {
             return Ok(());
         }
+
         self.count(cx, number, MessageEvent::Publish, transaction.submitted);
         for (index, exchange, message) in transaction.mandatory {
             if result.unmatched.binary_search(&index).is_ok() {
@@ -245,6 +264,7 @@ impl OpenConnection {
                 send_return(cx, number, exchange, message, self.params.frame_max);
             }
         }
+
         let acks = transaction.settled.iter().filter(|(_, outcome)| *outcome == Settlement::Ack);
         self.count(cx, number, MessageEvent::Ack, acks.count());
         cx.send(number, tx::CommitOk {});

@@ -9,6 +9,9 @@ use std::time::Instant;
 
 use broker_api::DeliveryTag;
 
+/// The number of holes that are never a reason to compact the entries.
+const TOLERATED_HOLES: usize = 64;
+
 /// One delivery of a channel.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
@@ -75,12 +78,24 @@ impl UnackedDeliveries {
         self.entries.capacity() * size_of::<Entry>()
     }
 
+    /// Returns the index of a delivery, unless it is unknown or already settled.
     fn position(&self, delivery_tag: u64) -> Option<usize> {
-        let at = match self.entries.front()?.delivery_tag == delivery_tag {
-            true => 0,
-            false => self.entries.binary_search_by_key(&delivery_tag, |it| it.delivery_tag).ok()?,
+        // An acknowledgement in order needs no search.
+        let index = if self.entries.front()?.delivery_tag == delivery_tag {
+            0
+        } else {
+            self.entries.binary_search_by_key(&delivery_tag, |entry| entry.delivery_tag).ok()?
         };
-        self.entries.get(at)?.tag.map(|_| at)
+        self.entries.get(index)?.tag.map(|_| index)
+    }
+
+    #[inline]
+    fn remove_leading_holes(&mut self) {
+        while self.entries.front().is_some_and(|entry| entry.tag.is_none()) {
+            self.entries.pop_front();
+            self.holes -= 1;
+        }
+        debug_assert!(self.holes <= self.entries.len(), "each hole is an entry");
     }
 
     /// Removes one delivery. Returns `None` if it is unknown or already settled.
@@ -88,11 +103,9 @@ impl UnackedDeliveries {
         let at = self.position(delivery_tag)?;
         let tag = self.entries.get_mut(at)?.tag.take()?;
         self.holes += 1;
-        while self.entries.front().is_some_and(|entry| entry.tag.is_none()) {
-            self.entries.pop_front();
-            self.holes -= 1;
-        }
-        if self.holes > 64 && self.holes * 2 > self.entries.len() {
+
+        self.remove_leading_holes();
+        if self.holes > TOLERATED_HOLES && self.holes * 2 > self.entries.len() {
             self.entries.retain(|entry| entry.tag.is_some());
             self.holes = 0;
         }
@@ -109,10 +122,7 @@ impl UnackedDeliveries {
                 None => self.holes -= 1,
             }
         }
-        while self.entries.front().is_some_and(|entry| entry.tag.is_none()) {
-            self.entries.pop_front();
-            self.holes -= 1;
-        }
+        self.remove_leading_holes();
         true
     }
 

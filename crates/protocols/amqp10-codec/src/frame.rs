@@ -143,16 +143,21 @@ pub fn decode(
 ) -> Result<Option<(u16, Frame)>, Malformed> {
     let Some(mut header) = buffer.get(..HEADER_BYTES) else { return Ok(None) };
     let size = header.get_u32() as usize;
+    // The data offset counts words of four bytes.
     let offset = usize::from(header.get_u8()) * 4;
     let kind = header.get_u8();
     let channel = header.get_u16();
+
     if size > max_bytes {
         return Err(Malformed("the frame is larger than the maximum frame size"));
-    } else if offset < HEADER_BYTES || offset > size || kind != layer as u8 {
+    }
+    if offset < HEADER_BYTES || offset > size || kind != layer as u8 {
         return Err(Malformed("the frame has an invalid data offset or type"));
-    } else if buffer.len() < size {
+    }
+    if buffer.len() < size {
         return Ok(None);
     }
+
     buffer.advance(offset);
     let body = buffer.split_to(size - offset).freeze();
     let frame = match layer {
@@ -169,19 +174,23 @@ pub fn decode(
 ///
 /// Fails if the value is neither `declare` nor `discharge`.
 pub fn decode_control(body: &[u8]) -> Result<Control, Malformed> {
-    match composite(value::take(&mut &*body)?).filter(|_| body.len() <= FRAME_MIN) {
-        Some((DECLARE, _)) => owned(body).map(Control::Declare),
-        Some((DISCHARGE, _)) => owned(body).map(Control::Discharge),
+    let is_small = body.len() <= FRAME_MIN;
+    match composite(value::take(&mut &*body)?) {
+        Some((DECLARE, _)) if is_small => owned(body).map(Control::Declare),
+        Some((DISCHARGE, _)) if is_small => owned(body).map(Control::Discharge),
         _ => Err(Malformed("the coordinator accepts only declare and discharge")),
     }
 }
 
+/// Decodes the body of a frame. The library decodes open, begin and attach. The other performatives
+/// are read in place, field by field in their order on the wire (§2.7).
 fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
     let unknown = Malformed("the frame has no known performative");
     let length = value::check(&body)?;
     let Some((code, mut fields)) = composite(value::take(&mut &body[..])?) else {
         return Err(unknown);
     };
+
     Ok(match code {
         OPEN => Frame::Open(Box::new(owned(&body)?)),
         BEGIN => Frame::Begin(Box::new(owned(&body)?)),
@@ -203,6 +212,7 @@ fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
             echo: fields.flag()?,
             properties: fields.next().map(to_owned).transpose()?,
         }),
+        // The skipped fields are `delivery-tag`, `rcv-settle-mode` and `resume`.
         TRANSFER => Frame::Transfer(Transfer {
             handle: fields.required()?,
             delivery_id: fields.number()?,

@@ -164,10 +164,11 @@ impl<'a> Sections<'a> {
     pub fn parse(message: &'a [u8]) -> Result<Self, Malformed> {
         let mut this = Self::default();
         let mut rest = message;
-        let mut last = None;
+        let mut previous = None;
         let mut bare_start = 0;
         let mut body_bytes = 0;
         let mut payload_bytes = 0;
+
         while !rest.is_empty() {
             let start = message.len() - rest.len();
             let Value::Described(descriptor, encoded) = value::take(&mut rest)? else {
@@ -175,15 +176,24 @@ impl<'a> Sections<'a> {
             };
             let end = message.len() - rest.len();
             let section = Section::of(descriptor).ok_or(Malformed("a section is unknown"))?;
-            if last.replace(section).is_some_and(|last| !section.can_follow(last)) {
+            if previous.is_some_and(|previous| !section.can_follow(previous)) {
                 return Err(Malformed("the sections of a message are out of order"));
             }
+            previous = Some(section);
+
             if section.is_body() {
-                let plain = this.read_body(section, encoded)?.filter(|_| body_bytes == 0);
+                let is_first = body_bytes == 0;
                 body_bytes += end - start;
-                (this.form, payload_bytes) = plain.unwrap_or((BodyForm::Encoded, body_bytes));
+                // Only a body of a single section can be plain bytes or text.
+                let (form, length) = match this.read_body(section, encoded)? {
+                    Some(plain) if is_first => plain,
+                    Some(_) | None => (BodyForm::Encoded, body_bytes),
+                };
+                this.form = form;
+                payload_bytes = length;
                 continue;
             }
+
             if end - body_bytes > METADATA_BYTES_MAX {
                 return Err(Malformed("the sections other than the body exceed 128 KiB"));
             }
@@ -194,9 +204,11 @@ impl<'a> Sections<'a> {
                 this.footer = &message[start..end];
             }
         }
+
+        // The payload is the end of the bare message.
         let bare = &message[bare_start..message.len() - this.footer.len()];
-        (this.before_payload, this.payload) = bare.split_at(bare.len() - payload_bytes);
-        Ok(this)
+        let (before_payload, payload) = bare.split_at(bare.len() - payload_bytes);
+        Ok(Self { before_payload, payload, ..this })
     }
 
     /// Returns the form and the length of the payload, if the section ends with plain bytes.

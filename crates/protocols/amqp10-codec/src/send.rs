@@ -97,6 +97,7 @@ pub fn put_transfer(
         Value::U32(head.handle),
         Value::U32(head.delivery_id),
         Value::Binary(&tag),
+        // The standard message format.
         Value::U32(0),
         Value::Bool(head.settled),
         Value::Bool(more),
@@ -134,8 +135,10 @@ pub fn put_settled(
         let state = Value::Described(&[0x53, ACCEPTED], &[0x45]);
         let role = Value::Bool(role == Role::Receiver);
         let fields = [role, Value::U32(first), Value::U32(last), Value::Bool(true), state];
-        return put_fields(out, channel, DISPOSITION, &fields, 0);
+        put_fields(out, channel, DISPOSITION, &fields, 0);
+        return;
     }
+
     let last = Some(last);
     let state = Some(state);
     let disposition = Disposition { role, first, last, settled: true, state, batchable: false };

@@ -26,8 +26,12 @@ const DECODED_VALUE_BYTES: usize = 4 * size_of::<serde_amqp::Value>() + 32;
 
 const DESCRIBED: u8 = 0x00;
 const STRING32: u8 = 0xb1;
+const SYMBOL8: u8 = 0xa3;
+const SYMBOL32: u8 = 0xb3;
+const LIST8: u8 = 0xc0;
 const LIST32: u8 = 0xd0;
 const MAP32: u8 = 0xd1;
+const ARRAY8: u8 = 0xe0;
 const ARRAY32: u8 = 0xf0;
 
 /// The reason why bytes are not a valid value or message.
@@ -127,6 +131,7 @@ pub fn check(input: &[u8]) -> Result<usize, Malformed> {
     Ok(length)
 }
 
+/// Validates the values inside `value`. `budget` is the number of items that are still allowed.
 fn check_contents(value: Value<'_>, depth: usize, budget: &mut usize) -> Result<(), Malformed> {
     if depth > DEPTH_MAX {
         return Err(Malformed("values are nested more than 32 levels deep"));
@@ -137,11 +142,14 @@ fn check_contents(value: Value<'_>, depth: usize, budget: &mut usize) -> Result<
     let (Value::List(mut items) | Value::Map(mut items) | Value::Array(mut items)) = value else {
         return Ok(());
     };
+
     if matches!(value, Value::Map(_)) && items.count % 2 == 1 {
         return Err(Malformed("a map has a key without a value"));
     }
-    let left = budget.checked_sub(items.count as usize);
-    *budget = left.ok_or(Malformed("a value has more items than its size allows"))?;
+    *budget = budget
+        .checked_sub(items.count as usize)
+        .ok_or(Malformed("a value has more items than its size allows"))?;
+
     for _ in 0..items.count {
         check_contents(items.take_item()?, depth + 1, budget)?;
     }
@@ -181,11 +189,12 @@ fn count_values(value: Value<'_>) -> usize {
     }
 }
 
+/// Writes a value with the replacements of arrays that [`for_library`] describes.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other types contain no values")]
 fn put_for_library(value: Value<'_>, out: &mut BytesMut) -> Result<(), Malformed> {
     match value {
         Value::Array(Items { count: 0, .. }) => Value::Null.put(out),
-        Value::Array(Items { constructor: [0xa3 | 0xb3], .. }) => value.put(out),
+        Value::Array(Items { constructor: [SYMBOL8 | SYMBOL32], .. }) => value.put(out),
         Value::List(items) | Value::Map(items) | Value::Array(items) => {
             let mut bytes = BytesMut::new();
             for item in items {
@@ -214,7 +223,9 @@ pub fn take<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, Malformed> {
     if code != DESCRIBED {
         return take_data(code, rest);
     }
+
     let descriptor = take_descriptor(rest)?;
+    // The value can have further descriptors. A loop finds its end without recursion.
     let start = *rest;
     let mut code = take_fixed::<1>(rest)?;
     while code == [DESCRIBED] {
@@ -232,7 +243,7 @@ fn consumed<'a>(start: &'a [u8], rest: &[u8]) -> &'a [u8] {
 
 fn take_descriptor<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
     let start = *rest;
-    let [code @ ..0xc0] = take_fixed(rest)? else {
+    let [code @ ..LIST8] = take_fixed(rest)? else {
         return Err(Malformed("a descriptor is a list, a map or an array"));
     };
     take_data(code, rest)?;
@@ -271,20 +282,25 @@ fn take_items<'a>(code: u8, rest: &mut &'a [u8]) -> Result<Items<'a>, Malformed>
     let count = take_size(code, &mut bytes)?;
     let start = bytes;
     // Some encoders omit the constructor of an empty array.
-    if code >= 0xe0 && !bytes.is_empty() && take_fixed::<1>(&mut bytes)? == [DESCRIBED] {
+    let has_constructor = code >= ARRAY8 && !bytes.is_empty();
+    if has_constructor && take_fixed::<1>(&mut bytes)? == [DESCRIBED] {
         take_descriptor(&mut bytes)?;
         take_fixed::<1>(&mut bytes)?;
     }
     Ok(Items { count, constructor: consumed(start, bytes), bytes })
 }
 
+/// Reads the data that follows a format code (§1.6).
 fn take_data<'a>(code: u8, rest: &mut &'a [u8]) -> Result<Value<'a>, Malformed> {
     Ok(match code {
+        // These codes have no data.
         0x40 => Value::Null,
         0x41 | 0x42 => Value::Bool(code == 0x41),
         0x43 => Value::U32(0),
         0x44 => Value::U64(0),
         0x45 => Value::List(Items::default()),
+
+        // These have a fixed width.
         0x50 => Value::U8(u8::from_be_bytes(take_fixed(rest)?)),
         0x51 => Value::I8(i8::from_be_bytes(take_fixed(rest)?)),
         0x52 => Value::U32(u8::from_be_bytes(take_fixed(rest)?).into()),
@@ -305,12 +321,14 @@ fn take_data<'a>(code: u8, rest: &mut &'a [u8]) -> Result<Value<'a>, Malformed> 
         0x84 => Value::Other(code, take_bytes(rest, 8)?),
         0x94 => Value::Other(code, take_bytes(rest, 16)?),
         0x98 => Value::Uuid(take_fixed(rest)?),
+
+        // These start with a size of one or four bytes.
         0xa0 | 0xb0 => Value::Binary(take_sized(code, rest)?),
         0xa1 | STRING32 => Value::String(take_sized(code, rest)?),
-        0xa3 | 0xb3 => Value::Symbol(take_sized(code, rest)?),
-        0xc0 | LIST32 => Value::List(take_items(code, rest)?),
+        SYMBOL8 | SYMBOL32 => Value::Symbol(take_sized(code, rest)?),
+        LIST8 | LIST32 => Value::List(take_items(code, rest)?),
         0xc1 | MAP32 => Value::Map(take_items(code, rest)?),
-        0xe0 | ARRAY32 => Value::Array(take_items(code, rest)?),
+        ARRAY8 | ARRAY32 => Value::Array(take_items(code, rest)?),
         _ => return Err(Malformed("a value has an unknown type code")),
     })
 }
@@ -352,12 +370,13 @@ impl<'a> Value<'a> {
         if let Self::U64(number) = self { Some(number) } else { self.as_i64()?.try_into().ok() }
     }
 
-    /// Appends the encoded value.
+    /// Appends the format code (§1.6) and the data of the value.
     pub fn put(self, out: &mut BytesMut) {
         let mut coded = |code: u8, data: &[u8]| {
             out.put_u8(code);
             out.put_slice(data);
         };
+
         match self {
             Self::Null => out.put_u8(0x40),
             Self::Bool(flag) => out.put_u8(if flag { 0x41 } else { 0x42 }),
@@ -377,7 +396,7 @@ impl<'a> Value<'a> {
             Self::Other(code, data) => coded(code, data),
             Self::Binary(bytes) => put_sized(out, 0xa0, bytes),
             Self::String(bytes) => put_sized(out, 0xa1, bytes),
-            Self::Symbol(bytes) => put_sized(out, 0xa3, bytes),
+            Self::Symbol(bytes) => put_sized(out, SYMBOL8, bytes),
             Self::List(items) => put_items(out, LIST32, items),
             Self::Map(items) => put_items(out, MAP32, items),
             Self::Array(items) => put_items(out, ARRAY32, items),

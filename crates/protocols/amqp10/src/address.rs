@@ -48,32 +48,42 @@ impl Node {
         })
     }
 
+    /// Parses the forms that the module lists. Only those with a leading slash are percent-encoded.
     fn of(address: &str, is_topic: bool) -> Option<Self> {
         let plain = |text: &str| ShortStr::new(text.as_bytes().to_vec());
         let decoded = |text: &str| ShortStr::new(percent_decode_str(text).collect::<Vec<u8>>());
-        let queue =
-            |name: ShortStr, creates| (!name.is_empty()).then_some(Self::Queue { name, creates });
         let exchange = |name: &str, key| {
             let name = decoded(name).filter(|name| !name.is_empty())?;
             Some(Self::Exchange { name, key, is_topic })
         };
-        let topic = |key| {
-            let name = ShortStr::from_static("amq.topic");
-            Some(Self::Exchange { name, key: Some(key), is_topic: true })
-        };
+
         match address.splitn(5, '/').collect::<Vec<_>>()[..] {
-            ["", "queues", name] | ["", "amq", "queue", name] => queue(decoded(name)?, false),
-            ["", "queue", name] => queue(decoded(name)?, true),
+            ["", "queues", name] | ["", "amq", "queue", name] => {
+                Self::existing_queue(decoded(name)?)
+            }
+            ["", "queue", name] => Self::queue_on_demand(decoded(name)?),
             ["", "exchanges", name] => exchange(name, Some(ShortStr::default())),
             ["", "exchange", name] => exchange(name, None),
             ["", "exchanges" | "exchange", name, key] => exchange(name, Some(decoded(key)?)),
-            ["", "topic", key] => topic(decoded(key)?),
+            ["", "topic", key] => decoded(key).map(Self::topic),
             ["", ..] => None,
-            ["queue:", "", ..] => queue(plain(address.strip_prefix("queue://")?)?, true),
-            ["topic:", "", ..] => topic(plain(address.strip_prefix("topic://")?)?),
-            _ if is_topic => topic(plain(address)?),
-            _ => queue(plain(address)?, true),
+            ["queue:", "", ..] => Self::queue_on_demand(plain(address.strip_prefix("queue://")?)?),
+            ["topic:", "", ..] => plain(address.strip_prefix("topic://")?).map(Self::topic),
+            _ if is_topic => plain(address).map(Self::topic),
+            _ => Self::queue_on_demand(plain(address)?),
         }
+    }
+
+    fn existing_queue(name: ShortStr) -> Option<Self> {
+        (!name.is_empty()).then_some(Self::Queue { name, creates: false })
+    }
+
+    fn queue_on_demand(name: ShortStr) -> Option<Self> {
+        (!name.is_empty()).then_some(Self::Queue { name, creates: true })
+    }
+
+    fn topic(key: ShortStr) -> Self {
+        Self::Exchange { name: ShortStr::from_static("amq.topic"), key: Some(key), is_topic: true }
     }
 }
 
@@ -87,7 +97,8 @@ pub(crate) fn has(capabilities: &Capabilities, name: &str) -> bool {
     capabilities.iter().flat_map(|all| &all.0).any(|one| one.0 == name)
 }
 
-/// Returns the capabilities of a terminus that have an effect. A repeated one is a promise.
+/// Returns the capabilities of a terminus that have an effect. The server's answer may repeat only
+/// these, because the client relies on them.
 pub(crate) fn supported(capabilities: &Capabilities) -> Capabilities {
     let mut names =
         vec!["queue", "topic", "temporary-queue", "temporary-topic", "shared", "global"];

@@ -238,6 +238,7 @@ impl Connection {
         self.spawn(|calls| async move { calls.call(request).await.map(drop) }, complete);
     }
 
+    /// Advances the task, and completes it if it has ended. A completion can start another task.
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Result<(), Termination> {
         while let Some(task) = &mut self.task
             && (!self.task_follows_publishes || self.publishes.is_empty())
@@ -260,12 +261,14 @@ impl Connection {
         channel: u16,
         frame: Frame,
     ) -> Result<(), Termination> {
+        // After the server has ended a session, its frames are discarded until the client's end.
         if !matches!(frame, Frame::Close) && self.ending.contains(&channel) {
             if let Frame::End = frame {
                 self.ending.remove(&channel);
             }
             return Ok(());
         }
+
         match frame {
             Frame::Empty => {}
             Frame::Transfer(transfer) => self.on_transfer(cx, channel, transfer)?,
@@ -282,30 +285,35 @@ impl Connection {
                 self.spawn(|_| async {}, move |this, cx, ()| this.on_frame(cx, channel, frame));
             }
             Frame::Detach(detach) => self.on_detach(cx, channel, detach)?,
-            Frame::End => {
-                session_of(&mut self.sessions, channel)?;
-                self.remove_session(cx, channel, self.client.closing_outcome());
-                self.call(barrier(), move |_, cx, _| {
-                    send::put(cx.out.buffer(), channel, &Performative::End(End { error: None }));
-                    Ok(())
-                });
-            }
-            Frame::Close => {
-                self.release(cx, self.client.closing_outcome());
-                self.call(QueueRequest::Delete(Delete::ExclusiveQueues).into(), |_, cx, _| {
-                    send::put(
-                        cx.out.buffer(),
-                        0,
-                        &Performative::Close(performatives::Close { error: None }),
-                    );
-                    Err(Close::Done.into())
-                });
-            }
+            Frame::End => self.on_end(cx, channel)?,
+            Frame::Close => self.on_close(cx),
             Frame::Open(_) | Frame::SaslInit(_) => {
                 return Err(error(Condition::IllegalState, "the connection is already open").into());
             }
         }
+
         self.poll_task(cx)
+    }
+
+    /// Ends a session, and answers when the broker has released its consumers and deliveries.
+    fn on_end(&mut self, cx: &mut Context<'_>, channel: u16) -> Result<(), Error> {
+        session_of(&mut self.sessions, channel)?;
+        self.remove_session(cx, channel, self.client.closing_outcome());
+        self.call(barrier(), move |_, cx, _| {
+            send::put(cx.out.buffer(), channel, &Performative::End(End { error: None }));
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// Ends all sessions, and answers when the broker has deleted the exclusive queues.
+    fn on_close(&mut self, cx: &mut Context<'_>) {
+        self.release(cx, self.client.closing_outcome());
+        self.call(QueueRequest::Delete(Delete::ExclusiveQueues).into(), |_, cx, _| {
+            let close = Performative::Close(performatives::Close { error: None });
+            send::put(cx.out.buffer(), 0, &close);
+            Err(Close::Done.into())
+        });
     }
 
     pub(crate) fn on_reply(
@@ -314,21 +322,24 @@ impl Connection {
         id: RequestId,
         reply: Reply,
     ) -> Result<(), Termination> {
-        match (Purpose::of(id), reply) {
-            ((Purpose::Credit, number), reply) => self.on_credit_reply(cx, number, &reply),
-            ((Purpose::ResumeOutput, _), _) => self.resume_output(cx),
+        let (purpose, number) = Purpose::of(id);
+        match (purpose, reply) {
+            // These requests are the server's own, so the client need not learn their outcome.
+            (Purpose::Credit, reply) => self.on_credit_reply(cx, number, &reply),
+            (Purpose::ResumeOutput, _) => self.resume_output(cx),
             // A rejection would tell the client that its request had no effect.
             (_, Reply::Error(cause @ RequestError::UnknownOutcome)) => {
                 return Err(error(ConnectionError::ConnectionForced, cause.to_string()).into());
             }
-            ((Purpose::Publish, number), reply) => self.on_published(cx, number, &reply),
-            ((Purpose::StreamRead, number), reply) => self.on_stream_read(cx, number, reply),
-            ((Purpose::Task, _), reply) => {
+            (Purpose::Publish, reply) => self.on_published(cx, number, &reply),
+            (Purpose::StreamRead, reply) => self.on_stream_read(cx, number, reply),
+            (Purpose::Task, reply) => {
                 if let Some(task) = &self.task {
                     task.calls().complete(id, reply);
                 }
             }
         }
+
         self.poll_task(cx)
     }
 
@@ -364,6 +375,7 @@ impl Connection {
         } else if flow.echo {
             session.send_flow(cx.out, None);
         }
+
         self.continue_blocked(cx, channel);
         // The end of a message can complete a drain, which needs no window.
         if let Some(number) = continued {
@@ -429,6 +441,7 @@ impl Connection {
             .chain(waiting)
             .chain(self.transactions.tags_mut());
         tags.filter(|tag| !tag.is_stable()).for_each(|tag| *tag = DeliveryTag::LOST);
+
         self.restart_consumers(cx);
         // The next leader reports it if it blocks publishers too.
         self.set_blocked(cx, false);

@@ -144,6 +144,8 @@ impl Consumer {
             || matches!(&self.source, Source::Stream(stream) if !stream.reader.is_empty())
     }
 
+    /// Takes the next message, with the bytes that it has added to the connection's
+    /// `waiting_bytes`.
     fn pop(&mut self) -> Option<(Outgoing, usize)> {
         let Source::Stream(stream) = &mut self.source else { return self.waiting.pop_front() };
         let Stream { reader, filter, .. } = &mut **stream;
@@ -165,6 +167,7 @@ impl Consumer {
         total
     }
 
+    /// Sends one message for one credit. Fails if it is larger than the client accepts.
     fn send(
         &mut self,
         cx: &mut Context<'_>,
@@ -185,6 +188,7 @@ impl Consumer {
                 ([head.freeze(), payload, footer], tag)
             }
         };
+
         let size: usize = parts.iter().map(Bytes::len).sum();
         if size as u64 > self.max_bytes {
             settle(cx, tag, Settlement::Requeue);
@@ -193,6 +197,7 @@ impl Consumer {
             );
             return Err(error(LinkError::MessageSizeExceeded, text));
         }
+
         self.link.credit -= 1;
         self.link.delivery_count = self.link.delivery_count.wrapping_add(1);
         let id = session.send_message(cx.out, self.link.handle, self.is_settled, parts);
@@ -219,7 +224,9 @@ impl Consumer {
         let wanted = self.link.credit.saturating_sub(self.waiting.len() as u32);
         let credit = |change| QueueRequest::Credit { number, change };
         match &mut self.source {
+            // The queue's credit does not change during a revocation or a drain.
             Source::Queue { .. } if !is_flowing => {}
+            // Credit cannot be lowered in part. It is granted anew after the revocation.
             Source::Queue { .. } if wanted < self.granted => self.revoke(cx, number),
             Source::Queue { .. } => {
                 if wanted > self.granted {
@@ -231,6 +238,7 @@ impl Consumer {
                     cx.out.send_request(Purpose::Credit.id(number), credit(CreditChange::Drain));
                 }
             }
+
             Source::Stream(stream) if wanted > 0 => {
                 if stream.reader.is_empty()
                     && let Some(read) = stream.reader.take_read(number)
@@ -240,15 +248,29 @@ impl Consumer {
                 // A read waits at the end of the stream, so a drain must know where that is.
                 if self.link.drain && is_flowing {
                     self.state = CreditState::Draining;
-                    let end = ReadRequest::ListOffset(
-                        StreamRef::Name(stream.name.clone()),
-                        0,
-                        Position::Latest,
-                    );
+                    let name = StreamRef::Name(stream.name.clone());
+                    let partition = 0;
+                    let end = ReadRequest::ListOffset(name, partition, Position::Latest);
                     cx.out.send_request(Purpose::Credit.id(number), end);
                 }
             }
             Source::Stream(_) | Source::Management => {}
+        }
+    }
+
+    /// Sends the flow that completes a drain, or the one that the client has asked for.
+    #[inline]
+    fn send_due_flow(&mut self, cx: &mut Context<'_>, session: &Session) {
+        if self.link.drain && self.is_drained() {
+            // A drain uses up the remaining credit by advancing the delivery count.
+            self.link.delivery_count = self.link.delivery_count.wrapping_add(self.link.credit);
+            self.link.credit = 0;
+            session.send_flow(cx.out, Some(&self.link));
+            self.link.drain = false;
+            self.owes_flow = false;
+        } else if !self.link.drain && self.owes_flow {
+            self.owes_flow = false;
+            session.send_flow(cx.out, Some(&self.link));
         }
     }
 
@@ -279,8 +301,10 @@ impl Connection {
         let Some(consumer) = self.consumers.get_mut(&number) else { return };
         if flow.properties.iter().flat_map(|all| all.keys()).any(|key| key.0 == "txn-id") {
             let text = "transactional acquisition is not supported; settle the deliveries in the transaction";
-            return self.fail_link(cx, number, error(Condition::NotImplemented, text));
+            self.fail_link(cx, number, error(Condition::NotImplemented, text));
+            return;
         }
+
         if let Some(credit) = flow.link_credit {
             consumer.link.credit =
                 remaining(credit, flow.delivery_count, consumer.link.delivery_count);
@@ -295,8 +319,11 @@ impl Connection {
     pub(crate) fn continue_consumer(&mut self, cx: &mut Context<'_>, number: u32) {
         let Some(consumer) = self.consumers.get_mut(&number) else { return };
         let Some(session) = self.sessions.get_mut(&consumer.link.channel) else { return };
+
+        // If this input has produced enough output, sending resumes with the reply to a barrier.
         let is_output_full = cx.out.added_bytes() >= OUTPUT_BYTES_MAX;
-        if is_output_full && !std::mem::replace(&mut self.is_output_deferred, true) {
+        if is_output_full && !self.is_output_deferred {
+            self.is_output_deferred = true;
             cx.out.send_request(Purpose::ResumeOutput.id(0), barrier());
         }
         while consumer.link.credit > 0
@@ -306,10 +333,13 @@ impl Connection {
         {
             self.waiting_bytes -= bytes;
             if let Err(error) = consumer.send(cx, number, session, outgoing) {
-                return self.fail_link(cx, number, error);
+                self.fail_link(cx, number, error);
+                return;
             }
         }
+
         if let Source::Queue { timeout } = consumer.source {
+            // The messages beyond the credit return to the queue, where others can get them.
             self.waiting_bytes -= consumer.give_back(cx, consumer.link.credit as usize);
             let due = timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
             self.timeout_check = self.timeout_check.into_iter().chain(due).min();
@@ -318,19 +348,10 @@ impl Connection {
         if is_output_full || !session.can_send() {
             session.block(number);
         }
+
         // The delivery count in a flow must not include a message that the client has only in part.
-        if session.is_sending(&consumer.link) {
-            return;
-        }
-        if consumer.link.drain && consumer.is_drained() {
-            let link = &mut consumer.link;
-            link.delivery_count =
-                link.delivery_count.wrapping_add(std::mem::take(&mut link.credit));
-            session.send_flow(cx.out, Some(link));
-            link.drain = false;
-            consumer.owes_flow = false;
-        } else if !consumer.link.drain && std::mem::take(&mut consumer.owes_flow) {
-            session.send_flow(cx.out, Some(&consumer.link));
+        if !session.is_sending(&consumer.link) {
+            consumer.send_due_flow(cx, session);
         }
     }
 
@@ -345,8 +366,11 @@ impl Connection {
                 requeue_all(cx, run);
                 continue;
             };
+
             for Delivery { message, tag, redelivered, deliveries, .. } in run {
-                let failed = deliveries.unwrap_or(0).max(u32::from(*redelivered));
+                // Not every queue reports the count, but a redelivery implies one failed attempt.
+                let counted = deliveries.unwrap_or(0);
+                let failed = if *redelivered { counted.max(1) } else { counted };
                 let attempt = Attempt { is_first: !redelivered, failed, stream_offset: None };
                 let bytes = message.memory();
                 consumer
@@ -384,11 +408,8 @@ impl Connection {
         {
             self.on_cancelled(cx, number);
         } else if let Reply::Error(cause) = reply {
-            self.fail_link(
-                cx,
-                number,
-                error(Condition::InternalError, format!("the stream cannot be read: {cause}")),
-            );
+            let text = format!("the stream cannot be read: {cause}");
+            self.fail_link(cx, number, error(Condition::InternalError, text));
         }
     }
 
@@ -412,15 +433,17 @@ impl Connection {
                 && consumer.link.name == requests.name
                 && consumer.waiting.len() < RESPONSES_MAX
         };
-        let mut links = self
-            .sessions
-            .get(&requests.channel)
-            .into_iter()
-            .flat_map(|session| session.links.values());
-        links.find(|number| self.consumers.get(*number).is_some_and(is_paired)).copied().ok_or_else(|| {
-            let text = "a management request needs a receiver from /management that has the same link name and credit";
-            AmqpError::new(ReplyCode::PreconditionFailed, text)
-        })
+        if let Some(session) = self.sessions.get(&requests.channel) {
+            for number in session.links.values() {
+                if self.consumers.get(number).is_some_and(is_paired) {
+                    return Ok(*number);
+                }
+            }
+        }
+
+        let text = "a management request needs a receiver from /management that has the same link \
+                    name and credit";
+        Err(AmqpError::new(ReplyCode::PreconditionFailed, text))
     }
 
     pub(crate) fn send_response(&mut self, cx: &mut Context<'_>, number: u32, response: Bytes) {
@@ -433,6 +456,8 @@ impl Connection {
         self.continue_consumer(cx, number);
     }
 
+    /// Settles a range of deliveries, or adds their outcome to the transaction that the state
+    /// names.
     pub(crate) fn on_disposition(
         &mut self,
         cx: &mut Context<'_>,
@@ -441,32 +466,48 @@ impl Connection {
     ) -> Result<(), Error> {
         let session = session_of(&mut self.sessions, channel)?;
         let Disposition { role, first, last, settled, state, .. } = disposition;
-        // The server settles the client's messages first, so a sender's disposition has no effect.
         let stated = state.as_ref().and_then(|state| settlement(state, &self.node.channel_totals));
-        let outcome = stated.or(settled.then_some(Settlement::Requeue));
-        let (Role::Receiver, Some(outcome)) = (role, outcome) else { return Ok(()) };
-        let range = [first, last.unwrap_or(first)];
-        if range[1].wrapping_sub(first).cast_signed() < 0 {
+        // The server settles the client's messages first, so a sender's disposition has no effect.
+        if role == Role::Sender {
+            return Ok(());
+        }
+        let outcome = match stated {
+            Some(outcome) => outcome,
+            None if settled => Settlement::Requeue,
+            None => return Ok(()),
+        };
+
+        // Delivery ids are serial numbers, which wrap around.
+        let last = last.unwrap_or(first);
+        if last.wrapping_sub(first).cast_signed() < 0 {
             return Err(error(
                 Condition::InvalidField,
                 "the last delivery of a disposition precedes its first",
             ));
         }
-        let before = session.unsettled.len();
-        match TransactionId::of_state(state.as_ref()).map(|id| self.transactions.get(id)) {
+
+        let range = [first, last];
+        let unsettled_before = session.unsettled.len();
+        let transaction =
+            TransactionId::of_state(state.as_ref()).map(|id| self.transactions.get(id));
+        match transaction {
             None => session.take_range(range, |tag| settle(cx, [tag], for_tag(tag, outcome))),
             Some(Ok(transaction)) => session
                 .take_range(range, |tag| transaction.settled.push((tag, for_tag(tag, outcome)))),
             Some(Err(unknown)) => {
                 // Clients repeat the state when they settle a delivery after the end of its transaction.
                 session.take_range(range, |tag| settle(cx, [tag], Settlement::Requeue));
-                return if session.unsettled.len() == before { Ok(()) } else { Err(unknown) };
+                let is_repeated = session.unsettled.len() == unsettled_before;
+                return if is_repeated { Ok(()) } else { Err(unknown) };
             }
         }
+
         if outcome == Settlement::Ack {
-            session.meter.add(cx.now.unix_ms, MessageEvent::Ack, before - session.unsettled.len());
+            let acknowledged = unsettled_before - session.unsettled.len();
+            session.meter.add(cx.now.unix_ms, MessageEvent::Ack, acknowledged);
         }
-        if let Some(state) = state.filter(|_| !settled) {
+        // A client that has not settled waits for the server to settle first.
+        if !settled && let Some(state) = state {
             send::put_settled(cx.out.buffer(), channel, Role::Sender, range, state);
         }
         Ok(())
@@ -490,6 +531,7 @@ impl Connection {
         if !matches!(consumer.source, Source::Management) {
             cx.out.send_oneway(QueueRequest::Cancel(number));
         }
+
         if let Some(session) = self.sessions.get_mut(&consumer.link.channel) {
             session.requeue(cx, Some(number), outcome);
         }
@@ -500,14 +542,16 @@ impl Connection {
     /// Detaches the links that have not settled a delivery within their consumer timeout.
     pub(crate) fn check_timeouts(&mut self, cx: &mut Context<'_>) {
         let now = cx.now.instant;
-        if self.timeout_check.take_if(|at| *at <= now).is_none() {
+        if self.timeout_check.is_none_or(|check| check > now) {
             return;
         }
+
         let unsettled = self.sessions.values().flat_map(|session| session.unsettled.values());
         let timed = unsettled.filter_map(|delivery| Some((delivery.due?, delivery.consumer)));
         let (late, in_time): (Vec<_>, Vec<_>) = timed.partition(|(due, _)| *due <= now);
         self.timeout_check =
             in_time.into_iter().map(|(due, _)| due.max(now + TIMEOUT_CHECK_INTERVAL)).min();
+
         for (_, number) in late {
             let text =
                 "a delivery was not settled in time; settle sooner or raise x-consumer-timeout";

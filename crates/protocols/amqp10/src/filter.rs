@@ -56,14 +56,19 @@ impl PropertyFilter {
             ))
         };
         let Ok(Value::Map(map)) = value::take(&mut encoded) else { return Err(invalid()) };
+
         for (name, value) in map.pairs() {
             let name = String::from_utf8_lossy(name.as_text().ok_or_else(invalid)?).into_owned();
-            let position = || FIELDS.iter().position(|field| name == *field).ok_or_else(invalid);
-            let field = (filter == PROPERTIES).then(position).transpose()?;
+            let field = if filter == PROPERTIES {
+                Some(FIELDS.iter().position(|field| name == *field).ok_or_else(invalid)?)
+            } else {
+                None
+            };
             let is_compound = matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_));
             if is_compound || self.0.len() == CONDITIONS_MAX {
                 return Err(invalid());
             }
+
             let mut expected = BytesMut::new();
             value.put(&mut expected);
             self.0.push(Condition { name, field, expected });
@@ -80,11 +85,13 @@ impl PropertyFilter {
         if self.is_empty() {
             return true;
         }
+
         // The time affects only the header.
         let mut encoded = BytesMut::new();
         let [payload, _] = message::encode(message, Attempt::default(), 0, &mut encoded);
         encoded.put_slice(&payload);
         let sections = Sections::parse(&encoded).unwrap_or_default();
+
         self.0.iter().all(|Condition { name, field, expected }| {
             let actual = match field {
                 Some(position) => Some(sections.properties.0[*position]),

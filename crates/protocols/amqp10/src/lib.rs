@@ -72,9 +72,9 @@ impl Protocol for Amqp10 {
         message::own_fields(record)
     }
 
-    fn counters(&self, node: &Node) -> Vec<(&'static str, &'static str, u64)> {
+    fn counters(&self, node: &Node) -> Vec<broker_api::ProtocolCounter> {
         let help = "AMQP 1.0 outcomes whose message annotations were not stored.";
-        let count = node.channel_totals.discarded_annotations.get();
-        vec![("amqp_discarded_annotations_total", help, count)]
+        let value = node.channel_totals.discarded_annotations.get();
+        vec![broker_api::ProtocolCounter { name: "amqp_discarded_annotations_total", help, value }]
     }
 }

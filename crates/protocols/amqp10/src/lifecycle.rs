@@ -85,11 +85,13 @@ impl Lifecycle {
     }
 
     fn on_bytes(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Result<(), Termination> {
+        // Neither a protocol header nor a frame is shorter than eight bytes.
         while !self.is_waiting() && buffer.len() >= AMQP_HEADER.len() {
             if matches!(self.stage, Stage::SaslHeader | Stage::AmqpHeader) {
                 self.on_header(cx, &buffer.split_to(AMQP_HEADER.len()))?;
                 continue;
             }
+
             let decoded = if matches!(self.stage, Stage::SaslInit) {
                 frame::decode(buffer, Layer::Sasl, UNAUTHENTICATED_FRAME_BYTES_MAX)
             } else {
@@ -100,11 +102,11 @@ impl Lifecycle {
                 Ok(None) => break,
                 // The frame boundaries can be lost, so the client's close could not be read.
                 Err(malformed) => {
-                    return Err(self
-                        .fail(cx, error(ConnectionError::FramingError, malformed.0))
-                        .into());
+                    let reason = self.fail(cx, error(ConnectionError::FramingError, malformed.0));
+                    return Err(reason.into());
                 }
             };
+
             match (&mut self.stage, frame) {
                 (Stage::Open(connection), frame) => connection.on_frame(cx, channel, frame)?,
                 (Stage::SaslInit, Frame::SaslInit(init)) => self.on_sasl_init(cx, init)?,
@@ -130,9 +132,12 @@ impl Lifecycle {
             let text = "unexpected protocol header; an AMQP 1.0 client must use SASL, for example with ANONYMOUS";
             return Err(Close::Violation(text.to_owned()));
         }
+
         if is_first {
             let mut mechanisms = vec!["PLAIN", "ANONYMOUS"];
-            mechanisms.extend(self.peer.encrypted.then_some("EXTERNAL"));
+            if self.peer.encrypted {
+                mechanisms.push("EXTERNAL");
+            }
             send::put_mechanisms(cx.out.buffer(), symbols(&mechanisms));
         }
         self.stage = if is_first { Stage::SaslInit } else { Stage::Opening };
@@ -149,6 +154,7 @@ impl Lifecycle {
             send::put_sasl_outcome(cx.out.buffer(), SaslCode::Auth);
             return Err(Close::Rejected("unknown SASL mechanism or malformed response".to_owned()));
         };
+
         let request = Authenticate::new(login.credentials(), Bytes::new());
         cx.out.send_request(RequestId(0), AccessRequest::Authenticate(request));
         self.client.user = login.user;
@@ -167,6 +173,7 @@ impl Lifecycle {
             );
             return Err(Close::Rejected(format!("the login was refused: {cause}")));
         };
+
         self.client.set_identity(&identity);
         send::put_sasl_outcome(cx.out.buffer(), SaslCode::Ok);
         self.stage = Stage::AmqpHeader;
@@ -184,6 +191,7 @@ impl Lifecycle {
             return Err(error(Condition::InvalidField, text));
         }
         self.heartbeat = idle_ms.map(|ms| Duration::from_millis(u64::from(ms / 2)));
+
         let property = |key: &str| match open.properties.as_ref()?.get(&Symbol::from(key)) {
             Some(Value::String(text)) => Some(text.as_str()),
             _ => None,
@@ -193,17 +201,24 @@ impl Lifecycle {
             ["platform", "version"].map(|key| format!("{:.32}", property(key).unwrap_or_default()));
         client.is_qpid_jms = property("product") == Some("QpidJMS");
         client.container = open.container_id;
-        let vhost =
-            open.hostname.as_deref().and_then(|name| name.strip_prefix("vhost:")).unwrap_or("/");
+
+        self.select_vhost(cx, open.hostname.as_deref());
+        Ok(())
+    }
+
+    /// Selects the virtual host that a host name of the form `vhost:NAME` gives, or else `/`.
+    fn select_vhost(&mut self, cx: &mut Context<'_>, hostname: Option<&str>) {
+        let vhost = hostname.and_then(|name| name.strip_prefix("vhost:")).unwrap_or("/");
         let vhost = Bytes::copy_from_slice(vhost.as_bytes());
-        client.vhost = Some(vhost.clone()).filter(|name| name != "/");
-        if client.vhost.is_some() || client.is_identified {
+        self.client.vhost = if vhost == "/" { None } else { Some(vhost.clone()) };
+
+        // Only an anonymous client in `/` needs no access check.
+        if self.client.vhost.is_some() || self.client.is_identified {
             cx.out.send_request(RequestId(0), AccessRequest::SelectTenant(vhost));
             self.stage = Stage::SelectingVhost;
         } else {
             self.open(cx);
         }
-        Ok(())
     }
 
     fn on_vhost_selected(&mut self, cx: &mut Context<'_>, reply: &Reply) -> Result<(), Error> {
@@ -211,6 +226,7 @@ impl Lifecycle {
             self.open(cx);
             return Ok(());
         };
+
         let vhost = String::from_utf8_lossy(self.client.vhost.as_deref().unwrap_or(b"/"));
         let user = String::from_utf8_lossy(&self.client.user);
         let condition = if *cause == RequestError::NotFound {
@@ -242,6 +258,7 @@ impl Lifecycle {
         ] {
             properties.insert(key.into(), Value::String(value.to_owned()));
         }
+
         let open = Open {
             container_id: node.name.clone(),
             hostname: None,
@@ -262,6 +279,7 @@ impl Lifecycle {
         let text = error.description.clone().unwrap_or_default();
         let is_denied = error.condition == Condition::UnauthorizedAccess.into();
         let reason = if is_denied { Close::Rejected(text) } else { Close::Violation(text) };
+
         match &mut self.stage {
             Stage::SaslHeader | Stage::SaslInit | Stage::Authenticating | Stage::AmqpHeader => {
                 return reason;
@@ -275,6 +293,7 @@ impl Lifecycle {
             }
             Stage::Open(connection) => connection.release(cx, Settlement::Requeue),
         }
+
         send::put(
             cx.out.buffer(),
             0,
@@ -287,6 +306,7 @@ impl Lifecycle {
 
     fn on_notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         match (notice, &mut self.stage) {
+            // The leader has changed. Only a connection without transient resources can continue.
             (Notice::Interrupted, Stage::Open(connection)) if connection.transient.is_empty() => {
                 connection.on_handover(cx)
             }
@@ -296,7 +316,9 @@ impl Lifecycle {
                 self.fail(cx, error(ConnectionError::ConnectionForced, text));
                 return Err(Close::Draining);
             }
+            // The next leader reports it if it blocks publishers too.
             (Notice::Interrupted, _) => self.client.is_blocked = false,
+
             (Notice::Kicked, _) => {
                 let text = "Connection forced: closed by an administrator, or credential expired";
                 return Err(self.fail(cx, error(ConnectionError::ConnectionForced, text)));
@@ -305,6 +327,7 @@ impl Lifecycle {
                 let text = "slow consumer: the client is not reading its deliveries";
                 return Err(self.fail(cx, error(Condition::ResourceLimitExceeded, text)));
             }
+
             (Notice::ConsumerCancelled(number), Stage::Open(connection)) => {
                 connection.on_cancelled(cx, number)
             }
@@ -312,6 +335,7 @@ impl Lifecycle {
                 connection.set_blocked(cx, on)
             }
             (Notice::PublishingBlocked(on), _) => self.client.is_blocked = on,
+            // The client may no longer be allowed to receive the messages that wait here.
             (Notice::PermissionsReduced(_), Stage::Open(connection)) => {
                 connection.restart_consumers(cx)
             }
@@ -324,28 +348,23 @@ impl Lifecycle {
     fn on_timeout(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         let now = cx.now.instant;
         let Stage::Open(connection) = &mut self.stage else {
-            let has_time = now < self.since + HANDSHAKE_TIMEOUT;
-            return if has_time {
-                Ok(())
-            } else {
-                Err(self.close_reason().unwrap_or(Close::Timeout))
-            };
+            if now < self.since + HANDSHAKE_TIMEOUT {
+                return Ok(());
+            }
+            return Err(self.close_reason().unwrap_or(Close::Timeout));
         };
+
         connection.check_timeouts(cx);
         if connection.is_waiting() {
             // The connection is not reading, so the client's heartbeats cannot be observed.
             self.last_received = now;
         }
         if now >= self.last_received + IDLE_TIMEOUT {
-            self.fail(
-                cx,
-                error(
-                    Condition::ResourceLimitExceeded,
-                    "the client has sent no frame within the idle timeout",
-                ),
-            );
+            let text = "the client has sent no frame within the idle timeout";
+            self.fail(cx, error(Condition::ResourceLimitExceeded, text));
             return Err(Close::Timeout);
         }
+
         if self.heartbeat.is_some_and(|interval| now >= self.last_sent + interval) {
             send::put_heartbeat(cx.out.buffer());
         }
@@ -383,9 +402,11 @@ impl Lifecycle {
     ) -> Result<(), Close> {
         match result {
             Ok(()) => {}
+            // The socket stays open until the client has answered the close.
             Err(Termination::Error(error)) => drop(self.fail(cx, error)),
             Err(Termination::Close(close)) => return Err(close),
         }
+
         if let Stage::Open(connection) = &mut self.stage {
             connection.end_input(cx);
         }

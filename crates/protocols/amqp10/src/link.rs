@@ -150,22 +150,30 @@ impl Attaching {
     }
 }
 
-fn delete_queue(name: Bytes, if_unused: bool) -> Request {
-    QueueRequest::Delete(Delete::Queue { name, if_unused, if_empty: false }).into()
+fn delete_queue(name: Bytes) -> Request {
+    QueueRequest::Delete(Delete::Queue { name, if_unused: false, if_empty: false }).into()
+}
+
+fn delete_unused_queue(name: Bytes) -> Request {
+    QueueRequest::Delete(Delete::Queue { name, if_unused: true, if_empty: false }).into()
 }
 
 /// Returns the server's attach. That of a refused link lacks the server's terminus (§2.6.3).
 fn answer(attach: Attach, is_refused: bool, max_message_bytes: usize) -> Attach {
+    // The server has the opposite role. A sender owns the source, and a receiver the target.
     let is_sender = attach.role == Role::Receiver;
+
+    // The answer repeats only the property and the capability that the server supports.
     let mut properties = attach.properties.unwrap_or_default();
     properties.as_inner_mut().retain(|key, _| key.0 == "paired");
     let mut offered = vec![if is_sender { "SHARED-SUBS" } else { "DELAYED_DELIVERY" }];
     offered.retain(|name| has(&attach.desired_capabilities, name));
+
     Attach {
         role: if is_sender { Role::Sender } else { Role::Receiver },
         rcv_settle_mode: if is_sender { attach.rcv_settle_mode } else { ReceiverSettleMode::First },
-        source: attach.source.filter(|_| !(is_refused && is_sender)),
-        target: attach.target.filter(|_| !is_refused || is_sender),
+        source: if is_refused && is_sender { None } else { attach.source },
+        target: if is_refused && !is_sender { None } else { attach.target },
         unsettled: None,
         incomplete_unsettled: false,
         initial_delivery_count: is_sender.then_some(0),
@@ -195,28 +203,29 @@ impl Connection {
             let text = format!("handle {handle} is in use or above the maximum of {HANDLE_MAX}");
             return Err(error(SessionError::HandleInUse, text));
         }
+
         // Numbers are never reused, so a late delivery or reply cannot reach another link.
-        let exhausted = || {
-            error(
-                SessionError::HandleInUse,
-                "the connection has used all link numbers; connect again",
-            )
+        let Some(number) = self.last_link.checked_add(1) else {
+            let text = "the connection has used all link numbers; connect again";
+            return Err(error(SessionError::HandleInUse, text));
         };
-        let number = self.last_link.checked_add(1).ok_or_else(exhausted)?;
         self.last_link = number;
         session.links.insert(handle, number);
+
+        // Finding the source or the target needs the broker, so it runs as a task.
         let link =
             Link { channel, handle, name: format!("{:.255}", attach.name), ..Link::default() };
         let node = self.node.clone();
         let now = cx.now;
         let container = self.client.container.clone();
         let unique_name = ShortStr::new(self.names.queue()).unwrap_or_default();
-        let links = self.publishers.len() + self.consumers.len();
+        let link_count = self.publishers.len() + self.consumers.len();
         let work = move |calls| async move {
             let topology = Topology { calls, node, now };
             let mut attaching =
                 Attaching { topology, number, link, attach, container, unique_name };
-            (attaching.open(links).await, attaching)
+            let result = attaching.open(link_count).await;
+            (result, attaching)
         };
         self.spawn(work, |this, cx, (result, attaching)| {
             this.on_attached(cx, attaching, result);
@@ -225,6 +234,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Answers an attach and registers its link. A refused link is answered too, and then detached.
     fn on_attached(
         &mut self,
         cx: &mut Context<'_>,
@@ -237,11 +247,13 @@ impl Connection {
         let max_bytes = attach.max_message_size;
         let answer = answer(attach, result.is_err(), self.node.limits.max_message_bytes);
         send::put(cx.out.buffer(), link.channel, &Performative::Attach(answer));
+
         match &link.lifetime {
             Lifetime::Temporary(name) => self.transient.add_queue(name),
             Lifetime::TransientExchange => self.transient.add_exchange(),
             Lifetime::Independent | Lifetime::DurableSubscription(_) => {}
         }
+
         match result {
             Ok(Attached::Publisher(target)) => {
                 link.delivery_count = initial_count.unwrap_or(0);
@@ -272,18 +284,19 @@ impl Connection {
         let outcome = self.client.closing_outcome();
         // Without a link, the frame answers the server's detach.
         let Some(link) = self.remove_link(cx, number, outcome) else { return Ok(()) };
-        let (request, queue) = match (link.lifetime, detach.closed) {
+
+        // Closing the link of a durable subscription deletes its queue, and a mere detach keeps it.
+        let (request, deleted_queue) = match (link.lifetime, detach.closed) {
             (Lifetime::DurableSubscription(name), true) => {
-                (delete_queue(name.clone(), true), Some(name))
+                (delete_unused_queue(name.clone()), Some(name))
             }
             _ => (barrier(), None),
         };
         self.call(request, move |this, cx, reply| {
-            if let (Err(cause), Some(name)) = (reply, queue) {
+            if let (Err(cause), Some(name)) = (reply, deleted_queue) {
                 let method = (queue::CLASS_ID, queue::Delete::METHOD_ID);
-                detach.error = Some(
-                    this.client.error(Resource::Queue(&name).rejected(&cause).with_method(method)),
-                );
+                let refusal = Resource::Queue(&name).rejected(&cause).with_method(method);
+                detach.error = Some(this.client.error(refusal));
             }
             send::put(cx.out.buffer(), channel, &Performative::Detach(detach));
             Ok(())
@@ -317,7 +330,7 @@ impl Connection {
     fn delete_temporary_queue(&mut self, cx: &mut Context<'_>, link: &Link) {
         if let Lifetime::Temporary(name) = &link.lifetime {
             self.transient.remove_queue(name);
-            cx.out.send_oneway(delete_queue(name.clone(), false));
+            cx.out.send_oneway(delete_queue(name.clone()));
         }
     }
 }

@@ -87,6 +87,7 @@ pub(crate) async fn handle(calls: Calls, caller: Caller, request: Bytes) -> Resp
         }
         Err(error) => Err(invalid(error.0)),
     };
+
     let message = match outcome {
         Ok(Success::NoContent) => Ok(response(id, 204, Value::Null)),
         Ok(Success::Map(status, map)) => Ok(response(id, status, Value::Map(map.items()))),
@@ -104,6 +105,7 @@ fn response(request_id: Value<'_>, status: u16, body: Value<'_>) -> Bytes {
     properties.set(Property::CorrelationId, request_id);
     properties.set(Property::Subject, string(&status));
     Section::Properties.put_fields(&mut out, &properties.0);
+
     let version = map(&[("http:response", string("1.1"))]);
     Section::ApplicationProperties.put(&mut out, Value::Map(version.items()));
     Section::AmqpValue.put(&mut out, body);
@@ -145,7 +147,7 @@ impl<'a> Body<'a> {
         Ok(Self(map))
     }
 
-    fn flag(self, name: &str, default: bool) -> Outcome<bool> {
+    fn flag_or(self, name: &str, default: bool) -> Outcome<bool> {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(default),
             Some(Value::Bool(flag)) => Ok(flag),
@@ -164,12 +166,23 @@ impl<'a> Body<'a> {
     fn arguments(self) -> Outcome<Table> {
         match self.0.get("arguments") {
             None | Some(Value::Null) => Ok(Table::default()),
-            Some(Value::Map(map)) => Some(to_table(map))
-                .filter(|table| table.view().iter().count() == map.pairs().count())
-                .ok_or_else(|| invalid("an argument has an unsupported name or type")),
+            Some(Value::Map(map)) => {
+                // The conversion omits the entries that a table cannot express.
+                let table = to_table(map);
+                if table.view().iter().count() != map.pairs().count() {
+                    return Err(invalid("an argument has an unsupported name or type"));
+                }
+                Ok(table)
+            }
             Some(_) => Err(invalid("the field 'arguments' must be a map")),
         }
     }
+}
+
+#[derive(Clone, Copy)]
+enum BindingChange {
+    Add,
+    Remove,
 }
 
 /// The binding that a request names.
@@ -187,7 +200,7 @@ impl BindingSpec {
         let [source, queue, exchange, key] = names;
         let queue = queue?.filter(|name| !name.is_empty());
         let is_to_queue = queue.is_some();
-        let Some((source, destination)) = source?.zip(queue.or(exchange?)) else {
+        let (Some(source), Some(destination)) = (source?, queue.or(exchange?)) else {
             return Err(invalid("a binding needs a source and a destination"));
         };
         let routing_key = key?.unwrap_or_default();
@@ -202,8 +215,8 @@ impl BindingSpec {
     /// Parses a location or a query. Clients treat `args` as opaque, so it is the encoded table.
     fn from_parameters(text: &str, separator: char) -> Outcome<Self> {
         let get = |name: &str| {
-            let mut all = text.split(separator);
-            let value = all.find_map(|one| one.strip_prefix(name)?.strip_prefix('='))?;
+            let mut pairs = text.split(separator);
+            let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
             Some(percent_decode_str(value).collect::<Vec<u8>>())
         };
         let arguments = Table::checked(get("args").unwrap_or_default().into())
@@ -212,10 +225,12 @@ impl BindingSpec {
         Self::new(names.map(|name| get(name).map(short).transpose()), arguments)
     }
 
-    fn into_method(self, is_removed: bool) -> Method {
+    fn into_method(self, change: BindingChange) -> Method {
         let Self { source, destination, is_to_queue, routing_key, arguments } = self;
         let reserved_1 = 0;
         let nowait = false;
+        let is_removed = matches!(change, BindingChange::Remove);
+
         if is_to_queue {
             let queue = destination;
             let exchange = source;
@@ -243,17 +258,9 @@ impl BindingSpec {
         let [source, to, key] = names.map(escaped);
         let table = escaped(arguments.as_bytes());
         let location = format!("/bindings/src={source};{parameter}={to};key={key};args={table}");
+
         let [source, to, key] = names.map(Value::text_or_binary);
-        // Clients compare the arguments with their types to find the location, but a binding does not
-        // keep the width of its integers. It is therefore listed with both usual widths.
-        let wide = to_map(arguments.view());
-        let mut narrow = Writer::default();
-        for item in wide.items() {
-            let small = if let Value::I64(number) = item { number.try_into().ok() } else { None };
-            narrow.push(small.map_or(item, Value::I32));
-        }
-        let second = Some(narrow.items()).filter(|items| *items != wide.items());
-        for arguments in [wide.items()].into_iter().chain(second) {
+        let mut add_entry = |arguments: Items<'_>| {
             let entry = map(&[
                 ("source", source),
                 (field, to),
@@ -262,6 +269,19 @@ impl BindingSpec {
                 ("location", string(&location)),
             ]);
             list.push(Value::Map(entry.items()));
+        };
+
+        // Clients compare the arguments with their types to find the location, but a binding does
+        // not keep the width of its integers. It is therefore listed with both usual widths.
+        let wide = to_map(arguments.view());
+        let mut narrow = Writer::default();
+        for item in wide.items() {
+            let small = if let Value::I64(number) = item { number.try_into().ok() } else { None };
+            narrow.push(small.map_or(item, Value::I32));
+        }
+        add_entry(wide.items());
+        if narrow.items() != wide.items() {
+            add_entry(narrow.items());
         }
     }
 }
@@ -273,12 +293,14 @@ struct Handler {
 }
 
 impl Handler {
+    /// Executes the operation that the method and the path of a request name.
     async fn route(&mut self, request: &Sections<'_>) -> Outcome {
         let method = String::from_utf8_lossy(request.subject().unwrap_or_default());
         let target = String::from_utf8_lossy(request.to().unwrap_or_default());
         let body = value::take(&mut request.body_value().unwrap_or_default()).unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let segments: Vec<&str> = path.splitn(5, '/').collect();
+
         let change: Method = match (&*method, &segments[..]) {
             ("GET", ["", "queues", name]) => return self.get_queue(&path_name(name)?, 200).await,
             ("PUT", ["", "queues", name]) => {
@@ -301,10 +323,10 @@ impl Handler {
                 exchange::Delete { exchange: path_name(name)?, ..Default::default() }.into()
             }
             ("POST", ["", "bindings"]) => {
-                BindingSpec::from_body(Body::of(body)?)?.into_method(false)
+                BindingSpec::from_body(Body::of(body)?)?.into_method(BindingChange::Add)
             }
             ("DELETE", ["", "bindings", location]) => {
-                BindingSpec::from_parameters(location, ';')?.into_method(true)
+                BindingSpec::from_parameters(location, ';')?.into_method(BindingChange::Remove)
             }
             ("GET", ["", "bindings"]) => {
                 let spec = BindingSpec::from_parameters(&query.replace('+', " "), '&')?;
@@ -334,6 +356,7 @@ impl Handler {
     async fn execute(&self, method: impl Into<Method>) -> Outcome {
         let method: Method = method.into();
         let result = rules::execute(&self.calls, &self.caller.node, self.caller.now, method).await;
+
         let Method::Queue(
             queue::Method::PurgeOk(queue::PurgeOk { message_count })
             | queue::Method::DeleteOk(queue::DeleteOk { message_count }),
@@ -365,6 +388,7 @@ impl Handler {
         if table.view().get("x-queue-type").is_none() {
             arguments.insert(string("x-queue-type"), string(kind.name()));
         }
+
         // Clients use the leader and the replicas to choose a node, and every node serves every queue.
         let node = &*format!("rabbit@{}", self.caller.node.name);
         map(&[
@@ -386,13 +410,14 @@ impl Handler {
     async fn put_queue(&mut self, name: ShortStr, body: Body<'_>) -> Outcome {
         let declare = queue::Declare {
             queue: name.clone(),
-            durable: body.flag("durable", true)?,
-            exclusive: body.flag("exclusive", false)?,
-            auto_delete: body.flag("auto_delete", false)?,
+            durable: body.flag_or("durable", true)?,
+            exclusive: body.flag_or("exclusive", false)?,
+            auto_delete: body.flag_or("auto_delete", false)?,
             arguments: body.arguments()?,
             ..Default::default()
         };
         let is_transient = declare.exclusive || !declare.durable;
+
         let status = if self.get_queue(&name, 200).await.is_ok() { 200 } else { 201 };
         self.execute(declare).await?;
         if is_transient {
@@ -402,16 +427,17 @@ impl Handler {
     }
 
     async fn put_exchange(&mut self, name: ShortStr, body: Body<'_>) -> Outcome {
-        let durable = body.flag("durable", true)?;
+        let durable = body.flag_or("durable", true)?;
         let declare = exchange::Declare {
             exchange: name,
             kind: body.text("type")?.unwrap_or(ShortStr::from_static("direct")),
             durable,
-            auto_delete: body.flag("auto_delete", false)?,
-            internal: body.flag("internal", false)?,
+            auto_delete: body.flag_or("auto_delete", false)?,
+            internal: body.flag_or("internal", false)?,
             arguments: body.arguments()?,
             ..Default::default()
         };
+
         self.execute(declare).await?;
         if !durable {
             self.effect = Effect::TransientExchange;
@@ -419,6 +445,7 @@ impl Handler {
         Ok(Success::NoContent)
     }
 
+    /// Lists the bindings with the source, destination and key of `spec`, with any arguments.
     async fn get_bindings(&self, spec: &BindingSpec) -> Result<Success, AmqpError> {
         let object = Resource::Exchange(spec.source.as_bytes());
         let mut list = Writer::default();
@@ -432,15 +459,17 @@ impl Handler {
             };
         }
         let Some(source) = source else { return Ok(Success::List(list)) };
+
         let target = match spec.is_to_queue {
             true => BindTarget::Queue(spec.destination.clone().into_bytes()),
             false => rules::bind_target(&spec.destination),
         };
         // The identity of a binding consists of its key and then its arguments.
         let key = spec.routing_key.as_bytes();
-        let first = rules::binding(&source, target, key, TableRef::default())?;
-        let key_bytes = first.identity.len();
-        let reply = self.calls.call(Call::list_bindings(first)).await;
+        let without_arguments = rules::binding(&source, target, key, TableRef::default())?;
+        let key_bytes = without_arguments.identity.len();
+
+        let reply = self.calls.call(Call::list_bindings(without_arguments)).await;
         let identities = reply.map_err(|cause| object.rejected(&cause))?;
         for identity in identities {
             let arguments = Table::checked(identity.slice(key_bytes..)).unwrap_or_default();
@@ -455,12 +484,14 @@ impl Handler {
         let credentials = SaslResponse::new(&self.caller.user, token).credentials();
         let request = Authenticate::new(credentials, self.caller.name.clone());
         let reply = self.calls.call(Call::authenticate(request)).await;
+
         if let Ok(identity) = reply
             && (identity.user.is_empty() || identity.user == self.caller.user)
         {
             self.effect = Effect::LoginRenewed(identity);
             return Ok(Success::NoContent);
         }
+
         let text = "the new token was refused; it must be valid and name the same user and tenant";
         Err(Failure::Refused(AccessError::Token(text.to_owned())))
     }

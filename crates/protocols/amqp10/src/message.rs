@@ -80,6 +80,7 @@ pub(crate) fn to_publish(
     if let delay_ms @ 1.. = delay_ms(sections, from.unix_ms)? {
         publish.extras = PublishExtras { delay_ms, ..PublishExtras::clone(&publish.extras) }.into();
     }
+
     // A record can have milliseconds and any ids, which 0-9-1 cannot express.
     let record = &mut publish.record;
     let properties = &sections.properties;
@@ -91,6 +92,7 @@ pub(crate) fn to_publish(
     neutral.message_id = neutral.message_id.take().or_else(|| id(Property::MessageId));
     neutral.correlation = neutral.correlation.take().or_else(|| id(Property::CorrelationId));
     neutral.text = sections.form == BodyForm::Text && str::from_utf8(sections.payload).is_ok();
+
     if let Some(raw) = &mut neutral.raw {
         let block = Original::write(&raw.block, sections);
         *raw = RawProperties { protocol: SourceProtocol::Amqp10, block };
@@ -103,12 +105,13 @@ fn delay_ms(sections: &Sections<'_>, unix_ms: i64) -> Result<u64, AmqpError> {
     for (name, start) in [("x-opt-delivery-time", unix_ms), ("x-opt-delivery-delay", 0)] {
         let Some(value) = sections.annotation(name) else { continue };
         let delay = value.as_i64().map(|ms| ms.saturating_sub(start).max(0));
-        return delay.filter(|ms| *ms <= MILLISECONDS_MAX).map(i64::unsigned_abs).ok_or_else(
-            || {
+        return match delay {
+            Some(ms) if ms <= MILLISECONDS_MAX => Ok(ms.unsigned_abs()),
+            _ => {
                 let text = format!("{name} must be in milliseconds and at most ten years ahead");
-                AmqpError::new(ReplyCode::PreconditionFailed, text)
-            },
-        );
+                Err(AmqpError::new(ReplyCode::PreconditionFailed, text))
+            }
+        };
     }
     Ok(0)
 }
@@ -129,12 +132,14 @@ fn basic_properties(
     let mut add = |name: &[u8], value: Value<'_>| {
         fields::with_field(value, &mut |field| headers.push(name, field));
     };
+
     for (name, value) in fields::named(sections.application_properties) {
         // These two headers would route the message.
         if name != b"CC" && name != b"BCC" {
             add(name, value);
         }
     }
+
     let mut kind = (sections.form == BodyForm::Encoded).then_some(ENCODED_BODY);
     for (name, value) in fields::named(sections.annotations) {
         match name {
@@ -144,6 +149,8 @@ fn basic_properties(
             _ => {}
         }
     }
+
+    // An id that is binary or too long for a short string becomes a header instead of a property.
     let get = |field| sections.properties.get(field);
     let ids =
         [(Property::MessageId, "x-message-id"), (Property::CorrelationId, "x-correlation-id")];
@@ -155,6 +162,7 @@ fn basic_properties(
         }
         Some(id)
     });
+
     let reply_to = get(Property::ReplyTo).as_text().map(|address| {
         let queue = address.strip_prefix(QUEUE_PREFIX.as_bytes());
         queue.map_or(Cow::Borrowed(address), |name| percent_decode(name).into())
@@ -176,11 +184,14 @@ fn basic_properties(
         app_id: get(Property::GroupId).as_text(),
         cluster_id: None,
     };
+
     rules::check_properties(&view, user)?;
-    Some(view.encode()).filter(|basic| basic.len() <= BASIC_BYTES_MAX).ok_or_else(|| {
+    let basic = view.encode();
+    if basic.len() > BASIC_BYTES_MAX {
         let text = "the properties and annotations exceed 120 KiB; move data into the body";
-        AmqpError::new(ReplyCode::PreconditionFailed, text)
-    })
+        return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
+    }
+    Ok(basic)
 }
 
 /// The parts of a message that was published through AMQP 1.0, other than its header and payload.
@@ -242,8 +253,9 @@ pub(crate) fn encode(
     let basic = amqp::to_properties(message, unix_ms);
     let view = basic.view();
     let is_dead_letter = !rules::deaths(message).is_empty();
+
     // Dead-lettering removes the time-to-live.
-    let ttl = view.expiration.filter(|_| !is_dead_letter);
+    let ttl = if is_dead_letter { None } else { view.expiration };
     let ttl = ttl.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
     let header = [
         Value::Bool(record.is_persistent()),
@@ -255,6 +267,7 @@ pub(crate) fn encode(
     Section::Header.put_fields(head, &header);
 
     let mut annotations = server_annotations(message, attempt.stream_offset);
+    // Adds an annotation of the message, unless the server has set its own under that name.
     let mut annotate = |key: Value<'_>, value: Value<'_>| {
         let name = key.as_text().unwrap_or_default();
         let is_replaced = name == EXCHANGE_HEADER.as_bytes()
@@ -265,12 +278,15 @@ pub(crate) fn encode(
             annotations.insert(key, value);
         }
     };
+
+    // A message that was published through AMQP 1.0 keeps its sections. Others are converted.
     if let Some(original) = Original::of(record) {
         original.annotations.pairs().for_each(|(key, value)| annotate(key, value));
         Section::MessageAnnotations.put(head, Value::Map(annotations.items()));
         head.put_slice(original.before_payload);
         return [record.payload(), original.footer];
     }
+
     // The conversion is recursive, and the block can come from another server.
     let checked = amqp_codec::Properties::checked(basic.as_bytes().clone()).unwrap_or_default();
     let application_properties = split_headers(&checked.view(), &mut annotate);
@@ -279,6 +295,7 @@ pub(crate) fn encode(
     if application_properties.items().next().is_some() {
         Section::ApplicationProperties.put(head, Value::Map(application_properties.items()));
     }
+
     let payload = record.payload();
     if view.kind != Some(ENCODED_BODY) || !is_encoded_body(&payload) {
         let is_text = record.properties.as_ref().is_some_and(|neutral| neutral.text);
@@ -302,6 +319,7 @@ fn split_headers(
     let mut seen = BTreeSet::new();
     let kind = view.kind.map(|kind| (BASIC_TYPE, Field::LongStr(kind)));
     let headers = kind.into_iter().chain(view.headers.unwrap_or_default());
+
     // The keys of a map must be distinct.
     for (name, field) in headers.filter(|(name, _)| seen.insert(*name)) {
         let is_simple = !matches!(field, Field::Array(_) | Field::Table(_));
@@ -318,23 +336,27 @@ fn split_headers(
 fn put_properties(out: &mut BytesMut, view: &PropertyView<'_>, record: &Record) {
     let reply_to = view.reply_to.filter(|name| !name.is_empty());
     let reply_to = reply_to.map(|name| format!("{QUEUE_PREFIX}{}", fields::escaped(name)));
-    let mut all = Properties::default();
+
+    let mut section = Properties::default();
     if let Some(neutral) = &record.properties {
-        all.set(Property::MessageId, neutral.message_id.as_deref().map(fields::id_value));
-        all.set(Property::CorrelationId, neutral.correlation.as_deref().map(fields::id_value));
+        section.set(Property::MessageId, neutral.message_id.as_deref().map(fields::id_value));
+        section.set(Property::CorrelationId, neutral.correlation.as_deref().map(fields::id_value));
     }
-    all.set(Property::UserId, view.user_id.map(Value::Binary));
-    all.set(Property::ReplyTo, reply_to.as_ref().map(|to| Value::String(to.as_bytes())));
+    section.set(Property::UserId, view.user_id.map(Value::Binary));
+    section.set(Property::ReplyTo, reply_to.as_ref().map(|to| Value::String(to.as_bytes())));
     for (field, symbol) in [
         (Property::ContentType, view.content_type),
         (Property::ContentEncoding, view.content_encoding),
     ] {
-        all.set(field, symbol.filter(|symbol| symbol.is_ascii()).map(Value::Symbol));
+        section.set(field, symbol.filter(|symbol| symbol.is_ascii()).map(Value::Symbol));
     }
-    all.set(Property::CreationTime, view.timestamp.map(|_| Value::Timestamp(record.timestamp_ms)));
+    // The timestamp of 0-9-1 has only seconds, and that of the record has milliseconds.
+    let created = view.timestamp.map(|_| Value::Timestamp(record.timestamp_ms));
+    section.set(Property::CreationTime, created);
     let group = view.app_id.filter(|id| str::from_utf8(id).is_ok());
-    all.set(Property::GroupId, group.map(Value::String));
-    Section::Properties.put_fields(out, &all.0);
+    section.set(Property::GroupId, group.map(Value::String));
+
+    Section::Properties.put_fields(out, &section.0);
 }
 
 /// Returns the annotations with the origin and the dead-letter history, under RabbitMQ's names.
@@ -347,19 +369,24 @@ fn server_annotations(message: &Message, stream_offset: Option<u64>) -> Writer {
         }
         None => rules::origin(&message.address),
     };
+
     let mut add = |name: &str, text: &[u8]| {
         map.insert(Value::Symbol(name.as_bytes()), Value::text_or_binary(text));
     };
     add(EXCHANGE_HEADER, exchange);
     add(ROUTING_KEY_HEADER, &key);
+
+    // The history starts with the latest entry.
     let deaths = rules::deaths(message);
-    let Some((last, oldest)) = deaths.first().zip(deaths.last()) else { return map };
+    let (Some(latest), Some(oldest)) = (deaths.first(), deaths.last()) else { return map };
     let first = deaths.iter().find(|death| death.first).unwrap_or(oldest);
-    for (which, death) in [("first", first), ("last", last)] {
-        add(&format!("x-{which}-death-exchange"), rules::origin(&death.address).0);
+    for (which, death) in [("first", first), ("last", latest)] {
+        let (exchange, _) = rules::origin(&death.address);
+        add(&format!("x-{which}-death-exchange"), exchange);
         add(&format!("x-{which}-death-queue"), &death.queue);
         add(&format!("x-{which}-death-reason"), rules::death_reason(death.reason));
     }
+
     let entries = Writer::maps(deaths.iter().map(death_entry));
     map.insert(Value::Symbol(DEATHS), Value::Array(entries.items()));
     map
@@ -376,12 +403,17 @@ fn death_entry(death: &Death) -> Writer {
         ("exchange", Value::text_or_binary(exchange)),
         ("routing-keys", Value::Array(keys.items())),
     ];
-    // The history has only the time of the first occurrence.
-    let last_time = (death.count == 1).then_some(("last-time", Value::Timestamp(death.time_ms)));
-    let ttl = death.ttl_ms.and_then(|ms| Some(("ttl", Value::U32(ms.try_into().ok()?))));
     let mut entry = Writer::default();
-    for (name, value) in fields.into_iter().chain(last_time).chain(ttl) {
+    for (name, value) in fields {
         entry.insert(Value::Symbol(name.as_bytes()), value);
+    }
+
+    // The history has only the time of the first occurrence.
+    if death.count == 1 {
+        entry.insert(Value::Symbol(b"last-time"), Value::Timestamp(death.time_ms));
+    }
+    if let Some(Ok(ttl_ms)) = death.ttl_ms.map(u32::try_from) {
+        entry.insert(Value::Symbol(b"ttl"), Value::U32(ttl_ms));
     }
     entry
 }

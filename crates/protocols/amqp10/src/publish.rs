@@ -115,6 +115,17 @@ fn node_of(sections: &Sections<'_>) -> Result<Node, AmqpError> {
     )
 }
 
+/// Appends a frame to a message. The buffer doubles, but not beyond `max_bytes`.
+#[inline]
+fn append_frame(buffer: &mut Vec<u8>, payload: &[u8], max_bytes: usize) {
+    let length = buffer.len() + payload.len();
+    if length > buffer.capacity() {
+        let capacity = (2 * buffer.capacity()).clamp(length, max_bytes);
+        buffer.reserve_exact(capacity - buffer.len());
+    }
+    buffer.extend_from_slice(payload);
+}
+
 impl Connection {
     pub(crate) fn on_transfer(
         &mut self,
@@ -127,6 +138,7 @@ impl Connection {
         let number = session.link(transfer.handle)?;
         let transaction = TransactionId::of_state(transfer.state.as_deref());
         let is_settled = transfer.settled && !transfer.more;
+
         match self.assemble(cx, number, transaction, transfer) {
             Ok(Some((incoming, encoded))) => self.on_message(cx, incoming, &encoded),
             Ok(None) => {}
@@ -138,6 +150,7 @@ impl Connection {
                 self.fail_link(cx, number, error);
             }
         }
+
         self.grant_credit(cx, number);
         Ok(())
     }
@@ -153,6 +166,7 @@ impl Connection {
         let Some(Publisher { link, unfinished, .. }) = self.publishers.get_mut(&number) else {
             return Err(error(Condition::IllegalState, "the link does not accept messages"));
         };
+
         let limit = self.node.limits.message_limit();
         let earlier_bytes = unfinished.as_ref().map_or(0, |(_, bytes)| bytes.len());
         if earlier_bytes + transfer.payload.len() > limit.bytes {
@@ -168,6 +182,7 @@ impl Connection {
         } else if transfer.message_format != 0 {
             return Err(error(Condition::NotImplemented, "only the message format 0 is supported"));
         }
+
         let (mut incoming, mut bytes) = match (unfinished.take(), transfer.delivery_id) {
             (Some(started), _) => started,
             (None, None) => {
@@ -190,30 +205,30 @@ impl Connection {
                 Vec::new(),
             ),
         };
-        self.assembling_bytes -= earlier_bytes;
-        self.publisher_bytes -= bytes.capacity();
         incoming.is_settled |= transfer.settled;
         incoming.transaction = incoming.transaction.or(transaction);
+
+        // The buffer is counted again below if the message stays unfinished.
+        self.assembling_bytes -= earlier_bytes;
+        self.publisher_bytes -= bytes.capacity();
+        // A message in a single frame is not copied.
         if transfer.more || earlier_bytes > 0 {
-            // The buffer doubles, but not beyond the size of the largest message.
-            let length = earlier_bytes + transfer.payload.len();
-            if length > bytes.capacity() {
-                let capacity = (2 * bytes.capacity()).clamp(length, limit.bytes);
-                bytes.reserve_exact(capacity - earlier_bytes);
-            }
-            bytes.extend_from_slice(&transfer.payload);
+            append_frame(&mut bytes, &transfer.payload, limit.bytes);
         }
+
         if transfer.more && !transfer.aborted {
             self.assembling_bytes += bytes.len();
             self.publisher_bytes += bytes.capacity();
             *unfinished = Some((incoming, bytes));
             return Ok(None);
         }
+
+        // An aborted message uses credit too.
         link.credit -= 1;
         link.delivery_count = link.delivery_count.wrapping_add(1);
         let encoded =
             if bytes.is_empty() { transfer.payload } else { bytes.into_boxed_slice().into() };
-        Ok((!transfer.aborted).then_some((incoming, encoded)))
+        if transfer.aborted { Ok(None) } else { Ok(Some((incoming, encoded))) }
     }
 
     fn on_message(&mut self, cx: &mut Context<'_>, incoming: Incoming, encoded: &Bytes) {
@@ -227,7 +242,8 @@ impl Connection {
                     && self.is_management(incoming)
                     && Sections::parse(&encoded[NULL_BODY.len()..]).is_ok() =>
             {
-                return self.on_message(cx, incoming, &encoded.slice(NULL_BODY.len()..));
+                self.on_message(cx, incoming, &encoded.slice(NULL_BODY.len()..));
+                return;
             }
             Err(malformed) => {
                 Err(error(Condition::DecodeError, format!("invalid message: {}", malformed.0)))
@@ -243,6 +259,7 @@ impl Connection {
         publisher.is_some_and(|publisher| matches!(publisher.target, Target::Management))
     }
 
+    /// Passes a complete message to the target of its link, or to the node that it names itself.
     fn route_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -250,20 +267,17 @@ impl Connection {
         encoded: &Bytes,
         sections: &Sections<'_>,
     ) -> Result<(), AmqpError> {
+        // The link can have been detached while the message was waiting for a lookup.
         let Some(publisher) = self.publishers.get(&incoming.publisher) else {
             self.transactions.fail(incoming.transaction, &detached());
             return Ok(());
         };
+
         let node = match &publisher.target {
             Target::Fixed(route) => {
                 let route = route.clone();
-                return self.publish(
-                    cx,
-                    PendingPublish { incoming, route: None },
-                    route,
-                    encoded,
-                    sections,
-                );
+                let pending = PendingPublish { incoming, route: None };
+                return self.publish(cx, pending, route, encoded, sections);
             }
             Target::BySubject(node) => node.clone(),
             Target::Anonymous => node_of(sections)?,
@@ -281,9 +295,9 @@ impl Connection {
                 return self.on_control(cx, incoming, sections.body_value().unwrap_or_default());
             }
         };
-        if let Some(route) =
-            self.known_nodes.route(&node, sections.subject().unwrap_or_default(), cx.now.instant)?
-        {
+
+        let subject = sections.subject().unwrap_or_default();
+        if let Some(route) = self.known_nodes.route(&node, subject, cx.now.instant)? {
             let pending = PendingPublish { incoming, route: Some(Box::new(route.clone())) };
             return self.publish(cx, pending, route, encoded, sections);
         }
@@ -305,8 +319,9 @@ impl Connection {
         let work = move |calls| async move {
             (target::look_up(&Topology { calls, node, now }, &to).await, to)
         };
-        self.spawn(work, move |this, cx, (found, to)| {
-            match found {
+
+        self.spawn(work, move |this, cx, (lookup, to)| {
+            match lookup {
                 Ok(exchange) => {
                     if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
                         this.transient.add_exchange();
@@ -320,6 +335,7 @@ impl Connection {
         });
     }
 
+    /// Sends a message to the broker, or adds it to its transaction.
     fn publish(
         &mut self,
         cx: &mut Context<'_>,
@@ -329,9 +345,13 @@ impl Connection {
         sections: &Sections<'_>,
     ) -> Result<(), AmqpError> {
         let incoming = pending.incoming;
-        let user = (!self.client.is_impersonator).then_some(&self.client.user[..]);
-        let from =
-            message::Publisher { user, is_delayed: route.is_delayed, unix_ms: cx.now.unix_ms };
+        let required_user =
+            if self.client.is_impersonator { None } else { Some(&self.client.user[..]) };
+        let from = message::Publisher {
+            user: required_user,
+            is_delayed: route.is_delayed,
+            unix_ms: cx.now.unix_ms,
+        };
         let mut publish = message::to_publish(encoded, sections, route.address, from)?;
         publish.unroutable = if route.is_topic {
             Unroutable::Ignored
@@ -341,6 +361,7 @@ impl Connection {
             Unroutable::Returned
         };
         self.count(cx, incoming.channel, MessageEvent::Publish, 1);
+
         if let Some(id) = incoming.transaction {
             match self.transactions.add_publish(id, publish, self.node.limits.max_transaction_bytes)
             {
@@ -349,14 +370,18 @@ impl Connection {
             }
             return Ok(());
         }
+
+        // Only an unsettled message has an outcome that can tell the client about a full queue.
         publish.block_when_full = incoming.is_settled && publish.ack_level == AckLevel::Stored;
         publish.report_queue_drops = !incoming.is_settled;
+
         if let Some(publisher) = self.publishers.get_mut(&incoming.publisher) {
             publisher.in_flight += 1;
         }
         self.last_publish = self.last_publish.wrapping_add(1);
         self.publisher_bytes += pending.memory();
         self.publishes.insert(self.last_publish, pending);
+
         if publish.extras.delay_ms > 0
             && !incoming.is_settled
             && let Address::Queue(queue) = &publish.to
@@ -387,14 +412,20 @@ impl Connection {
     pub(crate) fn on_published(&mut self, cx: &mut Context<'_>, number: u32, reply: &Reply) {
         let Some(pending) = self.publishes.remove(&number) else { return };
         self.publisher_bytes -= pending.memory();
-        let PendingPublish { incoming, route: own_route } = pending;
+        let PendingPublish { incoming, route: message_route } = pending;
+        // The link can have been detached since the publish.
         let Some(publisher) = self.publishers.get_mut(&incoming.publisher) else { return };
         publisher.in_flight -= 1;
-        let ((Some(route), _) | (None, Target::Fixed(route))) =
-            (own_route.as_deref(), &publisher.target)
-        else {
+
+        let uses_link_route = message_route.is_none();
+        let route = if let Some(route) = message_route.as_deref() {
+            route
+        } else if let Target::Fixed(route) = &publisher.target {
+            route
+        } else {
             return;
         };
+
         let released = Outcome::Released(Released {});
         match (reply, &route.address) {
             (Reply::Published(published), _)
@@ -404,20 +435,21 @@ impl Connection {
             }
             // A full queue reports an error for an unsettled message, so this queue does not exist.
             (Reply::Published(_), Address::Queue(name))
-                if own_route.is_none() && !incoming.is_settled =>
+                if uses_link_route && !incoming.is_settled =>
             {
                 let mut error = self.client.error(Resource::Queue(name).not_found());
                 error.condition = Condition::ResourceDeleted.into();
                 self.fail_link(cx, incoming.publisher, error);
             }
             (Reply::Published(_), Address::Queue(_)) => {
+                // The queue may have been deleted, so the next message looks it up again.
                 self.known_nodes = KnownNodes::default();
                 self.send_outcome(cx, incoming, released);
             }
             (Reply::Published(_) | Reply::Error(RequestError::Unmatched), _) => {
                 self.send_outcome(cx, incoming, released);
             }
-            (Reply::Error(RequestError::NotFound), address) if own_route.is_none() => {
+            (Reply::Error(RequestError::NotFound), address) if uses_link_route => {
                 let error = self.client.error(target::resource(address).not_found());
                 self.send_outcome(cx, incoming, released);
                 self.fail_link(cx, incoming.publisher, error);
@@ -429,9 +461,11 @@ impl Connection {
                 self.reject(cx, incoming, error);
             }
         }
+
         self.grant_credit(cx, incoming.publisher);
     }
 
+    /// Adds an unsettled delivery to the range that the next disposition accepts.
     fn accept(&mut self, cx: &mut Context<'_>, incoming: Incoming) {
         let Incoming { channel, id, .. } = incoming;
         match &mut self.accepted {
@@ -455,6 +489,7 @@ impl Connection {
             [first, last],
             Accepted {}.into(),
         );
+
         let count = last - first + 1;
         self.count(cx, channel, MessageEvent::Confirm, count as usize);
         self.node.channel_totals.confirms_requested.add(count.into());
@@ -488,6 +523,7 @@ impl Connection {
         if incoming.is_settled {
             return;
         }
+
         self.flush_accepted(cx);
         let state = match incoming.transaction {
             Some(id) => DeliveryState::TransactionalState(TransactionalState {
@@ -559,6 +595,7 @@ impl Connection {
             name: Bytes::new(),
             vhost: self.client.vhost.clone(),
         };
+
         self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
         self.task_bytes = request.len();
         self.task_follows_publishes = true;
@@ -571,6 +608,8 @@ impl Connection {
                 Effect::TransientExchange => this.transient.add_exchange(),
                 Effect::LoginRenewed(identity) => this.client.set_identity(&identity),
             }
+
+            // The request can have deleted a queue or an exchange.
             this.known_nodes = KnownNodes::default();
             match response.message {
                 Ok(message) => this.send_response(cx, responses, message),

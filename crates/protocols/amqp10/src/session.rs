@@ -90,6 +90,7 @@ impl Session {
         };
         send::put(out.buffer(), channel, &Performative::Begin(answer));
         totals.channels_opened.add(1);
+
         Self {
             channel,
             totals,
@@ -134,7 +135,8 @@ impl Session {
     pub(crate) fn update_window(&mut self, out: &mut Outbox, flow: &Flow) -> Option<u32> {
         self.remote_window =
             remaining(flow.incoming_window, flow.next_incoming_id, self.next_outgoing_id);
-        let handle = self.unfinished.as_ref()?.0.handle;
+        let (head, _) = self.unfinished.as_ref()?;
+        let handle = head.handle;
         self.continue_message(out);
         self.links.get(&handle).copied()
     }
@@ -177,20 +179,25 @@ impl Session {
         delivery_id
     }
 
+    /// Sends frames of the unfinished message until it is complete or the window closes.
     fn continue_message(&mut self, out: &mut Outbox) {
         while self.remote_window > 0
             && let Some((head, parts)) = &mut self.unfinished
         {
             self.remote_window -= 1;
             self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
-            let rest: usize = parts.iter().map(Bytes::len).sum();
-            let mut room = rest.min(self.payload_max);
-            send::put_transfer(out.buffer(), self.channel, *head, room < rest, room);
-            if room == rest {
+
+            let unsent_bytes: usize = parts.iter().map(Bytes::len).sum();
+            let frame_bytes = unsent_bytes.min(self.payload_max);
+            let has_more = frame_bytes < unsent_bytes;
+            send::put_transfer(out.buffer(), self.channel, *head, has_more, frame_bytes);
+            if !has_more {
                 parts.iter().for_each(|part| out.frame(part));
                 self.unfinished = None;
                 return;
             }
+
+            let mut room = frame_bytes;
             for part in parts {
                 let chunk = part.split_to(part.len().min(room));
                 room -= chunk.len();
@@ -205,6 +212,7 @@ impl Session {
         [first, last]: [u32; 2],
         mut take: impl FnMut(DeliveryTag),
     ) {
+        // The ids can wrap around within the range.
         let ranges = if first <= last {
             [Some(first..=last), None]
         } else {
@@ -226,8 +234,12 @@ impl Session {
     ) {
         let is_affected = |number: u32| consumer.is_none_or(|ended| ended == number);
         self.blocked.retain(|number| !is_affected(*number));
-        self.unfinished
-            .take_if(|(head, _)| self.links.get(&head.handle).copied().is_none_or(is_affected));
+        if let Some((head, _)) = &self.unfinished
+            && self.links.get(&head.handle).copied().is_none_or(is_affected)
+        {
+            self.unfinished = None;
+        }
+
         let deliveries =
             self.unsettled.extract_if(.., |_, delivery| is_affected(delivery.consumer));
         for (_, Unsettled { tag, .. }) in deliveries {

@@ -34,6 +34,13 @@ pub(crate) enum Source {
     Management,
 }
 
+/// Whether a queue can have other consumers beside that of a link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Shared,
+    Exclusive,
+}
+
 /// The reader of a stream queue.
 #[derive(Debug)]
 pub(crate) struct Stream {
@@ -88,13 +95,16 @@ impl Filters {
         let mut arguments = TableWriter::new();
         let mut start_ms = None;
         let mut properties = PropertyFilter::default();
+
         for (mut name, mut value) in filters.into_iter().flat_map(|all| all.iter()) {
+            // A symbolic descriptor names the filter, whatever its key in the map.
             if let Value::Described(described) = value {
                 value = &described.value;
                 if let Descriptor::Name(descriptor) = &described.descriptor {
                     name = descriptor;
                 }
             }
+
             let invalid =
                 || invalid_field(format!("the filter '{}' has a value of the wrong type", name.0));
             match (name.0.as_str(), value) {
@@ -129,15 +139,17 @@ impl Filters {
                 }
             }
         }
+
         Ok(Self { arguments: arguments.finish(), start_ms, properties })
     }
 
     fn check_empty(&self) -> Result<(), AmqpError> {
         let is_empty =
             self.arguments.is_empty() && self.start_ms.is_none() && self.properties.is_empty();
-        is_empty.then_some(()).ok_or_else(|| {
-            invalid_field("the source has stream filters, but is not a stream queue")
-        })
+        if !is_empty {
+            return Err(invalid_field("the source has stream filters, but is not a stream queue"));
+        }
+        Ok(())
     }
 }
 
@@ -151,8 +163,12 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Source, AmqpError>
     if terminus.dynamic {
         terminus.address = Some(format!("/queues/{}", attaching.create_temporary_queue().await?));
     }
+
     let source = match terminus.address.as_deref().unwrap_or_default() {
-        MANAGEMENT => filters.check_empty().map(|()| Source::Management)?,
+        MANAGEMENT => {
+            filters.check_empty()?;
+            Source::Management
+        }
         address => match Node::parse(address.as_bytes(), has(&terminus.capabilities, "topic"))? {
             Node::Queue { name, creates } => {
                 let is_copy = matches!(terminus.distribution_mode, Some(DistributionMode::Copy));
@@ -160,20 +176,12 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Source, AmqpError>
             }
             Node::Exchange { name, key, .. } => {
                 filters.check_empty()?;
-                let queue =
-                    subscription::open(attaching, &terminus, name, key.unwrap_or_default()).await?;
-                let is_durable =
-                    matches!(attaching.link.lifetime, Lifetime::DurableSubscription(_));
-                let declaration =
-                    attaching.topology.find_queue(&queue, false).await?.unwrap_or_default();
-                consume(attaching, &queue, is_durable && !has(&terminus.capabilities, "shared"))
-                    .await?;
-                Source::Queue {
-                    timeout: declaration.options().consumer_timeout_ms.map(Duration::from_millis),
-                }
+                open_subscription(attaching, &terminus, name, key.unwrap_or_default()).await?
             }
         },
     };
+
+    // The server's attach frame describes the source as it was opened.
     let failed = Modified {
         delivery_failed: Some(true),
         undeliverable_here: None,
@@ -188,6 +196,28 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Source, AmqpError>
     Ok(source)
 }
 
+/// Subscribes to an exchange, and consumes from the queue of the subscription.
+async fn open_subscription(
+    attaching: &mut Attaching,
+    terminus: &messaging::Source,
+    exchange: ShortStr,
+    routing_key: ShortStr,
+) -> Result<Source, AmqpError> {
+    let queue = subscription::open(attaching, terminus, exchange, routing_key).await?;
+    let creates = false;
+    let declaration = attaching.topology.find_queue(&queue, creates).await?.unwrap_or_default();
+
+    let is_durable = matches!(attaching.link.lifetime, Lifetime::DurableSubscription(_));
+    let is_shared = has(&terminus.capabilities, "shared");
+    let access = if is_durable && !is_shared { Access::Exclusive } else { Access::Shared };
+    consume(attaching, &queue, access).await?;
+
+    let timeout = declaration.options().consumer_timeout_ms.map(Duration::from_millis);
+    Ok(Source::Queue { timeout })
+}
+
+/// Consumes from a queue. `creates` allows to create a missing one, and `is_copy` means that the
+/// client wants to read messages without removing them.
 async fn open_queue(
     attaching: &Attaching,
     name: ShortStr,
@@ -195,29 +225,42 @@ async fn open_queue(
     is_copy: bool,
     filters: &Filters,
 ) -> Result<Source, AmqpError> {
-    let Attaching { topology, number, .. } = attaching;
-    let declaration = topology.find_queue(&name, creates).await?.unwrap_or_default();
-    if !declaration.options().is_stream {
-        if is_copy {
-            return Err(not_implemented(format!(
-                "browsing queue '{name}' is not supported; search its messages in the console, or use a stream queue"
-            )));
-        }
-        filters.check_empty()?;
-        consume(attaching, &name, false).await?;
-        return Ok(Source::Queue {
-            timeout: declaration.options().consumer_timeout_ms.map(Duration::from_millis),
-        });
+    let declaration = attaching.topology.find_queue(&name, creates).await?.unwrap_or_default();
+    if declaration.options().is_stream {
+        return open_stream(attaching, &name, declaration.name, filters).await;
     }
+
+    if is_copy {
+        return Err(not_implemented(format!(
+            "browsing queue '{name}' is not supported; search its messages in the console, or use a stream queue"
+        )));
+    }
+    filters.check_empty()?;
+
+    consume(attaching, &name, Access::Shared).await?;
+    let timeout = declaration.options().consumer_timeout_ms.map(Duration::from_millis);
+    Ok(Source::Queue { timeout })
+}
+
+/// Starts to read a stream queue at the position that the filters select.
+async fn open_stream(
+    attaching: &Attaching,
+    name: &ShortStr,
+    declared_name: Bytes,
+    filters: &Filters,
+) -> Result<Source, AmqpError> {
+    let Attaching { topology, number, .. } = attaching;
     let mut reader =
-        StreamReader::new(declaration.name.clone(), &filters.arguments, 1, topology.now.unix_ms)?;
+        StreamReader::new(declared_name.clone(), &filters.arguments, 1, topology.now.unix_ms)?;
     if let Some(start_ms) = filters.start_ms {
         reader.seek(StartPosition::Time(start_ms));
     }
-    consume(attaching, &name, false).await?;
+
+    consume(attaching, name, Access::Shared).await?;
     let filter = filters.properties.clone();
     let mut stream =
-        Stream { name: declaration.name, reader, filter, next_offset: 0, drain_offset: 0 };
+        Stream { name: declared_name, reader, filter, next_offset: 0, drain_offset: 0 };
+
     // The position is resolved first, so that the link gets every message after its attach.
     while let Some(read) = stream.reader.take_read(*number) {
         match topology.calls.call(read).await {
@@ -237,17 +280,17 @@ async fn open_queue(
 }
 
 /// Starts the consumer of a link, without credit.
-async fn consume(
-    attaching: &Attaching,
-    queue: &ShortStr,
-    exclusive: bool,
-) -> Result<(), AmqpError> {
+async fn consume(attaching: &Attaching, queue: &ShortStr, access: Access) -> Result<(), AmqpError> {
     let properties = attaching.attach.properties.as_ref();
-    let priority = properties.and_then(|all| all.get(&Symbol::from("rabbitmq:priority")));
-    let priority = priority.map_or(Some(0), |value| i32::try_from(integer(value)?).ok());
-    let priority =
-        priority.ok_or_else(|| invalid_field("rabbitmq:priority must be a 32-bit integer"))?;
+    let priority = match properties.and_then(|map| map.get(&Symbol::from("rabbitmq:priority"))) {
+        Some(value) => integer(value)
+            .and_then(|number| i32::try_from(number).ok())
+            .ok_or_else(|| invalid_field("rabbitmq:priority must be a 32-bit integer"))?,
+        None => 0,
+    };
+
     let calls = &attaching.topology.calls;
+    // The links of a session share one prefetch limit.
     let prefetch_id = u32::from(attaching.link.channel) + 1;
     calls.send_oneway(QueueRequest::SetPrefetch { prefetch_id, size: UNSETTLED_MAX });
     let consume = Consume {
@@ -255,11 +298,12 @@ async fn consume(
         queue: queue.clone().into_bytes(),
         // A settled delivery is acknowledged when it is sent, so it can return to the queue until then.
         no_ack: false,
-        exclusive,
+        exclusive: access == Access::Exclusive,
         priority,
         prefetch_ids: vec![prefetch_id],
         needs_credit: true,
     };
+
     let Err(cause) = calls.call(QueueRequest::Consume(consume)).await else {
         return Ok(());
     };

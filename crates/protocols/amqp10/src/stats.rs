@@ -40,13 +40,15 @@ impl Connection {
     pub(crate) fn stats(&self) -> SessionStats {
         let mut sessions: Vec<_> = self.sessions.iter().collect();
         sessions.sort_unstable_by_key(|(channel, _)| **channel);
+
         let mut channels = Vec::new();
-        let mut room = REPORTED_MAX;
+        let mut consumers_left = REPORTED_MAX;
         for (channel, session) in sessions.into_iter().take(REPORTED_MAX) {
             let consumers =
                 session.links.values().filter_map(|number| self.consumer_stats(*number));
-            let consumers: Vec<_> = consumers.take(room).collect();
-            room -= consumers.len();
+            let consumers: Vec<_> = consumers.take(consumers_left).collect();
+            consumers_left -= consumers.len();
+
             let publishers =
                 session.links.values().filter_map(|number| self.publishers.get(number));
             channels.push(ChannelStats {
@@ -59,6 +61,7 @@ impl Connection {
                 consumers,
             });
         }
+
         let [language, version] = self.client.library.clone();
         SessionStats {
             name: self.client.name.clone(),
@@ -67,7 +70,7 @@ impl Connection {
             subscriptions: self
                 .consumers
                 .values()
-                .filter(|it| !matches!(it.source, Source::Management))
+                .filter(|consumer| !matches!(consumer.source, Source::Management))
                 .count(),
             channels: Some(ChannelDetails {
                 protocol_version: "1.0".to_owned(),

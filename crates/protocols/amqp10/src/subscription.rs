@@ -29,6 +29,7 @@ fn queue_name(
     let kind = if durable { "durable" } else { "shared" };
     let client = if has(capabilities, "global") { "" } else { &attaching.container };
     let name = attaching.attach.name.split('|').next().unwrap_or_default();
+
     let client = percent_encode(client.as_bytes(), IN_NAME);
     let name = percent_encode(name.as_bytes(), IN_ADDRESS);
     ShortStr::new(format!("jms.{kind}.{client}.{name}")).ok_or_else(|| {
@@ -40,10 +41,12 @@ fn queue_name(
 
 /// Returns the topic of a subscription, or `None` if the client sees no such subscription.
 async fn topic_of(attaching: &Attaching, queue: &ShortStr) -> Result<Option<String>, AmqpError> {
-    let declaration = match attaching.topology.find_queue(queue, false).await {
+    let creates = false;
+    let declaration = match attaching.topology.find_queue(queue, creates).await {
         Err(error) if error.code == ReplyCode::NotFound => return Ok(None),
         found => found?.unwrap_or_default(),
     };
+
     let arguments = Table::checked(declaration.arguments).unwrap_or_default();
     let Some(Value::LongStr(topic)) = arguments.view().get(SUBSCRIPTION_TOPIC) else {
         return Ok(None);
@@ -55,10 +58,12 @@ async fn topic_of(attaching: &Attaching, queue: &ShortStr) -> Result<Option<Stri
 /// unsubscribe by closing such a link.
 pub(crate) async fn find(attaching: &Attaching) -> Result<Source, AmqpError> {
     let desired = &attaching.attach.desired_capabilities;
-    let queue = queue_name(attaching, true, desired)?;
+    let durable = true;
+    let queue = queue_name(attaching, durable, desired)?;
     let topic = topic_of(attaching, &queue)
         .await?
         .ok_or_else(|| Resource::Queue(queue.as_bytes()).not_found())?;
+
     let mut capabilities = vec!["topic"];
     capabilities.extend(["shared", "global"].into_iter().filter(|name| has(desired, name)));
     Ok(Source {
@@ -86,20 +91,24 @@ pub(crate) async fn open(
         routing_key,
         ..Default::default()
     };
+
     let durable = !matches!(source.durable, TerminusDurability::None);
     if !durable && !has(&source.capabilities, "shared") {
         let queue = attaching.create_temporary_queue().await?;
-        return attaching.topology.execute(bind(&queue).into()).await.map(|()| queue);
+        attaching.topology.execute(bind(&queue).into()).await?;
+        return Ok(queue);
     }
+
     let queue = queue_name(attaching, durable, &source.capabilities)?;
     let topology = &attaching.topology;
-    let previous = topic_of(attaching, &queue).await?;
-    let is_new = previous.as_ref() != Some(&topic);
-    if is_new && previous.is_some() {
+    let previous_topic = topic_of(attaching, &queue).await?;
+    let is_new = previous_topic.as_ref() != Some(&topic);
+    if is_new && previous_topic.is_some() {
         // Another topic replaces a subscription that has no consumers (Jakarta Messaging 3.1 §8.3.3).
         let delete = queue::Delete { queue: queue.clone(), if_unused: true, ..Default::default() };
         topology.execute(delete.into()).await?;
     }
+
     if is_new {
         // The default type of the virtual host could be a stream, which has no position for a subscription.
         let arguments = TableWriter::new().with("x-queue-type", Value::LongStr(b"classic"));
@@ -114,15 +123,18 @@ pub(crate) async fn open(
         };
         topology.execute(declare.into()).await?;
     }
+
     // Each link binds again, which checks its permission and completes an interrupted creation.
     if let Err(refusal) = topology.execute(bind(&queue).into()).await {
         if is_new {
             let delete =
                 queue::Delete { queue, if_unused: true, if_empty: true, ..Default::default() };
+            // The client gets the error of the binding, whether or not the cleanup succeeds.
             topology.execute(delete.into()).await.ok();
         }
         return Err(refusal);
     }
+
     if durable {
         attaching.link.lifetime = Lifetime::DurableSubscription(queue.clone().into_bytes());
     }

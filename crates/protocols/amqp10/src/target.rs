@@ -80,6 +80,7 @@ impl KnownNodes {
                         "a subject that is a routing key must have at most 255 bytes",
                     ));
                 }
+
                 let address = rules::address(&exchange.id, key)?;
                 // Streams store the messages of `amq.topic`, and a client would repeat a released one.
                 let is_topic = *is_topic || exchange.id.is_shared();
@@ -131,7 +132,9 @@ pub(crate) async fn look_up(
                 topology.calls.call(Call::describe_exchange(name.clone().into_bytes())).await;
             let resource = Resource::Exchange(name.as_bytes());
             let status = reply.map_err(|cause| resource.rejected(&cause))?;
-            ExchangeInfo::of(&status.declaration).ok_or_else(|| resource.not_found())?;
+            if ExchangeInfo::of(&status.declaration).is_none() {
+                return Err(resource.not_found());
+            }
             Ok(Some(status.declaration))
         }
     }
@@ -142,17 +145,18 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
     let requested = match attaching.attach.target.take().map(|target| *target) {
         Some(TargetArchetype::Target(target)) => target,
         Some(TargetArchetype::Coordinator(_)) => {
-            let all = vec![
+            let offered = vec![
                 TxnCapability::LocalTransactions,
                 TxnCapability::MultiTxnsPerSsn,
                 TxnCapability::MultiSsnsPerTxn,
             ];
-            let coordinator = Coordinator { capabilities: Some(Array(all)) };
+            let coordinator = Coordinator { capabilities: Some(Array(offered)) };
             attaching.attach.target = Some(Box::new(TargetArchetype::Coordinator(coordinator)));
             return Ok(Target::Coordinator);
         }
         None => messaging::Target::default(),
     };
+
     let address = match requested.dynamic {
         true if has(&requested.capabilities, "temporary-topic") => {
             // The queue stays empty. It tells the broker which connection can subscribe.
@@ -162,6 +166,7 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
         true => Some(format!("/queues/{}", attaching.create_temporary_queue().await?)),
         false => requested.address,
     };
+
     let target = match address.as_deref() {
         None | Some("") => Target::Anonymous,
         Some(MANAGEMENT) => Target::Management,
@@ -170,14 +175,20 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
             open_node(attaching, node).await?
         }
     };
+
     // A client creates a temporary node for the messages of others, so it needs no permission to publish.
-    if let (Target::Fixed(route), false) = (&target, requested.dynamic) {
+    if !requested.dynamic
+        && let Target::Fixed(route) = &target
+    {
+        // This request checks the permission, and publishes nothing.
         let probe = Box::new(Publish::new(route.address.clone(), Record::default()));
         let reply = attaching.topology.calls.call(WriteRequest::FindQueues(probe)).await;
         if let Err(denied @ RequestError::PermissionDenied) = reply {
             return Err(resource(&route.address).rejected(&denied));
         }
     }
+
+    // The server's attach frame describes the target as it was opened.
     let capabilities = supported(&requested.capabilities);
     let actual =
         messaging::Target { address, capabilities, dynamic_node_properties: None, ..requested };
@@ -190,10 +201,13 @@ async fn open_node(attaching: &mut Attaching, node: Node) -> Result<Target, Amqp
     if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
         attaching.link.lifetime = Lifetime::TransientExchange;
     }
+
     let mut known = KnownNodes::default();
     let now = attaching.topology.now.instant;
     known.insert(&node, exchange.as_ref(), now);
     let has_key = !matches!(node, Node::Exchange { key: None, .. });
-    let route = known.route(&node, b"", now)?.filter(|_| has_key);
-    Ok(route.map_or(Target::BySubject(node), Target::Fixed))
+    match known.route(&node, b"", now)? {
+        Some(route) if has_key => Ok(Target::Fixed(route)),
+        _ => Ok(Target::BySubject(node)),
+    }
 }

@@ -90,6 +90,7 @@ impl Transactions {
         if exceeds(BYTES_LIMIT, self.bytes, max_bytes) {
             return Err(error(Condition::ResourceLimitExceeded, describe(BYTES_LIMIT)));
         }
+
         let transaction = self.get(id)?;
         detach_record(&mut publish.record);
         let bytes = slot_bytes::<Publish>()
@@ -171,6 +172,7 @@ impl Connection {
                 if exceeds(OPEN_LIMIT, open.len() + 1, OPEN_MAX) {
                     return Err(AmqpError::new(ReplyCode::ResourceError, describe(OPEN_LIMIT)));
                 }
+
                 last_id.0 += 1;
                 open.insert(
                     *last_id,
@@ -184,21 +186,32 @@ impl Connection {
         Ok(())
     }
 
+    /// Ends a transaction with the commit or the rollback that the client asks for.
     fn discharge(&mut self, cx: &mut Context<'_>, incoming: Incoming, discharge: &Discharge) {
         let id = TransactionId::decode(&discharge.txn_id);
         let transaction = match self.transactions.get(id) {
             Ok(transaction) => transaction,
-            Err(unknown) => return self.reject(cx, incoming, unknown),
+            Err(unknown) => {
+                self.reject(cx, incoming, unknown);
+                return;
+            }
         };
+
         let is_rollback = discharge.fail == Some(true);
-        if let Some(cause) = transaction.failure.take().filter(|_| !is_rollback) {
-            return self.fail_commit(cx, incoming, id, &cause);
-        } else if is_rollback
-            || (transaction.publishes.is_empty() && transaction.settled.is_empty())
-        {
-            self.transactions.roll_back(cx, id);
-            return self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
+        let failure = transaction.failure.take();
+        if !is_rollback && let Some(cause) = failure {
+            self.fail_commit(cx, incoming, id, &cause);
+            return;
         }
+
+        // The commit of an empty transaction has the same effect as its rollback.
+        let is_empty = transaction.publishes.is_empty() && transaction.settled.is_empty();
+        if is_rollback || is_empty {
+            self.transactions.roll_back(cx, id);
+            self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
+            return;
+        }
+
         // The broker would drop a message to a missing queue, although the client has got `accepted`.
         let queues: BTreeSet<&Bytes> = transaction.publishes.iter().filter_map(queue_of).collect();
         let queues = queues.into_iter().cloned().collect();
@@ -221,16 +234,20 @@ impl Connection {
 
     fn commit(&mut self, incoming: Incoming, id: TransactionId) -> Result<(), Error> {
         let transaction = self.transactions.get(id)?;
-        let settlements = transaction.settled.chunk_by(|one, next| one.1 == next.1).map(|run| {
-            let sent = run.iter().filter(|(tag, outcome)| must_send(tag, *outcome));
-            Settle { tags: sent.map(|(tag, _)| *tag).collect(), outcome: run[0].1 }
+        let runs = transaction.settled.chunk_by(|(_, outcome), (_, next)| outcome == next);
+        let settlements = runs.map(|run| {
+            let (_, outcome) = run[0];
+            let tags = run.iter().map(|(tag, _)| *tag).filter(|tag| must_send(tag, outcome));
+            Settle { tags: tags.collect(), outcome }
         });
         let publishes = std::mem::take(&mut transaction.publishes);
         let commit =
             AtomicPublish { publishes, queues: Vec::new(), settlements: settlements.collect() };
+
         transaction.coordinator = None;
         // The broker counts the messages from now on.
         self.transactions.bytes -= std::mem::take(&mut transaction.bytes);
+
         self.call(WriteRequest::PublishAtomic(Box::new(commit)).into(), move |this, cx, reply| {
             if let Err(RequestError::OutOfRange) = reply {
                 this.fail_commit(

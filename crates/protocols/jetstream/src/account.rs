@@ -17,13 +17,16 @@ const MAX_BYTES_EXCEEDED: ErrorCode =
 
 /// Describes the account.
 pub(crate) async fn info(cx: &mut TaskContext) -> ApiResult {
+    // An empty page still has the totals.
     let selector = StreamSelector::Page { overlapping: None, skip: 0, limit: 0 };
     let inspect = InspectStreams { selector, detail: StreamDetail::Usage };
     let Ok(page) = cx.call(Call::inspect_streams(inspect)).await else {
         return Err(ErrorCode::INSUFFICIENT_RESOURCES.into());
     };
+
     let usage = page.usage;
     let limits = &cx.peer.node.stream_limits;
+    // The API writes -1 for "unlimited".
     let limit = |limit: Option<u64>| limit.map_or_else(|| Value::from(-1), Value::from);
     Ok(json!({
         "memory": usage.memory_bytes,
@@ -57,16 +60,20 @@ pub(crate) fn check_stream(
     is_memory: bool,
 ) -> Result<(), ApiError> {
     let limits = &node.stream_limits;
-    let (of_stream, of_account, exhausted) = match is_memory {
+    let (stream_limit, account_limit, exhausted) = match is_memory {
         true => (limits.memory_stream_bytes, limits.memory_bytes, NO_MEMORY),
         false => (limits.disk_stream_bytes, limits.disk_bytes, NO_STORAGE),
     };
-    let exceeds = |limit: Option<u64>| max_bytes.zip(limit).is_some_and(|(own, max)| own > max);
+    let exceeds = |limit: Option<u64>| match (max_bytes, limit) {
+        (Some(bytes), Some(limit)) => bytes > limit,
+        _ => false,
+    };
+
     if limits.requires_max_bytes && max_bytes.is_none() {
         Err(MAX_BYTES_REQUIRED.into())
-    } else if exceeds(of_stream) {
+    } else if exceeds(stream_limit) {
         Err(MAX_BYTES_EXCEEDED.into())
-    } else if exceeds(of_account) || of_account == Some(0) {
+    } else if exceeds(account_limit) || account_limit == Some(0) {
         Err(exhausted.into())
     } else {
         Ok(())

@@ -106,6 +106,7 @@ impl<'a> Client<'a> {
             return Ok(TaskContext::local(self.peer.clone(), private, self.calls.clone(), unix_ms));
         };
 
+        // `Reserved` is the broker's answer for an account without JetStream.
         let code = if error == RequestError::Reserved {
             ErrorCode::NOT_ENABLED
         } else if error == RequestError::ShardUnavailable {

@@ -31,6 +31,7 @@ pub(crate) fn stream_action(
     };
     let subject = format!("$JS.EVENT.ADVISORY.STREAM.{token}.{name}");
     let subject = render::nats::parse(subject.as_bytes()).ok()?;
+
     let mut event = json!({
         "type": "io.nats.jetstream.advisory.v1.stream_action",
         "id": format!("{:x}-{unix_ms:x}-{action}-{name}", peer.seed.short_value(0) >> 11),
@@ -41,6 +42,7 @@ pub(crate) fn stream_action(
     if let Some(domain) = &peer.node.domain {
         event["domain"] = domain[..].into();
     }
+
     let record = Record { value: Some(event.to_string().into()), ..Record::default() };
     let to = Address::Subject(private.clone(), subject);
     Some(Request::Write(WriteRequest::PublishSystem(Publish::new(to, record))))

@@ -205,8 +205,10 @@ impl JetStream {
     pub fn on_request(&mut self, connection: &mut Connection<'_>, message: &Publish) {
         if let Some(rest) = domain::in_own_domain(&message.subject, &connection.peer.node) {
             let subject = [&b"$JS.API."[..], rest].concat().into();
-            return self.on_request(connection, &Publish { subject, ..message.clone() });
+            self.on_request(connection, &Publish { subject, ..message.clone() });
+            return;
         }
+
         // An acknowledgement is not an API request, and must not be overtaken.
         if !message.subject.starts_with(b"$JS.API.") {
             self.dispatch(connection, message);
@@ -215,29 +217,43 @@ impl JetStream {
             }
             return;
         }
+
         let name = std::str::from_utf8(&message.subject).ok();
         let Some(subject) = name.and_then(|name| Subject::from_tokens(name.split('.')).ok()) else {
             return;
         };
-        let to = |subject, connection: &Connection<'_>| {
-            Address::Subject(connection.private.clone(), subject)
-        };
+        self.request_admission(connection, message, subject);
+    }
+
+    /// Asks the broker whether the connection may send an API request to `subject`.
+    #[inline]
+    fn request_admission(
+        &mut self,
+        connection: &mut Connection<'_>,
+        message: &Publish,
+        subject: Subject,
+    ) {
         // Starting a direct get has no effect, so one request can both admit and execute it.
         if message.subject.starts_with(DIRECT_GET) {
-            match self.prepare(connection, message) {
-                (call, Ok(Next::Request(Request::Read(ReadRequest::Records(get)), step))) => {
-                    let request = Request::Read(ReadRequest::ApiCall(ApiCall::Get(
-                        to(subject, connection),
-                        get,
-                    )));
-                    return self.advance(connection, call, Ok(Next::Request(request, step)));
+            let (call, next) = self.prepare(connection, message);
+            match next {
+                Ok(Next::Request(Request::Read(ReadRequest::Records(get)), step)) => {
+                    let to = Address::Subject(connection.private.clone(), subject);
+                    let request = Request::Read(ReadRequest::ApiCall(ApiCall::Get(to, get)));
+                    self.advance(connection, call, Ok(Next::Request(request, step)));
+                    return;
                 }
-                (_, Ok(Next::Request(..))) => {}
-                (call, next) => return self.advance(connection, call, next),
+                // Any other request is prepared again after the admission.
+                Ok(Next::Request(..)) => {}
+                finished => {
+                    self.advance(connection, call, finished);
+                    return;
+                }
             }
         }
-        let request =
-            Request::Read(ReadRequest::ApiCall(ApiCall::Admit(to(subject.clone(), connection))));
+
+        let to = Address::Subject(connection.private.clone(), subject.clone());
+        let request = Request::Read(ReadRequest::ApiCall(ApiCall::Admit(to)));
         let step = Step::Admission(Box::new(message.clone()), subject);
         let call = Call { reply_to: None, schema: "", is_read: is_read(&message.subject) };
         self.advance(connection, call, Ok(Next::Request(request, step)));
@@ -251,24 +267,32 @@ impl JetStream {
         subject: Subject,
         reply: &Reply,
     ) {
+        // `Reserved` means that the account has no JetStream.
         if let Reply::Error(error @ (RequestError::Reserved | RequestError::ShardUnavailable)) =
             reply
         {
             let name = String::from_utf8_lossy(&message.subject);
             let call = Call::new(message, &tokens_of(&name));
             if name.starts_with("$JS.API.CONSUMER.MSG.NEXT.") {
+                // A pull request is answered with a status message instead of JSON.
                 let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
-                return cx.respond(no_responders(&message.subject), Bytes::new());
+                cx.respond(no_responders(&message.subject), Bytes::new());
+            } else {
+                let is_disabled = *error == RequestError::Reserved;
+                let code =
+                    if is_disabled { ErrorCode::NOT_ENABLED } else { ErrorCode::UNAVAILABLE };
+                self.advance(connection, call, Err(code.into()));
             }
-            let is_disabled = *error == RequestError::Reserved;
-            let code = if is_disabled { ErrorCode::NOT_ENABLED } else { ErrorCode::UNAVAILABLE };
-            return self.advance(connection, call, Err(code.into()));
+            return;
         }
+
         if !matches!(reply, Reply::Done) {
             let subject = String::from_utf8_lossy(&message.subject);
             let text = format!("Permissions Violation for Publish to \"{subject}\"");
-            return encode::err(connection.out.buffer(), &text);
+            encode::err(connection.out.buffer(), &text);
+            return;
         }
+
         // Subscribers can observe the other requests, but cannot answer them.
         let is_transfer = message.subject.starts_with(transfers::SUBJECT_PREFIX.as_bytes());
         if !message.subject.starts_with(DIRECT_GET) && !is_transfer {
@@ -297,6 +321,7 @@ impl JetStream {
             .map_or_else(|_| String::from_utf8_lossy(&message.subject), Into::into);
         let tokens = tokens_of(&subject);
         let request = ApiRequest { tokens: &tokens, payload: &message.payload, message };
+
         let call = Call::new(message, &tokens);
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next =
@@ -307,18 +332,27 @@ impl JetStream {
     /// Continues the call that waits for this reply.
     pub fn on_reply(&mut self, connection: &mut Connection<'_>, id: RequestId, reply: Reply) {
         let Some((call, step)) = self.calls.remove(&id) else { return };
-        self.stream_calls -= usize::from(step.is_stream_call());
-        self.is_exclusive &= !step.is_exclusive();
-        self.reads -= usize::from(call.is_read);
+        if step.is_stream_call() {
+            self.stream_calls -= 1;
+        }
+        if step.is_exclusive() {
+            self.is_exclusive = false;
+        }
+        if call.is_read {
+            self.reads -= 1;
+        }
         self.call_bytes -= call.memory() + step.memory();
+
         if matches!(reply, Reply::Error(RequestError::UnknownOutcome)) {
             // An error response would claim that the call had no effect.
             return;
         }
+
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next = match step {
             Step::Admission(message, subject) => {
-                return self.on_checked(cx.connection, &message, subject, &reply);
+                self.on_checked(cx.connection, &message, subject, &reply);
+                return;
             }
             Step::Task(task) => task.resume(cx.connection, reply).map(|next| next.map(Step::Task)),
             Step::Message(step) => Ok(messages::resume(cx, step, reply).map(Step::Message)),
@@ -331,6 +365,7 @@ impl JetStream {
         self.advance(connection, call, next);
     }
 
+    /// Selects the handler of a request by its subject, and starts it.
     fn start(
         &mut self,
         cx: &mut Context<'_, '_>,
@@ -340,6 +375,7 @@ impl JetStream {
             return Err(ErrorCode::INSUFFICIENT_RESOURCES
                 .with("the connection has too many JetStream requests in flight; retry later"));
         }
+
         match request.tokens {
             ["API", "CONSUMER", "MSG", "NEXT", _, _] | ["ACK" | "FC", ..] => {
                 Ok(self.consumers.start(cx, request).map(Step::Consumer))
@@ -354,13 +390,33 @@ impl JetStream {
                 let subject = tokens.join(".");
                 let body = request.payload.to_vec();
                 let number = self.next_id;
-                let bytes = subject.len() + body.len();
                 let headers = RequestHeaders::parse(request.message.headers.as_ref());
-                let bytes = bytes + headers.stream_identity.as_ref().map_or(0, String::len);
+                let identity_bytes = headers.stream_identity.as_ref().map_or(0, String::len);
+                let bytes = subject.len() + body.len() + identity_bytes;
                 let handler = |cx| handle(cx, subject, body, number, headers);
                 Ok(ApiTask::start(cx.connection, bytes, handler)?.map(Step::Task))
             }
         }
+    }
+
+    /// Adds a call to those in flight, and returns the id for its broker request.
+    #[inline]
+    fn track(&mut self, call: Call, step: Step) -> RequestId {
+        if step.is_stream_call() {
+            self.stream_calls += 1;
+        }
+        if step.is_exclusive() {
+            self.is_exclusive = true;
+        }
+        if call.is_read {
+            self.reads += 1;
+        }
+        self.call_bytes += call.memory() + step.memory();
+
+        let id = RequestId(ID_BIT | self.next_id);
+        self.next_id += 1;
+        self.calls.insert(id, (call, step));
+        id
     }
 
     /// Performs the action that a handler has returned.
@@ -372,26 +428,24 @@ impl JetStream {
     ) {
         let mut body = match next {
             Ok(Next::Request(request, step)) => {
-                let id = RequestId(ID_BIT | self.next_id);
-                self.next_id += 1;
-                self.stream_calls += usize::from(step.is_stream_call());
-                self.is_exclusive |= step.is_exclusive();
-                self.reads += usize::from(call.is_read);
-                self.call_bytes += call.memory() + step.memory();
-                self.calls.insert(id, (call, step));
-                return connection.out.send_request(id, request);
+                let id = self.track(call, step);
+                connection.out.send_request(id, request);
+                return;
             }
             Ok(Next::Done) => return,
             Ok(Next::Json(body)) => body,
             Err(error) => json!({ "error": error }),
         };
+
         let failed = body.get("error").is_some();
         connection.out.send_oneway(ReadRequest::ApiCall(ApiCall::Count { failed }));
-        if let Some(domain) = connection.peer.node.domain.as_deref().filter(|_| !failed) {
+        if !failed && let Some(domain) = connection.peer.node.domain.as_deref() {
             add_domain(call.schema, &mut body, domain);
         }
+
         let mut headers = HeaderBuilder::new();
         if let Value::Object(fields) = &mut body {
+            // A handler returns this header as a field of the body.
             if let Some(Value::String(identity)) = fields.remove(IDENTITY_HEADER) {
                 // The identity is a hexadecimal number, which is a valid value.
                 let _ = headers.field(IDENTITY_HEADER.as_bytes(), identity.as_bytes());
@@ -399,6 +453,7 @@ impl JetStream {
             let schema = format!("io.nats.jetstream.api.v1.{}_response", call.schema);
             fields.insert("type".to_owned(), schema.into());
         }
+
         let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
         let headers = if headers.is_empty() { Bytes::new() } else { headers.finish() };
         cx.respond(headers, body.to_string().into());

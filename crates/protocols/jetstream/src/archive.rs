@@ -91,6 +91,7 @@ impl ArchiveEntry {
             plain[start] = kind;
             plain[start + 1..start + ENTRY_HEAD_BYTES].copy_from_slice(&length.to_le_bytes());
         }
+
         let mut encoder = snap::write::FrameEncoder::new(Vec::new());
         // Writing to memory cannot fail.
         let _ = encoder.write_all(&plain);
@@ -113,6 +114,7 @@ impl ArchiveEntry {
             out.put_u16_le(u16::try_from(name.len()).unwrap_or(u16::MAX));
             out.put_slice(name);
         };
+
         match self {
             Self::Header => {
                 out.put_slice(MAGIC);
@@ -138,7 +140,9 @@ impl ArchiveEntry {
                 let ConsumerState { next, snapshot_end, sequence, .. } = state;
                 let numbers =
                     [next, snapshot_end, sequence, state.floor_sequence, state.floor_offset];
-                numbers.into_iter().for_each(|number| out.put_u64_le(number));
+                for number in numbers {
+                    out.put_u64_le(number);
+                }
                 for record in state.unsettled {
                     out.put_u64_le(record.offset);
                     out.put_u64_le(record.sequence);
@@ -151,11 +155,13 @@ impl ArchiveEntry {
         }
     }
 
+    /// Decodes the body of an entry. Returns `None` if it is malformed or of an unknown kind.
     fn decode(kind: u8, mut body: Bytes) -> Option<Self> {
         let take_name = |body: &mut Bytes| {
             let length = usize::from(body.try_get_u16_le().ok()?);
             (length <= body.len()).then(|| body.split_to(length))
         };
+
         Some(match kind {
             b'H' if body == MAGIC => Self::Header,
             b'C' => Self::Consumer(body),
@@ -164,7 +170,8 @@ impl ArchiveEntry {
                 let time = body.try_get_i64_le().ok()?;
                 let subject = Subject::from_canonical(take_name(&mut body)?).ok()?;
                 let view = storage::batch::record(offset, time, body).ok()?;
-                let (_, record) = storage::record::decode(&subject, &view, true);
+                let trusted = true;
+                let (_, record) = storage::record::decode(&subject, &view, trusted);
                 Self::Record(FoundRecord { offset, subject, record })
             }
             b'E' => Self::EndOffset(body.try_get_u64_le().ok()?),
@@ -248,10 +255,11 @@ impl ArchiveReader {
         limits: EntryLimits,
     ) -> Result<Option<ArchiveEntry>, &'static str> {
         loop {
-            let before = self.plain.len();
+            let bytes_before = self.plain.len();
             let missing = match self.take_entry(limits)? {
                 NextEntry::Complete(entry) => {
-                    if before - self.plain.len() > LARGE_ENTRY_BYTES.max(self.plain.len()) {
+                    let entry_bytes = bytes_before - self.plain.len();
+                    if entry_bytes > LARGE_ENTRY_BYTES.max(self.plain.len()) {
                         // The rest would keep the buffer of the large entry allocated.
                         self.plain = BytesMut::from(&self.plain[..]);
                     }
@@ -259,8 +267,11 @@ impl ArchiveReader {
                 }
                 NextEntry::Missing(bytes) => bytes,
             };
+
             let invalid = if self.has_header { CORRUPT } else { FOREIGN };
-            if !self.compressed.decode(&mut self.plain, missing).map_err(|_| invalid)? {
+            let has_decoded =
+                self.compressed.decode(&mut self.plain, missing).map_err(|_| invalid)?;
+            if !has_decoded {
                 self.compressed.shrink();
                 return Ok(None);
             }
@@ -277,8 +288,10 @@ impl ArchiveReader {
         if let Some(converter) = &mut self.converter {
             return converter.take_entry(&mut self.plain, limits);
         } else if !self.has_header && nats_server::MAGIC.starts_with(&self.plain) {
+            // There are too few bytes to tell the two formats apart.
             return Ok(NextEntry::Missing(1));
         }
+
         let invalid = if self.has_header { CORRUPT } else { FOREIGN };
         let Some(&[kind, a, b, c, d]) = self.plain.first_chunk() else {
             return Ok(NextEntry::Missing(1));
@@ -289,13 +302,17 @@ impl ArchiveReader {
             b'S' => limits.state_bytes,
             _ => crate::json::REQUEST_BYTES_MAX,
         };
-        if self.has_header == (kind == b'H') {
+
+        // The header must be the first entry, and must not occur again.
+        let is_misplaced = if kind == b'H' { self.has_header } else { !self.has_header };
+        if is_misplaced {
             return Err(invalid);
         } else if length > limit {
             return Err(TOO_LARGE);
         } else if self.plain.len() - ENTRY_HEAD_BYTES < length {
             return Ok(NextEntry::Missing(ENTRY_HEAD_BYTES + length - self.plain.len()));
         }
+
         self.plain.advance(ENTRY_HEAD_BYTES);
         self.has_header = true;
         let entry = ArchiveEntry::decode(kind, self.plain.split_to(length).freeze());

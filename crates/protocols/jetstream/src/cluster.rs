@@ -34,6 +34,7 @@ impl Placement {
         let unmatched = |reason: String| {
             Err(ErrorCode::NO_PEERS.with(format_args!("no suitable peers for placement: {reason}")))
         };
+
         if !self.preferred.is_empty() {
             Err(ErrorCode::STREAM_INVALID_CONFIG
                 .with("preferred server not permitted in placement"))
@@ -56,6 +57,7 @@ pub(crate) fn alternates(node: &Node, details: &StreamDetails) -> Option<Value> 
     if mirrors.is_empty() || details.declaration.partitions > 1 || node.topology.get().is_none() {
         return None;
     }
+
     let describe = |stream: &Bytes| {
         let name = StreamName { stream: stream.clone(), suffix: None }.to_string();
         let mut alternate = json!({ "name": name, "cluster": node.cluster_name() });
@@ -70,34 +72,47 @@ pub(crate) fn alternates(node: &Node, details: &StreamDetails) -> Option<Value> 
 /// Checks that the server keeps at least `requested` copies of a stream.
 pub(crate) fn check_replicas(node: &Node, requested: i64) -> Result<(), ApiError> {
     let requested = usize::try_from(requested).unwrap_or_default();
-    match node.topology.get().map(|_| node.replica_count()) {
-        _ if requested <= 1 => Ok(()),
-        None => Err(ErrorCode::REPLICAS_NOT_SUPPORTED.into()),
-        Some(count) if requested <= count => Ok(()),
-        Some(count) => Err(ErrorCode::NO_PEERS.with(format_args!(
-            "no suitable peers for placement: a stream has {count} replicas in this cluster"
-        ))),
+    if requested <= 1 {
+        return Ok(());
     }
+    if node.topology.get().is_none() {
+        return Err(ErrorCode::REPLICAS_NOT_SUPPORTED.into());
+    }
+
+    let count = node.replica_count();
+    if requested > count {
+        return Err(ErrorCode::NO_PEERS.with(format_args!(
+            "no suitable peers for placement: a stream has {count} replicas in this cluster"
+        )));
+    }
+    Ok(())
 }
 
 /// Adds the field `cluster` to the description of a stream or a consumer that `shard` stores.
 pub(crate) fn with_replicas(mut description: Value, node: &Node, shard: ShardId) -> Value {
     let Some(topology) = node.topology.get() else { return description };
     let shard = topology.shard(shard);
+
     // Only the leader has a consumer that is not stored.
     let is_stored = ["mem_storage", "direct"].iter().all(|key| description["config"][key] != true);
     let follower = |replica: &ShardReplica| {
         let is_listed = is_stored && replica.is_voter && Some(replica.node) != shard.leader;
-        let node = topology.node(replica.node).filter(|_| is_listed)?;
+        if !is_listed {
+            return None;
+        }
+        let member = topology.node(replica.node)?;
         let mut peer = json!({
-            "name": node.name,
+            "name": member.name,
             "current": replica.is_in_sync,
-            "offline": !node.is_online,
-            "active": node.silent_ms.saturating_mul(1_000_000),
+            "offline": !member.is_online,
+            "active": member.silent_ms.saturating_mul(1_000_000),
         });
-        replica.lag_entries.into_iter().for_each(|lag| peer["lag"] = lag.into());
+        if let Some(lag) = replica.lag_entries {
+            peer["lag"] = lag.into();
+        }
         Some(peer)
     };
+
     let leader = shard.leader.and_then(|id| topology.node(id));
     let replicas: Vec<_> = shard.replicas.iter().filter_map(follower).collect();
     description["cluster"] = json!({

@@ -108,7 +108,8 @@ pub(crate) fn create_request(
 ) -> Result<Request, ApiError> {
     let config: Config = parse(json)?;
     let name = config.name().unwrap_or_default().to_owned();
-    let config = config.normalized(&name, settings, &cx.connection.peer.node, false)?;
+    let pedantic = false;
+    let config = config.normalized(&name, settings, &cx.connection.peer.node, pedantic)?;
     let config = Box::new(config.to_broker(declaration, cx.connection.private)?);
     Ok(request(stream, &name, ConsumerOperation::Put(config, PutMode::CreateOrUpdate)))
 }
@@ -198,6 +199,7 @@ impl Consumers {
                     .map(Step::Flow);
             }
             ["ACK", tokens @ ..] => flow::acknowledge(cx, tokens, request.payload),
+            // The only other subjects that get here start with `FC`.
             tokens => {
                 flow::answer_flow_control(tokens.get(1..).unwrap_or_default(), request.message)
             }
@@ -231,6 +233,7 @@ pub(crate) async fn handle(
     number: u64,
     identity: Option<&str>,
 ) -> ApiResult {
+    // The subject starts with `API.CONSUMER`.
     let tokens = subject.get(2..).unwrap_or_default();
     match *tokens {
         ["CREATE", stream, ..] | ["DURABLE", "CREATE", stream, _] => {
@@ -243,15 +246,7 @@ pub(crate) async fn handle(
         }
         ["PAUSE", stream, name] => {
             let until = parse::<PauseRequest>(body)?.pause_until;
-            let target = Target::new(stream, name);
-            let pause =
-                Call::pause_consumer(target.consumer(), config::pause_time(until.as_deref())?);
-            let status = cx.call(pause).await.map_err(|error| failure(&target, &error))?;
-            let remaining = pause_remaining(&status, cx.unix_ms());
-            let until = until.unwrap_or_else(|| Timestamp::ZERO.to_string());
-            let mut response = json!({ "paused": remaining.is_some(), "pause_until": until });
-            remaining.into_iter().for_each(|nanos| response["pause_remaining"] = nanos.into());
-            Ok(response)
+            pause(cx, &Target::new(stream, name), until).await
         }
         ["RESET", stream, name] => {
             let to = crate::name::offset(parse::<ResetRequest>(body)?.seq);
@@ -274,6 +269,20 @@ pub(crate) async fn handle(
         [verb @ ("NAMES" | "LIST"), stream] => list(cx, stream, verb == "NAMES", body).await,
         _ => Err(unsupported(subject)),
     }
+}
+
+/// Pauses a consumer until an RFC 3339 time, or resumes it if there is none.
+async fn pause(cx: &mut TaskContext, target: &Target, until: Option<String>) -> ApiResult {
+    let call = Call::pause_consumer(target.consumer(), config::pause_time(until.as_deref())?);
+    let status = cx.call(call).await.map_err(|error| failure(target, &error))?;
+
+    let remaining = pause_remaining(&status, cx.unix_ms());
+    let until = until.unwrap_or_else(|| Timestamp::ZERO.to_string());
+    let mut response = json!({ "paused": remaining.is_some(), "pause_until": until });
+    if let Some(nanos) = remaining {
+        response["pause_remaining"] = nanos.into();
+    }
+    Ok(response)
 }
 
 /// Generates the name of an ephemeral consumer from a number that is unique within the connection.
@@ -302,7 +311,7 @@ pub(crate) async fn put_named(
 ) -> ApiResult {
     // The limits on the size of a configuration apply to its text.
     let mut config: Config = parse(config.to_string().as_bytes())?;
-    config.check_subject(name, false, "")?;
+    config.check_subject(name, "")?;
 
     let request = CreateRequest { stream_name: stream.to_owned(), config, action, pedantic: false };
     put(cx, request, 0, None).await
@@ -316,26 +325,31 @@ async fn put(
     expected_identity: Option<&str>,
 ) -> ApiResult {
     let CreateRequest { stream_name, mut config, action, pedantic } = request;
+    // A request can need two generated names, so each `number` stands for two values.
     let name = config.name().map_or_else(|| new_name(cx, 2 * number), str::to_owned);
     let mut target = Target::new(&stream_name, &name);
+
     // The stream supplies defaults and limits.
     let reply = cx.call(streams::describe(&target.stream)).await;
     let (stream, details) = streams::described(&target.stream, reply)?;
-    let identity = config.is_for_copy().then(|| identity_of(&details));
+    let identity = if config.is_for_copy() { Some(identity_of(&details)) } else { None };
     if let Some(identity) = &identity
         && expected_identity.is_some_and(|expected| !expected.is_empty() && expected != identity)
     {
         let text = format_args!("consumer's stream identity does not match: {identity}");
         return Err(invalid(10225, text));
     }
+
+    // A stream that removes acknowledged messages needs a durable consumer for a mirror or source.
     let is_sourcing = config.is_direct_sourcing();
-    let restarts = is_sourcing && stream.retention != RetentionPolicy::Limits;
-    if restarts {
+    let is_durable_sourcing = is_sourcing && stream.retention != RetentionPolicy::Limits;
+    if is_durable_sourcing {
         config.make_durable_sourcing(&target.name);
     } else if is_sourcing {
         // A mirror or source uses the same name each time, with a later start.
         target.name = format!("{}-{}", target.name, new_name(cx, 2 * number + 1));
     }
+
     let config = config.normalized(&target.name, &stream, &cx.peer.node, pedantic)?;
     let config = config.to_broker(&details.declaration, &cx.private)?;
     let mode = match action {
@@ -348,13 +362,16 @@ async fn put(
     let status = reply.map_err(|error| {
         put_error(&error, mode, is_filtered).unwrap_or_else(|| failure(&target, &error))
     })?;
-    let mut response = if restarts && status.delivered.sequence > 0 {
+
+    let mut response = if is_durable_sourcing && status.delivered.sequence > 0 {
         // An existing consumer must continue at its first unacknowledged message.
         reset(cx, &target, None).await?
     } else {
         replicated_info(cx, &target.stream, &status)
     };
-    if let Some(identity) = identity.filter(|_| expected_identity.is_some()) {
+    if expected_identity.is_some()
+        && let Some(identity) = identity
+    {
         response[IDENTITY_HEADER] = identity.into();
     }
     Ok(response)
@@ -378,6 +395,7 @@ async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8])
     if let Some(first) = page.consumers.first() {
         streams::check_name(&stream, first.partitions)?;
     }
+
     let entry = |status: &ConsumerStatus| match names_only {
         true => String::from_utf8_lossy(&status.consumer.name).into(),
         false => replicated_info(cx, &stream, status),
@@ -394,11 +412,13 @@ fn parse_create(tokens: &[&str], stream: &str, payload: &[u8]) -> Result<CreateR
     if body.stream_name != stream {
         return Err(ErrorCode::STREAM_MISMATCH.into());
     }
+
     match *tokens {
-        ["DURABLE", _, _, name] => body.config.check_subject(name, true, "")?,
-        [_, _, name, ref filter @ ..] => {
-            body.config.check_subject(name, false, &filter.join("."))?
+        ["DURABLE", _, _, name] => {
+            body.config.check_durable()?;
+            body.config.check_subject(name, "")?;
         }
+        [_, _, name, ref filter @ ..] => body.config.check_subject(name, &filter.join("."))?,
         _ => body.config.check_ephemeral()?,
     }
     Ok(body)
@@ -420,14 +440,14 @@ fn failure(target: &Target, error: &RequestError) -> ApiError {
 
 /// Returns the error of a failed create or update, if it has a code of its own.
 fn put_error(error: &RequestError, mode: PutMode, is_filtered: bool) -> Option<ApiError> {
-    let RequestError::Consumer(error) = error else {
-        return match *error == RequestError::InUse {
-            true => Some(invalid(10013, "consumer name already in use")),
-            false => {
-                (*error == RequestError::Exists).then(|| invalid(10148, "consumer already exists"))
-            }
-        };
-    };
+    if *error == RequestError::InUse {
+        return Some(invalid(10013, "consumer name already in use"));
+    }
+    if *error == RequestError::Exists {
+        return Some(invalid(10148, "consumer already exists"));
+    }
+    let RequestError::Consumer(error) = error else { return None };
+
     Some(match error {
         ConsumerError::NotFound if mode == PutMode::Update => {
             invalid(10149, "consumer does not exist")
@@ -481,9 +501,12 @@ pub(crate) fn info(stream: &StreamName, status: &ConsumerStatus, now_ms: i64) ->
     // The offset after a record is that record's sequence number.
     let progress = |progress: &ConsumerProgress| {
         let mut pair = json!({ "consumer_seq": progress.sequence, "stream_seq": progress.offset });
-        progress.active_ms.into_iter().for_each(|ms| pair["last_active"] = json!(Timestamp(ms)));
+        if let Some(ms) = progress.active_ms {
+            pair["last_active"] = json!(Timestamp(ms));
+        }
         pair
     };
+
     let config = Config::of(status);
     let mut info = json!({
         "stream_name": stream.to_string(),
@@ -498,6 +521,7 @@ pub(crate) fn info(stream: &StreamName, status: &ConsumerStatus, now_ms: i64) ->
         "num_pending": status.backlog,
         "ts": Timestamp(now_ms),
     });
+
     if status.is_bound {
         info["push_bound"] = true.into();
     }

@@ -13,7 +13,10 @@ const SERVED: [&str; 6] = ["INFO", "STREAM.>", "CONSUMER.>", "DIRECT.>", "$KV.>"
 
 /// Returns the part of a subject after `$JS.<own domain>.API.`.
 pub(crate) fn in_own_domain<'a>(subject: &'a [u8], node: &Node) -> Option<&'a [u8]> {
-    let domain = node.domain.as_ref().filter(|_| node.stream_api)?;
+    if !node.stream_api {
+        return None;
+    }
+    let domain = node.domain.as_ref()?;
     subject.strip_prefix(b"$JS.")?.strip_prefix(domain.as_bytes())?.strip_prefix(b".API.")
 }
 
@@ -31,18 +34,24 @@ pub fn domain_interest(domain: &str) -> Vec<String> {
 
 /// Returns `true` if the server itself handles the messages for a subject.
 pub(crate) fn is_local(subject: &[u8], node: &Node) -> bool {
-    let Some(rest) = subject.strip_prefix(b"$JS.").filter(|_| node.stream_api) else {
+    const SHORT_ACK_TOKENS: usize = 7;
+    const SHORT_FC_TOKENS: usize = 3;
+
+    if !node.stream_api {
         return false;
-    };
-    // The second form of these subjects has more tokens, and starts with the domain or `_`.
-    let is_own = |tokens: &[u8], first_form: usize| {
+    }
+    let Some(rest) = subject.strip_prefix(b"$JS.") else { return false };
+
+    // The subjects of acknowledgements and flow control have a short form, and a long one that
+    // starts with the domain or `_`.
+    let is_own = |tokens: &[u8], short_form_tokens: usize| {
         let domain = node.domain.as_deref().unwrap_or("_").as_bytes();
-        memchr::memchr_iter(b'.', tokens).count() < first_form
+        memchr::memchr_iter(b'.', tokens).count() < short_form_tokens
             || tokens.split(|byte| *byte == b'.').next() == Some(domain)
     };
     rest.starts_with(b"API.")
-        || rest.strip_prefix(b"ACK.").is_some_and(|tokens| is_own(tokens, 7))
-        || rest.strip_prefix(b"FC.").is_some_and(|tokens| is_own(tokens, 3))
+        || rest.strip_prefix(b"ACK.").is_some_and(|tokens| is_own(tokens, SHORT_ACK_TOKENS))
+        || rest.strip_prefix(b"FC.").is_some_and(|tokens| is_own(tokens, SHORT_FC_TOKENS))
         || in_own_domain(subject, node).is_some()
 }
 

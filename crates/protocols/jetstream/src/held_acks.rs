@@ -73,7 +73,9 @@ impl State {
     }
 
     fn release_oldest(&mut self) -> Option<HeldAck> {
-        self.held.pop_front().inspect(|ack| self.ack_bytes -= ack.heap_bytes())
+        let ack = self.held.pop_front()?;
+        self.ack_bytes -= ack.heap_bytes();
+        Some(ack)
     }
 }
 
@@ -94,18 +96,23 @@ impl HeldAcks {
         let Ok(inbox) = render::nats::parse(&ack.to) else { return Some(ack) };
         let message = SentMessage { inbox: hash(&inbox), responders };
         let state = self.state.get_or_insert_default();
+
+        // A known service sends the response, so the acknowledgement is dropped.
         if state.services.contains(&responders) {
             return None;
         }
+        // The reply of a subscriber has already arrived.
         if message.inbox == self.early_inbox {
             self.early_inbox = 0;
             state.on_answered(responders);
             return None;
         }
+        // These subscribers did not reply last time, so the client does not wait for them again.
         if let Some(first) = state.take_unanswered(responders) {
             remember(&mut state.unanswered, [first, message]);
             return Some(ack);
         }
+
         // The subject would keep the read buffer alive.
         ack.to = Bytes::copy_from_slice(&ack.to);
         let held = HeldAck { message, due: now + HOLD_TIME, response: ack };
@@ -124,6 +131,7 @@ impl HeldAcks {
         if is_publishing && let Some(inbox) = subjects.clone().rfind(|subject| subject.is_inbox()) {
             self.early_inbox = hash(inbox);
         }
+
         let Some(state) = &mut self.state else { return };
         for inbox in subjects.map(hash) {
             let mut sent =
@@ -141,7 +149,9 @@ impl HeldAcks {
 
     /// Returns the next acknowledgement whose message no subscriber has answered in time.
     pub fn take_due(&mut self, now: Instant) -> Option<Response> {
-        self.deadline().filter(|due| *due <= now)?;
+        if self.deadline()? > now {
+            return None;
+        }
         let state = self.state.as_mut()?;
         let HeldAck { message, response, .. } = state.release_oldest()?;
         let first = state.take_unanswered(message.responders).unwrap_or(message);

@@ -76,10 +76,13 @@ impl IncomingMessage {
         let expires_at_ms =
             record.properties.as_ref().and_then(|properties| properties.expires_at_ms);
         let ttl_ms = expires_at_ms.map(|at| at.saturating_sub(record.timestamp_ms));
+
         let mut block = without_headers(&self.headers, |name| name.starts_with(handled.as_bytes()));
         block.extend_from_slice(b"\r\n");
         let parsed = PublishHeaders::parse(&block.freeze(), subject, ttl_ms);
-        parsed.invalid.map_or(Ok(()), |code| Err(*code))?;
+        if let Some(code) = parsed.invalid {
+            return Err((*code).into());
+        }
         Ok(StreamWrite {
             deliver_unexpected: false,
             ..parsed.write.map(|write| *write).unwrap_or_default()
@@ -168,6 +171,7 @@ impl Ingest {
         if self.atomic.continues(&message) {
             return self.atomic.add(cx, message, None);
         }
+
         let Publish { to, record, .. } = &message.publish;
         let find = FindPartition { to: to.clone(), key: record.key.clone() };
         Next::Request(
@@ -196,6 +200,7 @@ impl Ingest {
         Next::Done
     }
 
+    /// Starts a batch or an increment, if the stream that captures the message allows it.
     fn on_found(
         &mut self,
         cx: &mut Connection<'_>,
@@ -204,31 +209,30 @@ impl Ingest {
     ) -> Next<Step> {
         let options = target.options.take().unwrap_or_default();
         let features: Features = serde_json::from_slice(&options.metadata).unwrap_or_default();
+
         if message.reply.as_ref().is_some_and(|reply| reply.ends_with(fast::SUFFIX)) {
             if features.allow_batched {
                 return self.fast.add(cx, message, Some(&target));
             }
             return reject(cx, message.reply, fast::DISABLED.into());
         }
-        match message.header(atomic::ID).is_some() {
-            true if features.allow_atomic => {
-                self.atomic.add(cx, message, Some((&target, &*options)))
-            }
-            false if options.counter => counter::start(cx, message, &target, &options),
-            true | false => {
-                self.declined = Some(Box::new(message));
-                Next::Done
-            }
+
+        let is_atomic = message.header(atomic::ID).is_some();
+        if is_atomic && features.allow_atomic {
+            self.atomic.add(cx, message, Some((&target, &*options)))
+        } else if !is_atomic && options.counter {
+            counter::start(cx, message, &target, &options)
+        } else {
+            self.declined = Some(Box::new(message));
+            Next::Done
         }
     }
 }
 
 fn respond(cx: &mut Connection<'_>, to: Option<Bytes>, payload: impl Into<Bytes>) {
-    cx.responses.extend(to.map(|to| Response {
-        to,
-        payload: payload.into(),
-        ..Response::default()
-    }));
+    if let Some(to) = to {
+        cx.responses.push(Response { to, payload: payload.into(), ..Response::default() });
+    }
 }
 
 /// Answers a message with an error.

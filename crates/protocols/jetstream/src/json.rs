@@ -32,6 +32,7 @@ pub(crate) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Api
     if body.trim_ascii().is_empty() {
         return Ok(T::default());
     }
+
     let invalid = |error| ErrorCode::INVALID_JSON.with(format_args!("invalid JSON: {error}"));
     // As in Go, `null` stands for the default, for the whole request and for each field.
     let mut fields = serde_json::from_slice::<Option<Map<String, Value>>>(body)
@@ -119,7 +120,9 @@ impl Timestamp {
         // A Kafka producer can store any number as a timestamp.
         let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(self.0) * NANOS_PER_MS);
         let length = out.len();
-        if !time.is_ok_and(|time| time.format_into(&mut out.writer(), &Rfc3339).is_ok()) {
+        let is_written =
+            time.is_ok_and(|time| time.format_into(&mut out.writer(), &Rfc3339).is_ok());
+        if !is_written {
             out.truncate(length);
             out.put_slice(b"0001-01-01T00:00:00Z");
         }

@@ -142,6 +142,7 @@ impl Bucket {
                 with_headers(record, &[(OPERATION_HEADER, "PURGE"), ("Nats-Rollup", "sub")])
             }
         };
+
         let write = StreamWrite {
             rollup: (operation == Operation::Purge).then_some(Rollup::Subject),
             // The offset after a record is that record's sequence number.

@@ -83,6 +83,7 @@ impl GetRequest {
         self.batch > 0 || !self.multi_last.is_empty()
     }
 
+    /// Returns the records that the request selects. Contradictory fields are an error.
     fn selector(&self) -> Result<RecordSelector, ApiError> {
         let last = optional_filter(&self.last_by_subj)?;
         let next = optional_filter(&self.next_by_subj)?;
@@ -91,18 +92,24 @@ impl GetRequest {
             (Some(offset), None) => Some(RecordBound::Offset(offset)),
             (None, time) => time.map(|time| RecordBound::Time(time.0)),
         };
+
         if !self.multi_last.is_empty() {
+            // Both bounds are inclusive, and the offset after a message is its sequence.
             let before = match (self.up_to_seq, self.up_to_time) {
                 (0, time) => time.map(|time| RecordBound::Time(time.0.saturating_add(1))),
                 (seq, None) => Some(RecordBound::Offset(seq)),
                 (_, Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
             };
-            let filters: Option<_> = self.multi_last.iter().map(|s| parse_filter(s)).collect();
-            let is_alone = last.is_none() && next.is_none() && self.start_time.is_none();
-            let filters = filters.filter(|_| is_alone).ok_or(ErrorCode::BAD_REQUEST)?;
+            if last.is_some() || next.is_some() || self.start_time.is_some() {
+                return Err(ErrorCode::BAD_REQUEST.into());
+            }
+            let filters: Option<_> =
+                self.multi_last.iter().map(|subject| parse_filter(subject)).collect();
+            let filters = filters.ok_or(ErrorCode::BAD_REQUEST)?;
             let from = self.seq.saturating_sub(1);
             return Ok(RecordSelector::LastPerSubject { filters, before, from });
         }
+
         match (last, next, from) {
             (Some(filter), None, None) if self.batch == 0 => Ok(RecordSelector::Last(filter)),
             (None, None, Some(RecordBound::Offset(offset))) if self.batch == 0 => {
@@ -116,14 +123,14 @@ impl GetRequest {
         }
     }
 
-    fn to_request(&self, name: &StreamName, direct: bool) -> Result<GetRecords, ApiError> {
+    fn to_request(&self, name: &StreamName) -> Result<GetRecords, ApiError> {
         Ok(GetRecords {
             stream: name.stream_ref(),
             partition: name.partition(),
             selector: self.selector()?,
             batch: self.is_batch().then_some(if self.batch > 0 { self.batch } else { u32::MAX }),
             max_bytes: if self.max_bytes > 0 { self.max_bytes } else { u64::MAX },
-            direct,
+            direct: false,
         })
     }
 }
@@ -135,9 +142,11 @@ pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiRe
     if get.is_batch() || get.max_bytes > 0 {
         return Err(ErrorCode::BAD_REQUEST.into());
     }
-    let reply = cx.call(Call::get_records(get.to_request(&name, false)?)).await;
-    let found = reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_GENERAL))?;
-    let found = found.records.first().ok_or(ErrorCode::NO_MESSAGE_FOUND)?;
+
+    let reply = cx.call(Call::get_records(get.to_request(&name)?)).await;
+    let page = reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_GENERAL))?;
+    let found = page.records.first().ok_or(ErrorCode::NO_MESSAGE_FOUND)?;
+
     let mut message = json!({
         "subject": String::from_utf8_lossy(&render::nats::to_bytes(&found.subject)),
         "seq": sequence(found.offset),
@@ -156,14 +165,20 @@ pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiRe
 pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
     let name = StreamName::parse(token);
     let DeleteRequest { seq, no_erase } = parse(body)?;
-    if !no_erase.unwrap_or(!cx.peer.node.stream_limits.rejects_erase) {
+    let demands_erase = match no_erase {
+        Some(no_erase) => !no_erase,
+        None => cx.peer.node.stream_limits.rejects_erase,
+    };
+    if demands_erase {
         return Err(ErrorCode::MESSAGE_DELETE.with(
             "RobustMQ cannot overwrite a deleted message; set no_erase to delete it anyway",
         ));
     }
+
     let selector = PurgeSelector::Offsets(vec![offset(seq).ok_or(ErrorCode::BAD_REQUEST)?]);
     // The name must not stand for a view or several partitions.
     describe_for(cx, Action::Purge, &name).await?;
+
     let purge = PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
     let reply = cx.call(Call::purge_stream(purge)).await;
     let purged = reply.map_err(|error| failure(&name, &error, ErrorCode::MESSAGE_DELETE))?;
@@ -188,24 +203,24 @@ pub(crate) fn start(
 
 /// Starts a direct get. The error is the description of a 408 status.
 fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>, &'static str> {
-    let get = match (subject.is_empty(), body.is_empty()) {
-        (true, true) => return Err("Empty Request"),
-        (true, false) => match parse(body).map_err(|_| "Malformed Request")? {
-            get if get == GetRequest::default() => return Err("Empty Request"),
-            get => get,
-        },
-        (false, _) => {
-            let GetRequest { no_hdr, seq: 0, .. } = parse(body).map_err(|_| "Bad Request")? else {
-                return Err("Bad Request");
-            };
-            if !body.is_empty() && !no_hdr {
-                return Err("Bad Request");
-            }
-            GetRequest { last_by_subj: subject.join("."), no_hdr, ..GetRequest::default() }
+    let get = if subject.is_empty() {
+        let get: GetRequest = parse(body).map_err(|_| "Malformed Request")?;
+        if get == GetRequest::default() {
+            return Err("Empty Request");
         }
+        get
+    } else {
+        // The subject selects the message, so a body serves only to set `no_hdr`.
+        let GetRequest { no_hdr, seq, .. } = parse(body).map_err(|_| "Bad Request")?;
+        if seq != 0 || (!body.is_empty() && !no_hdr) {
+            return Err("Bad Request");
+        }
+        GetRequest { last_by_subj: subject.join("."), no_hdr, ..GetRequest::default() }
     };
+
     let name = StreamName::parse(token);
-    let read = get.to_request(&name, true).map_err(|_| "Bad Request")?;
+    let mut read = get.to_request(&name).map_err(|_| "Bad Request")?;
+    read.direct = true;
     let is_batch = get.is_batch();
     let is_multi_last = !get.multi_last.is_empty();
     let retry = Some(read.clone());
@@ -250,10 +265,14 @@ impl DirectGet {
     /// Repeats the read on the mirror that the reply names, if there is one.
     fn retry_on_mirror(mut self, cx: &mut Context<'_, '_>, reply: &Reply) -> Next<Step> {
         let mirror = if let Reply::Service(found) = reply { found.payload() } else { Bytes::new() };
-        let Some(read) = self.retry.take().filter(|_| !mirror.is_empty()) else {
-            self.fail(cx, &RequestError::NotFound);
-            return Next::Done;
+        let read = match self.retry.take() {
+            Some(read) if !mirror.is_empty() => read,
+            _ => {
+                self.fail(cx, &RequestError::NotFound);
+                return Next::Done;
+            }
         };
+
         self.name = StreamName { stream: mirror, suffix: None };
         let read =
             GetRecords { stream: self.name.stream_ref(), partition: 0, direct: false, ..read };
@@ -263,8 +282,10 @@ impl DirectGet {
     fn respond(&self, cx: &mut Context<'_, '_>, found: &FoundRecords) {
         if found.records.is_empty() {
             let description = if self.is_multi_last { "No Results" } else { "Message Not Found" };
-            return respond_with_status(cx, 404, description);
+            respond_with_status(cx, 404, description);
+            return;
         }
+
         let mut previous = 0;
         let mut pending = found.remaining + found.records.len() as u64;
         for record in &found.records {
@@ -276,6 +297,7 @@ impl DirectGet {
             cx.respond(headers, record.record.payload());
             previous = sequence(record.offset);
         }
+
         if self.is_batch {
             let mut builder = HeaderBuilder::with_status(204, "EOB");
             put(&mut builder, "Nats-Num-Pending", found.remaining.to_string());
@@ -288,19 +310,33 @@ impl DirectGet {
     }
 
     /// Returns the header block of a message. `previous` is the sequence before it in the batch.
-    fn headers(&self, own: &Bytes, found: &FoundRecord, pending: u64, previous: u64) -> Bytes {
+    fn headers(
+        &self,
+        published: &Bytes,
+        found: &FoundRecord,
+        pending: u64,
+        previous: u64,
+    ) -> Bytes {
         /// The usual size of the added headers without the subject, in bytes.
         const ADDED_BYTES: usize = 192;
-        let bytes = ADDED_BYTES + own.len() + found.subject.as_bytes().len();
+        let bytes = ADDED_BYTES + published.len() + found.subject.as_bytes().len();
         let mut block = BytesMut::with_capacity(bytes);
         block.put_slice(b"NATS/1.0");
-        let own = (!own.is_empty()).then(|| Headers::parse_first(own, HEADERS_MAX).ok());
-        for (name, value) in own.flatten().map(|own| own.fields).unwrap_or_default() {
-            let is_reserved = SERVER_HEADERS.iter().any(|reserved| reserved.as_bytes() == name);
-            if !is_reserved && !value.contains(&b'\r') {
-                [&b"\r\n"[..], &name, b": ", &value].iter().for_each(|part| block.put_slice(part));
+
+        if !published.is_empty()
+            && let Ok(headers) = Headers::parse_first(published, HEADERS_MAX)
+        {
+            for (name, value) in headers.fields {
+                let is_reserved = SERVER_HEADERS.iter().any(|reserved| reserved.as_bytes() == name);
+                if !is_reserved && !value.contains(&b'\r') {
+                    block.put_slice(b"\r\n");
+                    block.put_slice(&name);
+                    block.put_slice(b": ");
+                    block.put_slice(&value);
+                }
             }
         }
+
         block.put_slice(b"\r\nNats-Stream: ");
         self.name.write(&mut block);
         block.put_slice(b"\r\nNats-Subject: ");

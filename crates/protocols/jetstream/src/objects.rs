@@ -183,6 +183,7 @@ impl BucketName {
             "allow_rollup_hdrs": true,
             "allow_direct": true,
         });
+
         let config = parse::<StreamConfig>(config.to_string().as_bytes())?.normalized()?;
         config.declaration(&StreamName::parse(&name), &Exchange::named(PRIVATE_EXCHANGE))
     }
@@ -224,6 +225,7 @@ impl BucketName {
         let value = Some(value.to_string().into());
         let record = Record { value, timestamp_ms: now_ms, ..Record::default() };
         let record = with_headers(record, &[("Nats-Rollup", "sub")]);
+
         let end = previous.map_or(0, |offset| offset + 1);
         let write = StreamWrite {
             rollup: Some(Rollup::Subject),

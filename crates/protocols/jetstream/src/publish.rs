@@ -35,9 +35,11 @@ impl PublishHeaders {
         let mut write = StreamWrite::default();
         let mut invalid = None;
         let mut subject_end = None;
-        let mut filter = None;
+        let mut expected_subject = None;
         let mut has_schedule = false;
         let mut has_batch_id = false;
+
+        // The lines are read backward, so that the first header of a name overwrites the others.
         for line in block.rsplit(|byte| *byte == b'\n') {
             let Some(field) = line.strip_prefix(b"Nats-") else { continue };
             let Some(colon) = field.iter().position(|byte| *byte == b':') else { continue };
@@ -46,6 +48,7 @@ impl PublishHeaders {
             if value.is_empty() {
                 continue;
             }
+
             let text = || String::from_utf8_lossy(value);
             // A malformed sequence matches no stream.
             let number = || Some(text().parse().unwrap_or(u64::MAX));
@@ -58,7 +61,7 @@ impl PublishHeaders {
                 (b"Expected-Last-Sequence", _) => write.expected_end = number(),
                 (b"Expected-Last-Subject-Sequence", _) => subject_end = number(),
                 (b"Expected-Last-Subject-Sequence-Subject", _) => {
-                    filter = Some(parse_filter(&text()))
+                    expected_subject = Some(parse_filter(&text()))
                 }
                 (b"Expected-Last-Msg-Id", _) => {
                     write.expected_last_id = Some(block.slice_ref(value))
@@ -70,26 +73,33 @@ impl PublishHeaders {
                 (b"TTL", b"never") => write.has_ttl = true,
                 (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
                 (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
+                // This code passes the message to `ingest`, which checks for a counter stream.
+                // any.
                 (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
                 (b"Batch-Id", _) => has_batch_id = true,
                 (b"Schedule" | b"Schedule-Next", _) => has_schedule = true,
                 _ => {}
             }
         }
-        match (filter, subject_end) {
+
+        match (expected_subject, subject_end) {
+            // The condition applies to the message's own subject, unless a header names another.
             (None, end) => {
                 write.expected_subject_end = end.map(|end| (Filter::literal(subject), end))
             }
             (Some(Some(filter)), Some(end)) => write.expected_subject_end = Some((filter, end)),
+            // The named subject is invalid, or has no expected sequence.
             (Some(_), _) => invalid = Some(&ErrorCode::EXPECTED_SUBJECT_INVALID),
         }
-        if has_schedule {
-            invalid = schedule::apply(block, subject, &mut write).err().or(invalid);
+
+        if has_schedule && let Err(code) = schedule::apply(block, subject, &mut write) {
+            invalid = Some(code);
         }
         if has_batch_id {
             // This code passes the message to its batch, which must end if another header is invalid.
             invalid = Some(&ErrorCode::ATOMIC_DISABLED);
         }
+
         write.deliver_unexpected = write.expected_end.is_some()
             || write.expected_subject_end.is_some()
             || write.expected_last_id.is_some();
@@ -134,6 +144,7 @@ impl PublishAck {
             if stored.no_ack {
                 return Self::Silent;
             }
+
             let mut json = BytesMut::with_capacity(stored.stream.len() + 48);
             json.extend_from_slice(br#"{"stream":""#);
             // A stream name has no character that JSON escapes.
@@ -148,6 +159,7 @@ impl PublishAck {
             json.extend_from_slice(b"}");
             return Self::Json(json.freeze());
         }
+
         let Reply::Error(error) = reply else { return Self::NotCaptured };
         match store_error(error, invalid) {
             Some(error) => {
@@ -198,15 +210,20 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
             | StreamViolation::PermanentFilters => failed.with(violation),
         });
     }
+
     if *error == RequestError::Limit(Limit::RecordsPerStream) {
         Some(failed.with("maximum messages exceeded or maximum bytes exceeded"))
     } else if let RequestError::TooLarge(_) = error {
         Some(ErrorCode::MESSAGE_TOO_LARGE.into())
     } else if *error == RequestError::Limit(Limit::BytesPerWrite) {
         Some(failed.with("the message is too large, or its condition matches over 4,096 subjects"))
+    } else if matches!(
+        error,
+        RequestError::Limit(Limit::MemoryForSubjects) | RequestError::OverQuota
+    ) {
+        Some(failed.with(error))
     } else {
-        let is_full = *error == RequestError::Limit(Limit::MemoryForSubjects);
-        (is_full || *error == RequestError::OverQuota).then(|| failed.with(error))
+        None
     }
 }
 

@@ -102,8 +102,12 @@ fn parse_times(pattern: &[u8], zone: Option<&[u8]>) -> Parsed<Times> {
         #[cfg(not(feature = "cron"))]
         (None, None) => return Err(&CRON_UNAVAILABLE),
     };
+
     // Only cron expressions have a time zone.
-    times.filter(|_| zone.is_none()).ok_or(&PATTERN_INVALID)
+    if zone.is_some() {
+        return Err(&PATTERN_INVALID);
+    }
+    times.ok_or(&PATTERN_INVALID)
 }
 
 fn parse_ttl(value: &[u8]) -> Parsed<(Bytes, Option<u64>)> {
@@ -118,18 +122,16 @@ fn parse_ttl(value: &[u8]) -> Parsed<(Bytes, Option<u64>)> {
 
 /// Reads the header block of a message to `subject`.
 fn parse(block: &[u8], subject: &Subject) -> Parsed<Option<Instruction>> {
+    // A header must name a subject that is neither that of the message nor an inbox.
     let other_subject = |name: &[u8]| {
         render::nats::parse(name).ok().filter(|other| other != subject && !other.is_inbox())
     };
     let Some(pattern) = header(block, "Nats-Schedule") else {
-        return match (header(block, "Nats-Schedule-Next"), header(block, "Nats-Scheduler")) {
-            (Some(b"purge"), scheduler) => {
-                let stopped = scheduler.and_then(other_subject).ok_or(&SCHEDULER_INVALID)?;
-                Ok(Some(Instruction::Stop(stopped)))
-            }
-            (_, _) => Ok(None),
-        };
+        let Some(b"purge") = header(block, "Nats-Schedule-Next") else { return Ok(None) };
+        let stopped = header(block, "Nats-Scheduler").and_then(other_subject);
+        return Ok(Some(Instruction::Stop(stopped.ok_or(&SCHEDULER_INVALID)?)));
     };
+
     let times = parse_times(pattern, header(block, "Nats-Schedule-Time-Zone"))?;
     let target = header(block, "Nats-Schedule-Target").and_then(other_subject);
     let target = target.ok_or(&TARGET_INVALID)?;
@@ -137,11 +139,13 @@ fn parse(block: &[u8], subject: &Subject) -> Parsed<Option<Instruction>> {
         .map(|name| other_subject(name).filter(|source| *source != target).ok_or(&SOURCE_INVALID))
         .transpose()?;
     let ttl = header(block, "Nats-Schedule-TTL").map(parse_ttl).transpose()?;
-    let rollups = [header(block, "Nats-Schedule-Rollup"), header(block, "Nats-Rollup")];
+
+    let schedule_rollup = header(block, "Nats-Schedule-Rollup");
+    let rollups = [schedule_rollup, header(block, "Nats-Rollup")];
     if rollups.into_iter().flatten().any(|rollup| rollup != b"sub") {
         return Err(&ROLLUP_INVALID);
     }
-    let has_rollup = rollups[0].is_some();
+    let has_rollup = schedule_rollup.is_some();
     Ok(Some(Instruction::Start(ScheduleHeaders { times, target, source, ttl, has_rollup })))
 }
 
@@ -170,8 +174,11 @@ pub fn read_schedule(
     private: &Exchange,
 ) -> Option<ScheduleRecord> {
     let raw = record.properties.as_ref()?.raw.as_ref()?;
-    let block = (raw.protocol == SourceProtocol::Nats).then_some(&raw.block)?;
-    Some(match parse(block, subject).ok()?? {
+    if raw.protocol != SourceProtocol::Nats {
+        return None;
+    }
+
+    Some(match parse(&raw.block, subject).ok()?? {
         Instruction::Stop(subject) => ScheduleRecord::Stop(subject),
         Instruction::Start(headers) => ScheduleRecord::Start(Box::new(StoredSchedule {
             exchange: if headers.target.is_private() { private.clone() } else { Exchange::SHARED },
@@ -234,15 +241,21 @@ impl Schedule for StoredSchedule {
         if let Some((_, Some(ttl_ms))) = ttl {
             record.properties_mut().expires_at_ms = Some(unix_ms.saturating_add_unsigned(*ttl_ms));
         }
+
+        // The value `purge` marks the last message of a schedule.
         let next = next_ms.map_or_else(|| "purge".to_owned(), |ms| Timestamp(ms).to_string());
-        let added = [
-            ("Nats-Scheduler", Some(render::nats::to_bytes(&self.subject))),
-            ("Nats-Schedule-Next", Some(next.into())),
-            ("Nats-TTL", ttl.as_ref().map(|(text, _)| text.clone())),
-            ("Nats-Rollup", has_rollup.then(|| "sub".into())),
-        ];
-        let added = added.into_iter().filter(|(_, value)| value.is_some());
-        record.headers.extend(added.map(|(name, value)| Header { name: name.into(), value }));
+        let mut add_header = |name: &'static str, value: Bytes| {
+            record.headers.push(Header { name: name.into(), value: Some(value) });
+        };
+        add_header("Nats-Scheduler", render::nats::to_bytes(&self.subject));
+        add_header("Nats-Schedule-Next", next.into());
+        if let Some((text, _)) = ttl {
+            add_header("Nats-TTL", text.clone());
+        }
+        if *has_rollup {
+            add_header("Nats-Rollup", "sub".into());
+        }
+
         let rollup = has_rollup.then_some(Rollup::Subject);
         let stream_write = Some(Box::new(StreamWrite { rollup, ..StreamWrite::default() }));
         let to = Address::Subject(self.exchange.clone(), target.clone());

@@ -134,7 +134,10 @@ pub(crate) fn failure(name: &StreamName, error: &RequestError, general: ErrorCod
 /// Parses an optional subject of a request.
 pub(crate) fn optional_filter(subject: &str) -> Result<Option<Filter>, ApiError> {
     let invalid = || ErrorCode::BAD_REQUEST.with(format_args!("invalid subject {subject:?}"));
-    (!subject.is_empty()).then(|| parse_filter(subject).ok_or_else(invalid)).transpose()
+    if subject.is_empty() {
+        return Ok(None);
+    }
+    parse_filter(subject).map(Some).ok_or_else(invalid)
 }
 
 pub(crate) fn inspect(name: &StreamName, detail: StreamDetail) -> Call<StreamPage> {
@@ -145,8 +148,9 @@ pub(crate) fn inspect(name: &StreamName, detail: StreamDetail) -> Call<StreamPag
 pub(crate) const CONTENTS: StreamDetail = StreamDetail::Contents { subjects: None, deleted: false };
 
 fn announce(cx: &TaskContext, name: &StreamName, action: StreamAction) {
-    let advisory = stream_action(&cx.peer, &cx.private, cx.unix_ms(), name, action);
-    advisory.into_iter().for_each(|request| cx.send_oneway(request));
+    if let Some(advisory) = stream_action(&cx.peer, &cx.private, cx.unix_ms(), name, action) {
+        cx.send_oneway(advisory);
+    }
 }
 
 /// Adds the progress of their origins to the descriptions of streams.
@@ -174,11 +178,13 @@ pub(crate) async fn declare(
     config.check_create()?;
     let (max_bytes, is_memory) = config.size_limit();
     crate::account::check_stream(&cx.peer.node, max_bytes, is_memory)?;
+
     let declaration = config.declaration(&name, &cx.private)?;
     let reply = cx.call(StreamRequest::Declare(Box::new(declaration))).await;
     match reply {
         Ok(_) => announce(cx, &name, StreamAction::Create),
         Err(RequestError::Exists) => {
+            // A repeated request with the same configuration succeeds.
             let existing = described(&name, cx.call(describe(&name)).await);
             if !existing.is_ok_and(|(existing, _)| existing == *config) {
                 return Err(ErrorCode::STREAM_NAME_IN_USE.into());
@@ -186,6 +192,7 @@ pub(crate) async fn declare(
         }
         Err(error) => return Err(failure(&name, &error, ErrorCode::STREAM_CREATE)),
     }
+
     let mut info = info_with(cx, &name, InfoRequest::default()).await?;
     info["did_create"] = true.into();
     Ok(info)
@@ -199,16 +206,19 @@ pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
         let (max_bytes, is_memory) = config.size_limit();
         crate::account::check_stream(&cx.peer.node, max_bytes, is_memory)?;
     }
+
+    let filters = if config.subjects == old.subjects { None } else { Some(config.filters()?) };
     let alter = Alter {
         stream: name.stream_ref(),
         retention: config.retention(&details.declaration.retention),
-        filters: (config.subjects != old.subjects).then(|| config.filters()).transpose()?,
+        filters,
         options: Some(config.options(&cx.private)),
         dry_run: false,
     };
     if config.consumer_limits != old.consumer_limits {
         check_consumers(cx, &name, config.consumer_limits).await?;
     }
+
     let reply = cx.call(StreamRequest::Alter(Box::new(alter))).await;
     reply.map_err(|error| failure(&name, &error, ErrorCode::STREAM_UPDATE))?;
     announce(cx, &name, StreamAction::Update);
@@ -254,10 +264,11 @@ fn replicated_info(cx: &TaskContext, details: &StreamDetails) -> Value {
 
 async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest) -> ApiResult {
     let filter = optional_filter(&options.subjects_filter)?;
-    let subjects_offset = filter.is_some().then_some(options.offset);
-    let subjects = filter.zip(subjects_offset);
+    let lists_subjects = filter.is_some();
+    let subjects = filter.map(|filter| (filter, options.offset));
     let detail = StreamDetail::Contents { subjects, deleted: options.deleted_details };
     let (_, details) = described(name, cx.call(inspect(name, detail)).await)?;
+
     let mut info = replicated_info(cx, &details);
     if options.with_epochs {
         info["epochs"] = json!(details.contents.epochs);
@@ -268,10 +279,28 @@ async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest
     if let Some(alternates) = crate::cluster::alternates(&cx.peer.node, &details) {
         info["alternates"] = alternates;
     }
+
+    // These fields describe the page of subjects.
     info["total"] = details.contents.matching_subjects.into();
-    info["offset"] = subjects_offset.unwrap_or(0).into();
-    info["limit"] = subjects_offset.map_or(0, |_| LISTED_MAX).into();
+    info["offset"] = Value::from(if lists_subjects { options.offset } else { 0 });
+    info["limit"] = Value::from(if lists_subjects { LISTED_MAX } else { 0 });
     Ok(with_progress(cx, info, &[details]).await)
+}
+
+/// Removes the buffers of sites from a page if another stream covers `subjects`. Clients expect one
+/// stream for a subject, but the buffer of a site can overlap that stream.
+fn hide_site_buffers(page: &mut StreamPage, subjects: &Filter) {
+    let is_buffer = |details: &StreamDetails| broker_api::is_site_buffer(&details.declaration.name);
+    let others = page.partitions.iter().filter(|details| !is_buffer(details));
+    let is_covered = others
+        .flat_map(|details| &details.declaration.filters)
+        .any(|filter| filter.covers(subjects));
+
+    if is_covered {
+        let listed = page.partitions.len();
+        page.partitions.retain(|details| !is_buffer(details));
+        page.total -= (listed - page.partitions.len()) as u64;
+    }
 }
 
 pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) -> ApiResult {
@@ -280,18 +309,14 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
         if names_only { (NAMES_PAGE, StreamDetail::Bounds) } else { (LIST_PAGE, CONTENTS) };
     let overlapping = optional_filter(&subject)?;
     let selector = StreamSelector::Page { overlapping: overlapping.clone(), skip: offset, limit };
+
     let reply = cx.call(Call::inspect_streams(InspectStreams { selector, detail })).await;
     let mut page = reply
         .map_err(|error| failure(&StreamName::parse("list"), &error, ErrorCode::STREAM_GENERAL))?;
-    // Clients expect one stream for a subject, but the buffer of a site can overlap that stream.
-    let is_buffer = |one: &StreamDetails| broker_api::is_site_buffer(&one.declaration.name);
-    let has_other = overlapping.is_some_and(|subjects| {
-        let others = page.partitions.iter().filter(|one| !is_buffer(one));
-        others.flat_map(|one| &one.declaration.filters).any(|own| own.covers(&subjects))
-    });
-    let listed = page.partitions.len();
-    page.partitions.retain(|one| !(has_other && is_buffer(one)));
-    page.total -= (listed - page.partitions.len()) as u64;
+    if let Some(subjects) = &overlapping {
+        hide_site_buffers(&mut page, subjects);
+    }
+
     let entry = |details| match names_only {
         true => StreamName::of(details).to_string().into(),
         false => replicated_info(cx, details),
@@ -322,6 +347,7 @@ pub(crate) async fn purge(cx: &mut TaskContext, token: &str, body: &[u8]) -> Api
     }
     let name = StreamName::parse(token);
     let filter = optional_filter(&filter)?;
+
     // A removal must not apply to a view, or silently to the first of several partitions.
     describe_for(cx, Action::Purge, &name).await?;
     let mut reply = cx.call(purge_request(&name, filter.clone(), offset(seq), keep)).await;
@@ -339,9 +365,11 @@ fn purge_request(
     below: Option<u64>,
     keep: u64,
 ) -> Call<StreamPurged> {
-    let all = Filter::everything(WildcardScope::All);
-    let selector = match filter.or((keep > 0).then_some(all)) {
+    let selector = match filter {
         Some(filter) => PurgeSelector::Matching { filter, below, keep },
+        None if keep > 0 => {
+            PurgeSelector::Matching { filter: Filter::everything(WildcardScope::All), below, keep }
+        }
         None => PurgeSelector::Below(below),
     };
     Call::purge_stream(PurgeStream {
@@ -381,6 +409,7 @@ pub(crate) fn check_config(
 ) -> Result<(StreamName, Box<StreamConfig>), ApiError> {
     crate::cluster::check_replicas(node, config.num_replicas)?;
     config.placement.check(node)?;
+
     // Applications use the largest number to ask for no limit.
     let size = config.max_msg_size;
     let limit = node.limits.message_limit();

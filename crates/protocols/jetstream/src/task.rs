@@ -78,6 +78,7 @@ impl ApiTask {
                 unix_ms: unix_ms.clone(),
             })
         });
+
         let memory = task.memory() + request_bytes;
         Self { task, awaited: RequestId(0), unix_ms, memory }.poll(connection)
     }
@@ -95,12 +96,15 @@ impl ApiTask {
     fn poll(mut self, connection: &mut Connection<'_>) -> Result<Next<Self>, ApiError> {
         self.unix_ms.store(connection.now.unix_ms, Ordering::Relaxed);
         let result = self.task.poll();
+
+        // A handler awaits one request at a time, so a request with an id is the last one.
         for (id, request) in self.task.calls().take_requests() {
             match id {
                 Some(awaited) => return Ok(Next::Request(request, Self { awaited, ..self })),
                 None => connection.out.send_oneway(request),
             }
         }
+
         debug_assert!(result.is_ready(), "a handler waits only for the broker");
         match result {
             Poll::Ready(result) => result.map(Next::Json),

@@ -37,20 +37,32 @@ enum Transfer {
     Restore(Box<Restore>),
 }
 
-/// The action of a transfer, and `true` if the transfer continues after it.
-type Progress = (Result<Next<()>, ApiError>, bool);
+/// The next action of a transfer.
+enum Progress {
+    /// The transfer continues after this action.
+    Continue(Next<()>),
+    /// The transfer ends with this result.
+    End(Result<Next<()>, ApiError>),
+}
 
-/// The transfers of one connection, each with `true` while it waits for the broker.
+/// The side from which a transfer expects its next input.
+#[derive(Clone, Copy, Debug)]
+enum WaitsFor {
+    Broker,
+    Client,
+}
+
+/// The transfers of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
-    running: BTreeMap<u64, (Transfer, bool)>,
+    running: BTreeMap<u64, (Transfer, WaitsFor)>,
     last_id: u64,
 }
 
 impl Transfers {
     /// Returns the approximate heap memory in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let memory_of = |(transfer, _): &(Transfer, bool)| match transfer {
+        let memory_of = |(transfer, _): &(Transfer, WaitsFor)| match transfer {
             Transfer::Snapshot(snapshot) => snapshot.memory(),
             Transfer::Restore(restore) => restore.memory(),
         };
@@ -68,8 +80,10 @@ impl Transfers {
     /// Deletes the streams of unfinished restores, because the connection is closing.
     pub(crate) fn abandon(&mut self, connection: &mut Connection<'_>) {
         for (transfer, _) in std::mem::take(&mut self.running).into_values() {
-            if let Transfer::Restore(restore) = transfer {
-                restore.cleanup().into_iter().for_each(|delete| connection.out.send_oneway(delete));
+            if let Transfer::Restore(restore) = transfer
+                && let Some(delete) = restore.cleanup()
+            {
+                connection.out.send_oneway(delete);
             }
         }
     }
@@ -82,11 +96,13 @@ impl Transfers {
     ) -> Result<Next<Step>, ApiError> {
         let (verb, token) = match *request.tokens.get(2..).unwrap_or_default() {
             ["TRANSFER", _, id] => {
+                // No transfer has the id 0.
                 return self.on_message(cx, id.parse().unwrap_or(0), request.payload);
             }
             [verb @ ("SNAPSHOT" | "RESTORE"), token] => (verb, token),
             _ => return Err(unsupported(request.tokens)),
         };
+
         self.make_room()?;
         self.last_id += 1;
         let subject = transfer_subject(cx.connection, &StreamName::parse(token), self.last_id);
@@ -97,20 +113,23 @@ impl Transfers {
             let (restore, first) = Restore::new(cx, token, request.payload, subject)?;
             (Transfer::Restore(restore), first)
         };
-        self.running.insert(self.last_id, (transfer, true));
+
+        self.running.insert(self.last_id, (transfer, WaitsFor::Broker));
         Ok(Next::Request(first, Step(self.last_id)))
     }
 
     /// Ends the oldest snapshot that waits for its client, if the connection is at its limit.
     fn make_room(&mut self) -> Result<(), ApiError> {
         if exceeds("snapshots and restores per connection", self.running.len() + 1, TRANSFERS_MAX) {
-            let is_idle =
-                |running: &(Transfer, bool)| matches!(running, (Transfer::Snapshot(_), false));
-            let oldest =
-                self.running.iter().find(|(_, running)| is_idle(running)).map(|(id, _)| *id);
-            let text = "a connection can run four snapshots and restores; wait for one to end";
-            self.running
-                .remove(&oldest.ok_or_else(|| ErrorCode::INSUFFICIENT_RESOURCES.with(text))?);
+            let oldest_idle = self
+                .running
+                .iter()
+                .find(|(_, running)| matches!(running, (Transfer::Snapshot(_), WaitsFor::Client)));
+            let Some((&id, _)) = oldest_idle else {
+                let text = "a connection can run four snapshots and restores; wait for one to end";
+                return Err(ErrorCode::INSUFFICIENT_RESOURCES.with(text));
+            };
+            self.running.remove(&id);
         }
         Ok(())
     }
@@ -123,9 +142,9 @@ impl Transfers {
         payload: &Bytes,
     ) -> Result<Next<Step>, ApiError> {
         let progress = match self.running.get_mut(&id) {
-            Some((Transfer::Snapshot(snapshot), false)) => snapshot.next_page(cx),
-            Some((Transfer::Restore(restore), false)) => restore.on_chunk(cx, payload),
-            Some((_, true)) | None => {
+            Some((Transfer::Snapshot(snapshot), WaitsFor::Client)) => snapshot.next_page(cx),
+            Some((Transfer::Restore(restore), WaitsFor::Client)) => restore.on_chunk(cx, payload),
+            Some((_, WaitsFor::Broker)) | None => {
                 let text = "the transfer has ended, belongs to another connection, or has not \
                             answered the previous message yet";
                 return Err(ErrorCode::BAD_REQUEST.with(text));
@@ -150,12 +169,22 @@ impl Transfers {
     }
 
     fn apply(&mut self, id: u64, progress: Progress) -> Result<Next<Step>, ApiError> {
-        let (next, continues) = progress;
-        match self.running.get_mut(&id).filter(|_| continues) {
-            Some((_, is_waiting)) => *is_waiting = matches!(next, Ok(Next::Request(..))),
-            None => drop(self.running.remove(&id)),
-        }
-        next.map(|next| next.map(|()| Step(id)))
+        let next = match progress {
+            Progress::Continue(next) => {
+                if let Some((_, waits_for)) = self.running.get_mut(&id) {
+                    *waits_for = match next {
+                        Next::Request(..) => WaitsFor::Broker,
+                        Next::Json(_) | Next::Done => WaitsFor::Client,
+                    };
+                }
+                next
+            }
+            Progress::End(result) => {
+                self.running.remove(&id);
+                result?
+            }
+        };
+        Ok(next.map(|()| Step(id)))
     }
 }
 

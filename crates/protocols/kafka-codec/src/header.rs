@@ -47,15 +47,21 @@ impl RequestHeader {
     /// Returns [`DecodeError`] if the fixed fields are truncated or the header of a supported API
     /// version is malformed.
     pub fn split(frame: Bytes) -> Result<SplitRequest, DecodeError> {
+        let flexible = false;
         // The header has no arrays, and the frame length bounds its strings.
-        let mut reader = Reader::new(frame, 0, false, &Limits::default());
-        let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
+        let mut reader = Reader::new(frame, 0, flexible, &Limits::default());
+        let key = reader.read()?;
+        let version = reader.read()?;
+        let correlation_id = reader.read()?;
+
         let supported = ApiKey::from_number(key).filter(|api| api.supports(version));
         let Some(api) = supported else {
             let header = Self { key, version, correlation_id, client_id: None };
             return Ok(SplitRequest { header, body: None });
         };
+
         let client_id = reader.read_nullable::<Text>()?;
+        // The client ID is never compact, so the encoding of the version starts only here.
         let mut rest =
             Reader::new(reader.into_rest(), version, api.is_flexible(version), &Limits::default());
         rest.skip_tagged()?;

@@ -86,7 +86,19 @@ struct Acl<'a> {
     grant: &'a Grant,
 }
 
+/// The fields by which a description sorts and groups the ACLs.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ResourceKey<'a> {
+    resource: i8,
+    name: &'a str,
+    pattern_type: i8,
+}
+
 impl Acl<'_> {
+    fn resource_key(&self) -> ResourceKey<'_> {
+        ResourceKey { resource: self.resource, name: &self.name, pattern_type: self.pattern_type }
+    }
+
     fn host(&self) -> Text {
         self.grant.network.map_or_else(|| WILDCARD.into(), |network| network.to_string().into())
     }
@@ -111,8 +123,12 @@ fn parse_principal(principal: &str) -> Option<Grantee> {
 }
 
 fn parse_host(host: &str) -> Result<Option<security::IpNet>, &'static str> {
-    let network = (host != WILDCARD).then(|| host.parse()).transpose();
-    network.map_err(|_| "invalid host: expected *, an IP address or a network such as 10.0.0.0/8")
+    if host == WILDCARD {
+        return Ok(None);
+    }
+    host.parse()
+        .map(Some)
+        .map_err(|_| "invalid host: expected *, an IP address or a network such as 10.0.0.0/8")
 }
 
 /// Converts a grant to ACLs. Returns no ACL if Kafka cannot express the grant.
@@ -120,14 +136,22 @@ fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
     let Some((resource, kind)) = RESOURCES.into_iter().find(|(_, kind)| *kind == grant.kind) else {
         return Vec::new();
     };
-    let Some((text, open)) = grant.pattern.as_prefix() else { return Vec::new() };
-    let (name, pattern_type) = match (kind, text.is_empty(), open) {
-        (ResourceKind::Admin, true, true) => (CLUSTER.to_owned(), LITERAL),
-        (ResourceKind::Admin, ..) => return Vec::new(),
-        (_, true, _) => (WILDCARD.to_owned(), LITERAL),
-        (_, false, true) => (text, PREFIXED),
-        (_, false, false) => (text, LITERAL),
+    let Some((text, is_prefix)) = grant.pattern.as_prefix() else { return Vec::new() };
+    let (name, pattern_type) = if kind == ResourceKind::Admin {
+        // Only a grant for all areas of the admin API corresponds to the cluster.
+        let covers_all_areas = text.is_empty() && is_prefix;
+        if !covers_all_areas {
+            return Vec::new();
+        }
+        (CLUSTER.to_owned(), LITERAL)
+    } else if text.is_empty() {
+        (WILDCARD.to_owned(), LITERAL)
+    } else if is_prefix {
+        (text, PREFIXED)
+    } else {
+        (text, LITERAL)
     };
+
     let effect = match grant.effect {
         Effect::Allow => ALLOW,
         Effect::Deny => DENY,
@@ -141,6 +165,7 @@ fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
         effect,
         grant,
     };
+
     if grant.actions == kind.actions() {
         return vec![to_acl(ALL)];
     }
@@ -149,11 +174,14 @@ fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
             return vec![to_acl(operation)];
         }
     }
+
+    // Each action is reported once, as the first operation that has it.
     let mut covered = Actions::default();
     let mut acls = Vec::new();
     for (operation, actions) in OPERATIONS {
-        let new = actions.iter().any(|action| grant.actions.has(*action) && !covered.has(*action));
-        if new {
+        let adds_action =
+            actions.iter().any(|action| grant.actions.has(*action) && !covered.has(*action));
+        if adds_action {
             covered = covered.with(actions.iter().copied());
             acls.push(to_acl(operation));
         }
@@ -162,8 +190,8 @@ fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
 }
 
 fn all_acls<'a>(policy: &'a AccessPolicy, roles: &'a [Arc<Role>]) -> impl Iterator<Item = Acl<'a>> {
-    let users = policy.users_after("").map(|it| (Grantee::User(it.name.clone()), &it.grants));
-    let roles = roles.iter().map(|it| (Grantee::Role(it.name.clone()), &it.grants));
+    let users = policy.users_after("").map(|user| (Grantee::User(user.name.clone()), &user.grants));
+    let roles = roles.iter().map(|role| (Grantee::Role(role.name.clone()), &role.grants));
     users.chain(roles).flat_map(|(grantee, grants)| {
         grants.iter().filter(is_plain).flat_map(move |grant| grant_to_acls(&grantee, grant))
     })
@@ -192,6 +220,7 @@ impl AclFilter<'_> {
         };
         let type_matches =
             matches!(self.pattern_type, ANY | MATCH) || self.pattern_type == acl.pattern_type;
+
         (self.resource == ANY || self.resource == acl.resource)
             && self.name.map_or(type_matches, name_matches)
             && self.principal.is_none_or(|principal| acl.principal() == principal)
@@ -212,6 +241,7 @@ pub(crate) async fn describe(
             return DescribeAclsResponse { error_code, error_message, ..Default::default() };
         }
     };
+
     let acl_filter = AclFilter {
         resource: request.resource_type_filter,
         name: request.resource_name_filter.as_deref(),
@@ -222,16 +252,12 @@ pub(crate) async fn describe(
         effect: request.permission_type,
     };
     let roles = policy.roles();
-    let mut found: Vec<_> =
+    let mut matching: Vec<_> =
         all_acls(&policy, &roles).filter(|acl| acl_filter.matches(acl)).collect();
-    found.sort_by(|a, b| {
-        (a.resource, &a.name, a.pattern_type).cmp(&(b.resource, &b.name, b.pattern_type))
-    });
-    let same = |a: &Acl<'_>, b: &Acl<'_>| {
-        (a.resource, &a.name, a.pattern_type) == (b.resource, &b.name, b.pattern_type)
-    };
-    let resources = found
-        .chunk_by(same)
+
+    matching.sort_by(|a, b| a.resource_key().cmp(&b.resource_key()));
+    let resources = matching
+        .chunk_by(|a, b| a.resource_key() == b.resource_key())
         .filter_map(|acls| {
             let first = acls.first()?;
             let acls = acls.iter().map(|acl| AclDescription {
@@ -260,6 +286,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         .into_iter()
         .find(|(resource, _)| *resource == acl.resource_type)
         .ok_or("unsupported resource type: expected Topic, Group, Cluster or TransactionalId")?;
+
     let possible = kind.actions();
     let actions = if acl.operation == ALL {
         possible
@@ -273,11 +300,13 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
     if actions == Actions::default() {
         return Err("the ACL operation does not apply to this resource type");
     }
+
     let effect = match acl.permission_type {
         ALLOW => Effect::Allow,
         DENY => Effect::Deny,
         _ => return Err("invalid permission type: expected Allow or Deny"),
     };
+
     let name = &*acl.resource_name;
     let pattern = match (kind, acl.resource_pattern_type) {
         (ResourceKind::Admin, LITERAL) if name == CLUSTER => Ok(Pattern::everything()),
@@ -290,6 +319,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         _ => return Err("invalid pattern type: expected Literal or Prefixed"),
     };
     let pattern = pattern.map_err(|_| "the resource name must have 1 to 1024 bytes")?;
+
     let labeled = LABELS.into_iter().find(|(operation, ..)| *operation == acl.operation);
     let label = labeled.map(|(.., label)| label.to_owned());
     let grant =
@@ -300,6 +330,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
 pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> CreateAclsResponse {
     let mut results = Vec::with_capacity(request.creations.len());
     let mut changes = Vec::new();
+    // An invalid ACL has a result but no change, so each change needs the index of its result.
     let mut result_indexes = Vec::new();
     for acl in &request.creations {
         match acl_to_grant(acl) {
@@ -317,6 +348,7 @@ pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> Creat
     if changes.is_empty() {
         return CreateAclsResponse { results, ..Default::default() };
     }
+
     let reply = cx.call(Call::change_policy(changes)).await;
     let outcomes = change_results(reply, result_indexes.len());
     for (result_index, (error_code, error_message)) in result_indexes.iter().zip(outcomes) {
@@ -338,6 +370,7 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
             return DeleteAclsResponse { filter_results, ..Default::default() };
         }
     };
+
     let Some((mut filter_results, changes)) = plan_deletion(&request.filters, &policy) else {
         let failed = DeleteAclsFilterResult {
             error_code: ErrorCode::InvalidRequest.into(),
@@ -347,12 +380,15 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
         let filter_results = vec![failed; request.filters.len()];
         return DeleteAclsResponse { filter_results, ..Default::default() };
     };
+
     if !changes.is_empty() {
         let reply = cx.call(Call::change_policy(changes)).await;
+        // The changes are not traced back to their filters, so all filters get the first error.
         let failure = change_results(reply, 1).into_iter().find(|(code, _)| *code != 0);
-        if let Some(failure) = failure {
+        if let Some((error_code, error_message)) = failure {
             for result in &mut filter_results {
-                (result.error_code, result.error_message) = failure.clone();
+                result.error_code = error_code;
+                result.error_message.clone_from(&error_message);
             }
         }
     }
@@ -372,6 +408,7 @@ fn plan_deletion(
     }
 
     let mut results = Vec::new();
+    // Each affected grant has one entry: one of its ACLs, and the part of the grant that remains.
     let mut removals: Vec<(Acl<'_>, Option<Grant>)> = Vec::new();
     #[expect(clippy::mutable_key_type, reason = "a compiled pattern is not hashed")]
     let mut removal_indexes = HashMap::<_, usize>::new();
@@ -385,8 +422,9 @@ fn plan_deletion(
             operation: filter.operation,
             effect: filter.permission_type,
         };
-        let found: Vec<_> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
-        let matching_acls = found.iter().map(|acl| DeleteAclsMatchingAcl {
+        let deleted: Vec<_> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
+
+        let matching_acls = deleted.iter().map(|acl| DeleteAclsMatchingAcl {
             resource_type: acl.resource,
             resource_name: acl.name.as_str().into(),
             pattern_type: acl.pattern_type,
@@ -398,12 +436,13 @@ fn plan_deletion(
         });
         let matching_acls = matching_acls.collect();
         results.push(DeleteAclsFilterResult { matching_acls, ..Default::default() });
-        for acl in found {
+
+        for acl in deleted {
             // Several ACLs can be derived from the same grant.
             match removal_indexes.entry((acl.grantee.id(), acl.grant)) {
                 Entry::Occupied(index) => {
                     let (_, rest) = &mut removals[*index.get()];
-                    *rest = rest.as_ref().and_then(|g| remove_operation(g, acl.operation))
+                    *rest = rest.as_ref().and_then(|grant| remove_operation(grant, acl.operation));
                 }
                 Entry::Vacant(index) => {
                     index.insert(removals.len());
@@ -413,14 +452,15 @@ fn plan_deletion(
             }
         }
     }
-    let changes: Vec<Change> = removals
-        .into_iter()
-        .flat_map(|(acl, rest)| {
-            let rest = rest.map(|grant| Change::Grant(acl.grantee.clone(), grant));
-            [Some(Change::Revoke(acl.grantee, acl.grant.clone())), rest]
-        })
-        .flatten()
-        .collect();
+
+    // A grant is revoked as a whole, and its remaining actions are granted again.
+    let mut changes = Vec::new();
+    for (acl, rest) in removals {
+        changes.push(Change::Revoke(acl.grantee.clone(), acl.grant.clone()));
+        if let Some(grant) = rest {
+            changes.push(Change::Grant(acl.grantee, grant));
+        }
+    }
     Some((results, changes))
 }
 

@@ -38,14 +38,20 @@ struct Resource {
 
 pub(crate) async fn alter(request: AlterConfigsRequest, cx: TaskContext) -> AlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {
-        let changes = resource.configs.into_iter().map(|one| AlterableConfig {
-            name: one.name,
-            config_operation: if one.value.is_some() { SET } else { DELETE },
-            value: one.value,
+        let changes = resource.configs.into_iter().map(|config| AlterableConfig {
+            name: config.name,
+            config_operation: if config.value.is_some() { SET } else { DELETE },
+            value: config.value,
         });
-        (resource.resource_type, resource.resource_name, changes.collect())
+        Resource {
+            kind: resource.resource_type,
+            name: resource.resource_name,
+            changes: changes.collect(),
+            error: None,
+        }
     });
-    let responses = alter_all(resources.collect(), true, request.validate_only, &cx).await;
+
+    let responses = alter_all(resources.collect(), Verb::Replace, request.validate_only, &cx).await;
     AlterConfigsResponse { responses, ..Default::default() }
 }
 
@@ -53,10 +59,14 @@ pub(crate) async fn alter_incrementally(
     request: IncrementalAlterConfigsRequest,
     cx: TaskContext,
 ) -> IncrementalAlterConfigsResponse {
-    let resources = request.resources.into_iter();
-    let resources = resources
-        .map(|resource| (resource.resource_type, resource.resource_name, resource.configs));
-    let results = alter_all(resources.collect(), false, request.validate_only, &cx).await;
+    let resources = request.resources.into_iter().map(|resource| Resource {
+        kind: resource.resource_type,
+        name: resource.resource_name,
+        changes: resource.configs,
+        error: None,
+    });
+    let results = alter_all(resources.collect(), Verb::Alter, request.validate_only, &cx).await;
+
     let responses = results.into_iter().map(|result| Amended {
         error_code: result.error_code,
         error_message: result.error_message,
@@ -80,43 +90,55 @@ fn check_resource(kind: i8, name: &Text) -> Result<(), ConfigError> {
     }
 }
 
-/// Alters resources. With `replace_all`, the configs that the request omits get their defaults.
+/// Sets the error of each resource that is a duplicate or cannot be altered.
+fn mark_invalid(resources: &mut [Resource]) {
+    let mut seen = hashbrown::HashSet::new();
+    for resource in resources {
+        let is_first = seen.insert((resource.kind, resource.name.clone()));
+        resource.error = if is_first {
+            check_resource(resource.kind, &resource.name).err()
+        } else {
+            Some((ErrorCode::InvalidRequest, "duplicate resource in the request".to_owned()))
+        };
+    }
+}
+
+/// Alters resources. With [`Verb::Replace`], the configs that the request omits get their defaults.
 async fn alter_all(
-    named: Vec<(i8, Text, Vec<AlterableConfig>)>,
-    replace_all: bool,
+    mut resources: Vec<Resource>,
+    verb: Verb,
     dry_run: bool,
     cx: &TaskContext,
 ) -> Vec<AlterConfigsResourceResponse> {
-    let mut resources = Vec::new();
-    let mut lookup_indexes = Vec::new();
+    mark_invalid(&mut resources);
+
+    // Groups and brokers need one command each, whereas topics must be looked up first.
+    let mut topic_indexes = Vec::new();
     let mut streams = Vec::new();
-    let mut seen = hashbrown::HashSet::new();
     let mut commands = Vec::new();
-    for (kind, name, mut changes) in named {
-        let mut error = check_resource(kind, &name).err();
-        if !seen.insert((kind, name.clone())) {
-            let text = "duplicate resource in the request".to_owned();
-            error = Some((ErrorCode::InvalidRequest, text));
+    for (index, resource) in resources.iter_mut().enumerate() {
+        if resource.error.is_some() {
+            continue;
         }
-        if error.is_none() && kind == TOPIC {
-            lookup_indexes.push(resources.len());
-            streams.push(StreamRef::Name(name.bytes().clone()));
-        } else if error.is_none() {
-            let verb = if replace_all { Verb::Replace } else { Verb::Alter };
-            let changes = std::mem::take(&mut changes);
-            let command = Command { verb, kind, name: name.clone(), changes, dry_run };
-            commands.push((resources.len(), cx.call(command.into_request(Operation::Configure))));
+        if resource.kind == TOPIC {
+            topic_indexes.push(index);
+            streams.push(StreamRef::Name(resource.name.bytes().clone()));
+        } else {
+            let changes = std::mem::take(&mut resource.changes);
+            let name = resource.name.clone();
+            let command = Command { verb, kind: resource.kind, name, changes, dry_run };
+            commands.push((index, cx.call(command.into_request(Operation::Configure))));
         }
-        resources.push(Resource { kind, name, changes, error });
     }
 
     let mut alterations = Vec::new();
-    let mut streams = cx.streams(streams, false).await.into_iter();
-    for at in lookup_indexes {
-        let resource = &mut resources[at];
-        let changed = found(streams.next()).and_then(|status| {
+    let create_missing = false;
+    let mut statuses = cx.streams(streams, create_missing).await.into_iter();
+    for index in topic_indexes {
+        let resource = &mut resources[index];
+        let changed = found(statuses.next()).and_then(|status| {
             let mut config = TopicConfig::of(&status.retention);
-            if replace_all {
+            if verb == Verb::Replace {
                 config.clear();
             }
             config.change(&resource.changes, cx.node()).map(|()| config.into_retention())
@@ -124,25 +146,26 @@ async fn alter_all(
         let stream = StreamRef::Name(resource.name.bytes().clone());
         match check_flush(resource, cx).await.and(changed) {
             Ok(retention) => {
-                alterations.push((at, cx.call(alter_request(stream, retention, dry_run))))
+                alterations.push((index, cx.call(alter_request(stream, retention, dry_run))))
             }
             Err(error) => resource.error = Some(error),
         }
     }
 
-    for (at, reply) in commands {
-        resources[at].error =
+    for (index, reply) in commands {
+        resources[index].error =
             decode_reply(reply.await, ErrorCode::ClusterAuthorizationFailed).err();
     }
-    for (at, reply) in alterations {
+    for (index, reply) in alterations {
         if let Err(error) = reply.await {
-            let resource = &mut resources[at];
+            let resource = &mut resources[index];
             let stream = StreamRef::Name(resource.name.bytes().clone());
             let text = error::message(&error).unwrap_or_else(|| error.to_string());
             resource.error = Some((error::config_code(&error, &stream), text));
         }
     }
-    // The topics of this request come first, because the listing reads their settings.
+
+    // New defaults are applied last, because that reads the settings of the topics altered above.
     let mut results = Vec::with_capacity(resources.len());
     for Resource { kind, name, mut error, .. } in resources {
         if kind == BROKER && error.is_none() && !dry_run {
@@ -170,10 +193,14 @@ async fn check_flush(topic: &Resource, cx: &TaskContext) -> Result<(), ConfigErr
     if !topic.changes.iter().any(limits_flush) {
         return Ok(());
     }
+
     let selector = StreamSelector::One(StreamRef::Name(topic.name.bytes().clone()), 0);
     let inspect = Call::inspect_streams(InspectStreams { selector, detail: StreamDetail::Bounds });
     if let Ok(page) = cx.call(inspect).await
-        && page.partitions.iter().any(|one| one.declaration.durability != Durability::Durable)
+        && page
+            .partitions
+            .iter()
+            .any(|details| details.declaration.durability != Durability::Durable)
     {
         let text = "flush.messages and flush.ms cannot take effect, because the stream's durability \
              is async or memory; use a durable stream, which syncs every write";
@@ -188,16 +215,21 @@ fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Call
 
 /// Gives the brokers' new defaults to the topics that inherit them.
 async fn apply_defaults(cx: &TaskContext) -> Result<(), ConfigError> {
-    let mut streams = cx.all_streams(false).await.map_err(|error| {
+    let with_subjects = false;
+    let mut streams = cx.all_streams(with_subjects).await.map_err(|error| {
         let text = format!("the defaults were stored, but not applied: {error}; retry later");
         (ErrorCode::KafkaStorageError, text)
     })?;
     streams.retain(|status| {
         status.retention.rules.as_ref().is_some_and(|rules| rules.inherits_defaults)
     });
+
+    // Altering a topic with its own settings makes it take the new defaults.
+    let dry_run = false;
     let alter =
-        |status: StreamStatus| alter_request(StreamRef::Id(status.id), status.retention, false);
+        |status: StreamStatus| alter_request(StreamRef::Id(status.id), status.retention, dry_run);
     for reply in cx.calls.call_all(streams.into_iter().map(alter).collect()).await {
+        // A topic can have been deleted since the listing.
         if let Err(error) = reply
             && error != RequestError::NotFound
         {

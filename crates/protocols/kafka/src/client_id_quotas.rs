@@ -28,6 +28,12 @@ pub(crate) const LOOKUP_ID: RequestId = RequestId(u64::MAX);
 /// A connection without rates reports after it has transferred this much, at most once per interval.
 const LOOKUP_BYTES: u64 = 64 << 10;
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// The highest rate in bytes per second. A higher one is lowered, so that it fits an integer.
+const RATE_MAX: f64 = 1e18;
+
+/// Kafka's match types of a filter component.
+pub(crate) const MATCH_EXACT: i8 = 0;
+pub(crate) const MATCH_DEFAULT: i8 = 1;
 
 /// Returns the resource name of a client id. That of the default client id is empty.
 fn resource_name(client_id: Option<&Text>) -> Text {
@@ -49,11 +55,12 @@ pub(crate) fn entries(
         let matches = |component: &ComponentData| {
             component.entity_type == CLIENT_ID
                 && match component.match_type {
-                    0 => name.is_some() && component.r#match.as_deref() == name,
-                    1 => name.is_none(),
+                    MATCH_EXACT => name.is_some() && component.r#match.as_deref() == name,
+                    MATCH_DEFAULT => name.is_none(),
                     _ => true,
                 }
         };
+
         let values = resource.configs.iter().filter_map(|config| {
             let value: f64 = config.value.as_deref()?.parse().ok()?;
             Some(described::ValueData { key: config.name.clone(), value: value.into() })
@@ -72,6 +79,11 @@ pub(crate) fn is_for_client_ids(request: &AlterClientQuotasRequest) -> bool {
         && entities.all(|entity| matches!(entity, [one] if one.entity_type == CLIENT_ID))
 }
 
+/// Returns a rate as the value of a config, in whole bytes per second.
+fn rate_text(rate: f64) -> Option<Text> {
+    if rate.is_nan() { None } else { Some(rate.min(RATE_MAX).floor().to_string().into()) }
+}
+
 /// Handles a request for which [`is_for_client_ids`] is `true`.
 pub(crate) async fn alter(
     request: AlterClientQuotasRequest,
@@ -80,12 +92,11 @@ pub(crate) async fn alter(
     let mut entries = Vec::new();
     let mut commands = Vec::new();
     for entry in request.entries {
-        let entity_name = entry.entity.into_iter().next().and_then(|one| one.entity_name);
+        let entity_name = entry.entity.into_iter().next().and_then(|entity| entity.entity_name);
         let changes = entry.ops.into_iter().map(|op| AlterableConfig {
             name: op.key,
             config_operation: if op.remove { DELETE } else { SET },
-            value: Some(f64::from(op.value).min(1e18).floor().to_string().into())
-                .filter(|_| !f64::from(op.value).is_nan()),
+            value: rate_text(op.value.into()),
         });
         let command = Command {
             changes: changes.collect(),
@@ -93,9 +104,11 @@ pub(crate) async fn alter(
             ..Command::new(Verb::Alter, CLIENT, resource_name(entity_name.as_ref()))
         };
         commands.push(command.into_request(Operation::Configure));
+
         let entity = vec![altered::EntityData { entity_type: CLIENT_ID.into(), entity_name }];
         entries.push(altered::EntryData { error_code: 0, error_message: None, entity });
     }
+
     for (reply, entry) in cx.calls.call_all(commands).await.into_iter().zip(&mut entries) {
         if let Err((code, text)) = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
             entry.error_code = code.into();
@@ -144,20 +157,21 @@ impl ClientThrottle {
             let pause = self.usage[index].charge(now, bytes, rate);
             self.pause(now, pause);
         }
-        let is_due = self.rates[index].is_some()
-            || (self.unreported[index] >= LOOKUP_BYTES
-                && self.next_lookup.is_none_or(|at| at <= now));
-        if is_due && !self.is_reporting {
+
+        let has_rate = self.rates[index].is_some();
+        let is_lookup_due =
+            self.unreported[index] >= LOOKUP_BYTES && self.next_lookup.is_none_or(|due| due <= now);
+        if (has_rate || is_lookup_due) && !self.is_reporting {
             self.is_reporting = true;
             self.next_lookup = Some(now + LOOKUP_INTERVAL);
             // A new rate must not be charged with all that was sent before it was known.
-            let limit =
-                if self.rates[index].is_some() { u64::MAX } else { bytes.max(LOOKUP_BYTES) };
-            let bytes = std::mem::take(&mut self.unreported[index]).min(limit);
+            let limit = if has_rate { u64::MAX } else { bytes.max(LOOKUP_BYTES) };
+            let reported = std::mem::take(&mut self.unreported[index]).min(limit);
+
             let change = AlterableConfig {
                 name: CLIENT_KEYS[index].name.into(),
                 config_operation: SET,
-                value: Some(bytes.to_string().into()),
+                value: Some(reported.to_string().into()),
             };
             let command = Command::new(Verb::Charge, CLIENT, resource_name(client_id));
             let command = Command { changes: vec![change], ..command };
@@ -166,22 +180,27 @@ impl ClientThrottle {
     }
 
     fn pause(&mut self, now: Instant, time: Duration) {
-        self.paused_until = self.paused_until.max((!time.is_zero()).then(|| now + time));
+        if !time.is_zero() {
+            self.paused_until = self.paused_until.max(Some(now + time));
+        }
     }
 
     /// Handles the reply to a report.
     pub(crate) fn on_rates(&mut self, now: Instant, reply: Reply) {
         self.is_reporting = false;
+        // After a failed report, the known rates stay in effect.
         let Reply::Coordinator(body) = reply else { return };
         let Ok(results) = decode_reply(Ok(body), ErrorCode::ClusterAuthorizationFailed) else {
             return;
         };
+
         let number = |name: &str| -> Option<u64> {
             let mut configs = results.iter().flat_map(|result| &result.configs);
             configs.find(|config| config.name == name)?.value.as_deref()?.parse().ok()
         };
         for (index, key) in CLIENT_KEYS.iter().enumerate() {
             let rate = number(key.name);
+            // A new rate must not be charged with all that was sent before it was known.
             if self.rates[index].is_none() && rate.is_some() {
                 self.unreported[index] = self.unreported[index].min(LOOKUP_BYTES);
             }

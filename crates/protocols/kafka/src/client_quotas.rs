@@ -21,15 +21,11 @@ use kafka_codec::{ErrorCode, Text};
 use security::{AccessPolicy, Change, Grantee, Quota};
 
 use crate::acls::{change_error, policy_request_error};
-use crate::client_id_quotas::{self, CLIENT_ID};
+use crate::client_id_quotas::{self, CLIENT_ID, MATCH_DEFAULT, MATCH_EXACT};
 use crate::settings::command::decode_reply;
 use crate::task::TaskContext;
 
 const USER: &str = "user";
-
-/// Kafka's match types of a filter component.
-const MATCH_EXACT: i8 = 0;
-const MATCH_DEFAULT: i8 = 1;
 
 /// The Kafka name of a rate and an accessor for the corresponding quota field.
 type Rate = (&'static str, fn(&mut Quota) -> &mut Option<u64>);
@@ -43,10 +39,13 @@ pub(crate) async fn describe(
     request: DescribeClientQuotasRequest,
     cx: TaskContext,
 ) -> DescribeClientQuotasResponse {
-    let names_clients = request.components.iter().any(|one| one.entity_type == CLIENT_ID);
+    let names_clients =
+        request.components.iter().any(|component| component.entity_type == CLIENT_ID);
     let wants_clients = names_clients || (request.components.is_empty() && !request.strict);
-    let users = (!names_clients).then(|| cx.call(Call::describe_policy()));
-    let clients = wants_clients.then(|| cx.call(client_id_quotas::list_request()));
+    let users = if names_clients { None } else { Some(cx.call(Call::describe_policy())) };
+    let clients =
+        if wants_clients { Some(cx.call(client_id_quotas::list_request())) } else { None };
+
     let mut response = DescribeClientQuotasResponse { entries: None, ..Default::default() };
     if let Some(reply) = users {
         match reply.await {
@@ -54,7 +53,9 @@ pub(crate) async fn describe(
                 response.entries.get_or_insert_default().extend(entries(&request, &policy));
             }
             Err(error) => {
-                (response.error_code, response.error_message) = policy_request_error(&error);
+                let (error_code, error_message) = policy_request_error(&error);
+                response.error_code = error_code;
+                response.error_message = error_message;
             }
         }
     }
@@ -70,6 +71,7 @@ pub(crate) async fn describe(
             }
         }
     }
+
     // A client that can see only one kind of entity gets that kind.
     let is_denied = response.error_code == ErrorCode::ClusterAuthorizationFailed.number();
     if is_denied && response.entries.is_some() {
@@ -79,6 +81,7 @@ pub(crate) async fn describe(
     response
 }
 
+/// Describes the users that match the filter of a request and have a byte rate.
 fn entries(
     request: &DescribeClientQuotasRequest,
     policy: &AccessPolicy,
@@ -87,12 +90,15 @@ fn entries(
     if request.strict && request.components.is_empty() {
         return Vec::new();
     }
+
     let users = policy.quotas().filter_map(|(grantee, quota)| match grantee {
         Grantee::User(name) => Some((name, *quota)),
         Grantee::Role(_) | Grantee::Tenant(_) => None,
     });
-    let matching =
-        users.filter(|(name, _)| request.components.iter().all(|one| matches_user(one, name)));
+    let matching = users.filter(|(name, _)| {
+        request.components.iter().all(|component| matches_user(component, name))
+    });
+
     let entry = |(name, mut quota): (&String, Quota)| {
         let values: Vec<_> = RATES.iter().filter_map(|rate| value(*rate, &mut quota)).collect();
         let entity_name = Some(name.as_str().into());
@@ -129,29 +135,39 @@ pub(crate) async fn alter(
     if client_id_quotas::is_for_client_ids(&request) {
         return client_id_quotas::alter(request, cx).await;
     }
+
     let failed = |error: RequestError| {
         let (error_code, error_message) = policy_request_error(&error);
-        build_response(
-            request.entries.iter().map(|entry| (entry, error_code, error_message.clone())),
-        )
+        let entries = request
+            .entries
+            .iter()
+            .map(|entry| entry_result(entry, error_code, error_message.clone()));
+        AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() }
     };
     let mut policy = match cx.call(Call::describe_policy()).await {
         Ok(policy) => policy,
         Err(error) => return failed(error),
     };
+
     let mut changes = Vec::new();
     let mut submitted = Vec::new();
     let mut outcomes = Vec::new();
     for (index, entry) in request.entries.iter().enumerate() {
-        let changed = entry_to_change(entry, &policy).and_then(|change| {
-            // Later entries of the request build on this change.
+        let checked = entry_to_change(entry, &policy).and_then(|change| {
+            // Later entries of the request build on this change to the local copy of the policy.
             policy.change(change.clone()).map_err(|error| change_error(&error))?;
-            changes.push(change);
-            submitted.push(index);
-            Ok(())
+            Ok(change)
         });
-        outcomes.push(changed);
+        match checked {
+            Ok(change) => {
+                changes.push(change);
+                submitted.push(index);
+                outcomes.push(Ok(()));
+            }
+            Err(error) => outcomes.push(Err(error)),
+        }
     }
+
     if !changes.is_empty() && !request.validate_only {
         let results = match cx.call(Call::change_policy(changes)).await {
             Ok(results) => results,
@@ -161,26 +177,24 @@ pub(crate) async fn alter(
             outcomes[index] = result.map_err(|error| change_error(&error));
         }
     }
-    let entries = request.entries.iter().zip(&outcomes);
-    build_response(entries.map(|(entry, outcome)| match outcome {
-        Ok(()) => (entry, ErrorCode::None.into(), None),
-        Err((code, reason)) => (entry, (*code).into(), Some(reason.as_str().into())),
-    }))
-}
 
-fn build_response<'a>(
-    entries: impl Iterator<Item = (&'a EntryData, i16, Option<Text>)>,
-) -> AlterClientQuotasResponse {
-    let entity = |one: &Altered| altered::EntityData {
-        entity_type: one.entity_type.clone(),
-        entity_name: one.entity_name.clone(),
-    };
-    let entries = entries.map(|(entry, error_code, error_message)| altered::EntryData {
-        error_code,
-        error_message,
-        entity: entry.entity.iter().map(entity).collect(),
+    let entries = request.entries.iter().zip(&outcomes).map(|(entry, outcome)| match outcome {
+        Ok(()) => entry_result(entry, ErrorCode::None.into(), None),
+        Err((code, reason)) => entry_result(entry, (*code).into(), Some(reason.as_str().into())),
     });
     AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() }
+}
+
+fn entry_result(
+    entry: &EntryData,
+    error_code: i16,
+    error_message: Option<Text>,
+) -> altered::EntryData {
+    let entity = entry.entity.iter().map(|part| altered::EntityData {
+        entity_type: part.entity_type.clone(),
+        entity_name: part.entity_name.clone(),
+    });
+    altered::EntryData { error_code, error_message, entity: entity.collect() }
 }
 
 /// Converts a request entry to a policy change, based on the user's current quota.
@@ -195,6 +209,7 @@ fn entry_to_change(
     if &**entity_type != USER {
         return Err(invalid("the entities of a request must be only users or only client ids"));
     }
+
     let grantee = Grantee::User(name.to_string());
     let mut quota = policy.quota_of(&grantee);
     for OpData { key, value, remove } in &entry.ops {

@@ -26,6 +26,7 @@ pub(crate) fn describe(
         cluster_id: Text::from(cx.node().cluster_id.as_str()),
         ..Default::default()
     };
+
     if request.endpoint_type != BROKERS {
         let (code, text) = if request.endpoint_type == CONTROLLERS {
             (
@@ -39,6 +40,7 @@ pub(crate) fn describe(
         response.error_message = Some(text.into());
         return HandlerResult::respond(response);
     }
+
     let placement = Placement::of(cx.peer);
     response.controller_id = placement.controller();
     let brokers = placement.brokers.into_iter().map(|broker| DescribeClusterBroker {
@@ -49,6 +51,7 @@ pub(crate) fn describe(
         ..Default::default()
     });
     response.brokers = brokers.collect();
+
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }

@@ -51,6 +51,7 @@ async fn heartbeat(
         true => Resolution::default(),
         false => find_subscribed(group, command.clone(), cx).await?,
     };
+
     let command =
         [internal::encode(&RESOLVED_HEARTBEAT), internal::encode(&resolution), command].concat();
     let reply = cx.call(coordinate(group, Operation::Use, command.into())).await;
@@ -66,14 +67,18 @@ async fn find_subscribed(
     let reply = cx.call(coordinate(group, Operation::Use, command)).await;
     let lookup = internal::decode::<Lookup>(internal::body(reply, DENIED)?);
     let (lookup, _) = lookup.ok_or(ErrorCode::CoordinatorNotAvailable)?;
+
     let mut requests = look_up(lookup.names.iter().chain(&lookup.others).map(by_name));
     if !lookup.regex.is_empty() {
-        requests.push(Call::describe_streams(None, false));
+        // `resolve` expects the list of all topics as the last reply.
+        let with_subjects = false;
+        requests.push(Call::describe_streams(None, with_subjects));
     }
     resolve(&lookup, cx.calls.call_all(requests).await)
 }
 
 /// Combines the replies to the requests of a lookup.
+/// The last reply lists all topics if the lookup has a regular expression.
 fn resolve(
     lookup: &Lookup,
     mut replies: Vec<Result<Vec<StreamStatus>, RequestError>>,
@@ -81,52 +86,67 @@ fn resolve(
     let mut resolution = Resolution { has_matches: !lookup.regex.is_empty(), ..Default::default() };
     if resolution.has_matches {
         let mut pattern = NamePattern::new(&lookup.regex)?;
-        let Some(Ok(all)) = replies.pop() else {
+        let Some(Ok(streams)) = replies.pop() else {
             return Err(ErrorCode::CoordinatorNotAvailable);
         };
         // The default stream is left out, because its subjects are listed as topics of their own.
         let listed =
-            all.iter().filter(|topic| !topic.internal || topic.name == crate::OFFSETS_TOPIC);
+            streams.iter().filter(|topic| !topic.internal || topic.name == crate::OFFSETS_TOPIC);
         let listed = listed.filter(|stream| stream.error.is_none());
         resolution.topics = pattern.select(listed.map(Topic::of), |topic| topic.name.as_bytes())?;
         resolution.matches = resolution.topics.iter().map(|topic| topic.name.clone()).collect();
     }
+
     let found = FoundTopics::new(replies);
-    for (at, name) in lookup.names.iter().chain(&lookup.others).enumerate() {
+    for (index, name) in lookup.names.iter().chain(&lookup.others).enumerate() {
+        let is_of_other_member = index >= lookup.names.len();
         match found.get(&by_name(name)) {
             Ok(topic) => resolution.topics.push(topic.clone()),
-            Err(ErrorCode::TopicAuthorizationFailed) if at >= lookup.names.len() => {}
+            // This member needs no permission for the topics of the others.
+            Err(ErrorCode::TopicAuthorizationFailed) if is_of_other_member => {}
             Err(
                 code @ (ErrorCode::TopicAuthorizationFailed | ErrorCode::CoordinatorNotAvailable),
             ) => return Err(code),
+            // A missing topic is reported with its name only.
             Err(_) => resolution.topics.push(Topic { name: name.clone(), ..Default::default() }),
         }
     }
     Ok(resolution)
 }
 
+/// The kind of the groups that a request describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GroupKind {
+    Consumer,
+    Share,
+}
+
 /// Describes several groups, with one command per group.
 pub(crate) async fn describe(
     mut groups: Vec<Text>,
-    is_share: bool,
+    kind: GroupKind,
     cx: TaskContext,
 ) -> AnyResponse {
     let mut seen = hashbrown::HashSet::new();
     groups.retain(|group| seen.insert(group.clone()));
+
     let commands = groups.iter().map(|group| {
         let group_ids = vec![group.clone()];
-        let command = match is_share {
-            true => command_of(&ShareGroupDescribeRequest { group_ids, ..Default::default() }, &cx),
-            false => {
+        let command = match kind {
+            GroupKind::Share => {
+                command_of(&ShareGroupDescribeRequest { group_ids, ..Default::default() }, &cx)
+            }
+            GroupKind::Consumer => {
                 command_of(&ConsumerGroupDescribeRequest { group_ids, ..Default::default() }, &cx)
             }
         };
         coordinate(group, Operation::Describe, command)
     });
     let replies = cx.calls.call_all(commands.collect()).await;
+
     let version = cx.version();
     let replies = groups.into_iter().zip(replies);
-    if is_share {
+    if kind == GroupKind::Share {
         let groups = replies.flat_map(|(group_id, reply)| {
             match internal::response::<ShareGroupDescribeResponse>(reply, version, DENIED) {
                 Ok(response) => response.groups,
@@ -142,6 +162,7 @@ pub(crate) async fn describe(
             ..Default::default()
         });
     }
+
     let groups = replies.flat_map(|(group_id, reply)| {
         match internal::response::<ConsumerGroupDescribeResponse>(reply, version, DENIED) {
             Ok(response) => response.groups,

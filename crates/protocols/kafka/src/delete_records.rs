@@ -11,6 +11,15 @@ use crate::error;
 use crate::produce::signed;
 use crate::task::TaskContext;
 
+/// A valid deletion, with the position of its result in the response.
+struct Deletion {
+    topic_index: usize,
+    result_index: usize,
+    partition: u32,
+    /// The new start offset, or `None` to delete all records.
+    below: Option<u64>,
+}
+
 pub(crate) async fn handle(
     request: DeleteRecordsRequest,
     cx: TaskContext,
@@ -33,28 +42,34 @@ pub(crate) async fn handle(
             };
             let number =
                 u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
-            match number.and_then(|number| Ok((number, below?))) {
-                Ok((number, below)) => pending.push((topics.len(), results.len(), number, below)),
-                Err(code) => result.error_code = code.into(),
+            match (number, below) {
+                (Ok(partition), Ok(below)) => pending.push(Deletion {
+                    topic_index: topics.len(),
+                    result_index: results.len(),
+                    partition,
+                    below,
+                }),
+                (Err(code), _) | (_, Err(code)) => result.error_code = code.into(),
             }
             results.push(result);
         }
         topics.push(DeleteRecordsTopicResult { name: topic.name, partitions: results });
         streams.push(stream);
     }
+
     cx.call_each(
         pending,
-        |&(topic, _, partition, below)| {
-            let stream = streams[topic].clone();
+        |&Deletion { topic_index, partition, below, .. }| {
+            let stream = streams[topic_index].clone();
             let selector = PurgeSelector::Below(below);
             Call::purge_stream(PurgeStream { stream, partition, selector })
         },
-        |&(topic, partition, ..), reply| {
-            let result = &mut topics[topic].partitions[partition];
+        |&Deletion { topic_index, result_index, .. }, reply| {
+            let result = &mut topics[topic_index].partitions[result_index];
             match reply {
                 Ok(purged) => result.low_watermark = signed(purged.first),
                 Err(error) => {
-                    result.error_code = error::code(&error, &streams[topic]).into();
+                    result.error_code = error::code(&error, &streams[topic_index]).into();
                 }
             }
         },

@@ -27,49 +27,58 @@ pub(crate) async fn describe(
     cx: TaskContext,
 ) -> DescribeConfigsResponse {
     let mut results = vec![DescribeConfigsResult::default(); request.resources.len()];
-    let mut topics = Vec::new();
-    let mut pending = Vec::new();
+
+    // Topics and commands need the broker, so their results are filled in afterward.
+    let mut topic_indexes = Vec::new();
     let mut streams = Vec::new();
+    let mut commands = Vec::new();
     let mut seen = hashbrown::HashSet::new();
-    for (at, resource) in request.resources.iter().enumerate() {
+    for (index, resource) in request.resources.iter().enumerate() {
         let DescribeConfigsResource { resource_type: kind, resource_name: name, .. } =
             resource.clone();
         let invalid = |text: &str| Err((ErrorCode::InvalidRequest, text.to_owned()));
         let is_broker = name.parse().is_ok_and(|id| is_node(cx.node(), id));
+        let is_duplicate = !seen.insert((kind, name.clone()));
+
         let configs = match kind {
             // Duplicates would let a small request produce a very large response.
-            _ if !seen.insert((kind, name.clone())) => invalid("duplicate resource in the request"),
+            _ if is_duplicate => invalid("duplicate resource in the request"),
             TOPIC if is_topic_name(name.as_bytes()) => {
-                topics.push(at);
+                topic_indexes.push(index);
                 streams.push(StreamRef::Name(name.into_bytes()));
                 continue;
             }
             TOPIC => Err((ErrorCode::InvalidTopicException, "invalid topic name".to_owned())),
             // The log level is a setting of the server, and there are no loggers by class.
             BROKER_LOGGER if is_broker => Ok(Vec::new()),
+            // An empty name stands for the defaults of all brokers.
             BROKER | GROUP if kind == GROUP || is_broker || name.is_empty() => {
                 let needs =
                     if kind == GROUP { Operation::Describe } else { Operation::ReadSettings };
                 let command = Command::new(Verb::Describe, kind, name).into_request(needs);
-                pending.push((at, cx.call(command)));
+                commands.push((index, cx.call(command)));
                 continue;
             }
             BROKER | BROKER_LOGGER => invalid("unknown broker ID"),
             _ => invalid("unsupported resource type: only topics, groups and brokers have configs"),
         };
-        results[at] = result_of(&request, at, configs);
+        results[index] = result_of(&request, index, configs);
     }
-    let mut streams = cx.streams(streams, false).await.into_iter();
-    for at in topics {
-        results[at] = result_of(&request, at, topic_configs(streams.next(), cx.node()));
+
+    let create_missing = false;
+    let mut statuses = cx.streams(streams, create_missing).await.into_iter();
+    for index in topic_indexes {
+        results[index] = result_of(&request, index, topic_configs(statuses.next(), cx.node()));
     }
-    for (at, reply) in pending {
+
+    for (index, reply) in commands {
         let described = decode_reply(reply.await, ErrorCode::GroupAuthorizationFailed);
-        let configs = described.map(|all| {
-            let listeners = advertised_listeners(&request.resources[at], &cx);
-            listeners.into_iter().chain(all.into_iter().flat_map(|one| one.configs)).collect()
+        let configs = described.map(|resources| {
+            let listeners = advertised_listeners(&request.resources[index], &cx);
+            let settings = resources.into_iter().flat_map(|resource| resource.configs);
+            listeners.into_iter().chain(settings).collect()
         });
-        results[at] = result_of(&request, at, configs);
+        results[index] = result_of(&request, index, configs);
     }
     DescribeConfigsResponse { results, ..Default::default() }
 }
@@ -79,8 +88,11 @@ fn advertised_listeners(
     resource: &DescribeConfigsResource,
     cx: &TaskContext,
 ) -> Option<DescribeConfigsResourceResult> {
-    let id: i32 =
-        resource.resource_name.parse().ok().filter(|_| resource.resource_type == BROKER)?;
+    if resource.resource_type != BROKER {
+        return None;
+    }
+
+    let id: i32 = resource.resource_name.parse().ok()?;
     let broker = Placement::of(&cx.peer).brokers.into_iter().find(|broker| broker.id == id)?;
     let listener = if cx.peer.encrypted { "SSL" } else { "PLAINTEXT" };
     let host = if broker.host.contains(':') { format!("[{}]", broker.host) } else { broker.host };
@@ -110,10 +122,10 @@ pub(crate) fn found(status: Option<StreamStatus>) -> Result<StreamStatus, Config
 /// Builds the result of a resource, with only what the request asks for.
 fn result_of(
     request: &DescribeConfigsRequest,
-    at: usize,
+    index: usize,
     configs: Configs,
 ) -> DescribeConfigsResult {
-    let resource = &request.resources[at];
+    let resource = &request.resources[index];
     let mut result = DescribeConfigsResult {
         resource_type: resource.resource_type,
         resource_name: resource.resource_name.clone(),
@@ -126,12 +138,15 @@ fn result_of(
         }
         Ok(configs) => result.configs = configs,
     }
+
     // An empty list selects all configs, like a null one.
     if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
         result.configs.retain(|config| keys.contains(&config.name));
     }
     for config in &mut result.configs {
-        config.documentation.take_if(|_| !request.include_documentation);
+        if !request.include_documentation {
+            config.documentation = None;
+        }
         if !request.include_synonyms {
             config.synonyms = Vec::new();
         }
@@ -146,25 +161,26 @@ pub(crate) async fn list(
 ) -> ListConfigResourcesResponse {
     let mut response = ListConfigResourcesResponse::default();
     let types = &request.resource_types;
-    if !types
-        .iter()
-        .all(|kind| [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP].contains(kind))
-    {
+    let known_types = [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP];
+    if !types.iter().all(|kind| known_types.contains(kind)) {
         response.error_code = ErrorCode::UnsupportedVersion.into();
         return response;
     }
+
     let version = cx.version();
     let wants = |kind: i8| version > 0 && (types.is_empty() || types.contains(&kind));
     let mut add = |resource_type, resource_name| {
         response.config_resources.push(ConfigResource { resource_name, resource_type });
     };
+
     for kind in [BROKER, BROKER_LOGGER].into_iter().filter(|kind| wants(*kind)) {
         for broker in Placement::of(&cx.peer).brokers {
             add(kind, broker.id.to_string().into());
         }
     }
     if wants(TOPIC) {
-        match cx.all_streams(false).await {
+        let with_subjects = false;
+        match cx.all_streams(with_subjects).await {
             Ok(streams) => streams.iter().for_each(|stream| add(TOPIC, text(&stream.name))),
             Err(error) => {
                 let (code, _) = config_error(&error, ErrorCode::ClusterAuthorizationFailed);

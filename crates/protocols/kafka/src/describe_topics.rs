@@ -22,25 +22,32 @@ pub(crate) async fn handle(
     cx: TaskContext,
 ) -> RequestStatus {
     // The topic name and partition at which this page starts.
-    let from = request.cursor.map_or((Bytes::new(), 0), |cursor| {
-        let partition = u32::try_from(cursor.partition_index).unwrap_or_default();
-        (cursor.topic_name.into_bytes(), partition)
-    });
-    let page = u32::try_from(request.response_partition_limit).unwrap_or_default();
+    let (start_topic, start_partition) = match request.cursor {
+        Some(cursor) => {
+            let partition = u32::try_from(cursor.partition_index).unwrap_or_default();
+            (cursor.topic_name.into_bytes(), partition)
+        }
+        None => (Bytes::new(), 0),
+    };
+
     let lists_all = request.topics.is_empty();
     let mut names: Vec<Bytes> =
         request.topics.into_iter().map(|topic| topic.name.into_bytes()).collect();
     names.sort();
     names.dedup();
-    names.retain(|name| *name >= from.0);
+    names.retain(|name| *name >= start_topic);
     let (valid, invalid): (Vec<_>, _) = names.into_iter().partition(|name| is_topic_name(name));
-    let requested = (!lists_all).then(|| valid.into_iter().map(StreamRef::Name).collect());
-    let mut streams = match describe(requested, false, &cx).await {
+
+    let requested =
+        if lists_all { None } else { Some(valid.into_iter().map(StreamRef::Name).collect()) };
+    let create_missing = false;
+    let mut streams = match describe(requested, create_missing, &cx).await {
         Ok(streams) => streams,
         Err(close) => return RequestStatus::Close(close),
     };
     let placement = Placement::of(&cx.peer);
     streams.sort_by(|a, b| a.name.cmp(&b.name));
+
     let mut response = DescribeTopicPartitionsResponse::default();
     for name in invalid {
         response.topics.push(DescribeTopicPartitionsResponseTopic {
@@ -49,21 +56,25 @@ pub(crate) async fn handle(
             ..Default::default()
         });
     }
-    let mut remaining = page.clamp(1, PAGE_MAX);
-    for stream in streams.iter().filter(|stream| requested_name(stream) >= &from.0) {
+
+    // A full page ends with a cursor, which can point into the middle of a topic.
+    let limit = u32::try_from(request.response_partition_limit).unwrap_or_default();
+    let mut remaining = limit.clamp(1, PAGE_MAX);
+    for stream in streams.iter().filter(|stream| requested_name(stream) >= &start_topic) {
         let name = requested_name(stream);
-        let first = if *name == from.0 { from.1 } else { 0 };
+        let first = if *name == start_topic { start_partition } else { 0 };
         if remaining == 0 {
             response.next_cursor =
                 Some(Cursor { topic_name: text(name), partition_index: index(first) });
             break;
         }
-        let last = stream.partitions.min(first.saturating_add(remaining));
-        remaining -= last.saturating_sub(first);
-        response.topics.push(topic(stream, first..last, &placement));
-        if last < stream.partitions {
+
+        let end = stream.partitions.min(first.saturating_add(remaining));
+        remaining -= end.saturating_sub(first);
+        response.topics.push(topic(stream, first..end, &placement));
+        if end < stream.partitions {
             response.next_cursor =
-                Some(Cursor { topic_name: text(name), partition_index: index(last) });
+                Some(Cursor { topic_name: text(name), partition_index: index(end) });
             break;
         }
     }
@@ -92,6 +103,7 @@ fn topic(
         topic.error_code = error::code(error, &stream.requested).into();
         return topic;
     }
+
     topic.topic_id = Uuid(stream.id);
     topic.is_internal = stream.internal;
     topic.partitions = partitions

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
 
+use crate::consumer_heartbeat::GroupKind;
 use crate::handler::{HandlerResult, RequestContext};
 use crate::task::spawn;
 use crate::{
@@ -33,6 +34,7 @@ pub(crate) fn begin(
     if resource_count(&request) > RESOURCES_MAX {
         return Err(DecodeError::TooManyElements);
     }
+
     Ok(match request {
         AnyRequest::Produce(request) => produce::begin(&request, cx),
         AnyRequest::Fetch(request) => fetch_session::begin(request, cx),
@@ -51,6 +53,7 @@ pub(crate) fn begin(
         AnyRequest::DeleteRecords(request) => spawn(delete_records::handle, request, cx),
         AnyRequest::DescribeCluster(request) => cluster::describe(&request, cx),
         AnyRequest::DescribeTopicPartitions(request) => spawn(describe_topics::handle, request, cx),
+
         AnyRequest::SaslHandshake(request) => sasl::handshake(&request, cx),
         AnyRequest::SaslAuthenticate(request) => sasl::authenticate(&request, cx),
         AnyRequest::DescribeAcls(request) => spawn(acls::describe, request, cx),
@@ -62,6 +65,7 @@ pub(crate) fn begin(
         AnyRequest::AlterUserScramCredentials(request) => spawn(scram_users::alter, request, cx),
         AnyRequest::DescribeClientQuotas(request) => spawn(client_quotas::describe, request, cx),
         AnyRequest::AlterClientQuotas(request) => spawn(client_quotas::alter, request, cx),
+
         AnyRequest::CreatePartitions(request) => spawn(partitions::create, request, cx),
         AnyRequest::DescribeLogDirs(request) => spawn(partitions::describe_log_dirs, request, cx),
         AnyRequest::OffsetForLeaderEpoch(request) => {
@@ -74,6 +78,7 @@ pub(crate) fn begin(
         }
         AnyRequest::ListPartitionReassignments(request) => spawn(reassignments::list, request, cx),
         AnyRequest::ListConfigResources(request) => spawn(describe_configs::list, request, cx),
+
         AnyRequest::AddPartitionsToTxn(request) => spawn(transaction::add_partitions, request, cx),
         AnyRequest::AddOffsetsToTxn(request) => spawn(transaction::add_offsets, request, cx),
         AnyRequest::TxnOffsetCommit(request) => spawn(transaction::commit_offsets, request, cx),
@@ -88,15 +93,18 @@ pub(crate) fn begin(
             spawn(transaction_admin::describe, request, cx)
         }
         AnyRequest::ListTransactions(request) => spawn(transaction_admin::list, request, cx),
+
         AnyRequest::ConsumerGroupHeartbeat(request) => {
             spawn(consumer_heartbeat::consumer, request, cx)
         }
-        AnyRequest::ConsumerGroupDescribe(body) => {
-            spawn(|ids, cx| consumer_heartbeat::describe(ids, false, cx), body.group_ids, cx)
+        AnyRequest::ConsumerGroupDescribe(request) => {
+            let ids = request.group_ids;
+            spawn(|ids, cx| consumer_heartbeat::describe(ids, GroupKind::Consumer, cx), ids, cx)
         }
         AnyRequest::ShareGroupHeartbeat(request) => spawn(consumer_heartbeat::share, request, cx),
-        AnyRequest::ShareGroupDescribe(body) => {
-            spawn(|ids, cx| consumer_heartbeat::describe(ids, true, cx), body.group_ids, cx)
+        AnyRequest::ShareGroupDescribe(request) => {
+            let ids = request.group_ids;
+            spawn(|ids, cx| consumer_heartbeat::describe(ids, GroupKind::Share, cx), ids, cx)
         }
         AnyRequest::ShareFetch(request) => {
             let shares = cx.shares.get_or_insert_default().clone();
@@ -109,6 +117,7 @@ pub(crate) fn begin(
         AnyRequest::DescribeShareGroupOffsets(request) => spawn(share_admin::describe, request, cx),
         AnyRequest::AlterShareGroupOffsets(request) => spawn(share_admin::alter, request, cx),
         AnyRequest::DeleteShareGroupOffsets(request) => spawn(share_admin::delete, request, cx),
+
         AnyRequest::OffsetDelete(request) => spawn(offset_delete::handle, request, cx),
         group_request @ (AnyRequest::OffsetCommit(_)
         | AnyRequest::OffsetFetch(_)
@@ -139,11 +148,13 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::AlterConfigs(request) => request.resources.len(),
         AnyRequest::IncrementalAlterConfigs(request) => request.resources.len(),
         AnyRequest::OffsetFetch(request) => {
+            // Old versions list the topics directly, and newer ones list them by group.
             let old = request.topics.iter().flatten().map(|topic| topic.partition_indexes.len());
             let topics = request.groups.iter().flat_map(|group| group.topics.iter().flatten());
             let partitions = topics.map(|topic| topic.partition_indexes.len()).chain(old);
             request.groups.len().max(partition_resources(partitions))
         }
+
         AnyRequest::AlterPartitionReassignments(request) => {
             request.topics.iter().map(|topic| topic.partitions.len().max(1)).sum()
         }
@@ -168,6 +179,7 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::DescribeQuorum(request) => {
             partition_resources(request.topics.iter().map(|topic| topic.partitions.len()))
         }
+
         AnyRequest::DescribeGroups(request) => request.groups.len(),
         AnyRequest::DeleteGroups(request) => request.groups_names.len(),
         AnyRequest::CreateAcls(request) => request.creations.len(),
@@ -181,7 +193,8 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::DescribeClientQuotas(request) => request.components.len(),
         AnyRequest::AlterClientQuotas(request) => request.entries.len(),
         AnyRequest::CreatePartitions(request) => request.topics.len(),
-        // Each marker needs a search of all transactions, and each group can have many partitions.
+
+        // A marker counts as many resources, because it needs a search of all transactions.
         AnyRequest::WriteTxnMarkers(request) => request.markers.len() * 1_000,
         AnyRequest::DescribeProducers(request) => {
             request.topics.iter().map(|topic| topic.partition_indexes.len()).sum()
@@ -189,6 +202,7 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::DescribeTransactions(request) => request.transactional_ids.len(),
         AnyRequest::ConsumerGroupDescribe(request) => request.group_ids.len(),
         AnyRequest::ShareGroupDescribe(request) => request.group_ids.len(),
+        // A group counts as several resources, because it can have many partitions.
         AnyRequest::DescribeShareGroupOffsets(request) => request.groups.len() * 10,
         AnyRequest::AlterShareGroupOffsets(request) => {
             request.topics.iter().map(|topic| topic.partitions.len()).sum()
@@ -206,6 +220,7 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::TxnOffsetCommit(request) => {
             request.topics.iter().map(|topic| topic.partitions.len()).sum()
         }
+
         AnyRequest::AddOffsetsToTxn(_)
         | AnyRequest::EndTxn(_)
         | AnyRequest::ListTransactions(_)

@@ -5,6 +5,7 @@
 
 use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, Reply, StreamRef};
 use bytes::Bytes;
+use kafka_codec::messages::fetch_request::FetchPartition;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use kafka_codec::messages::{FetchRequest, FetchResponse};
 use kafka_codec::{ErrorCode, Records, Text, Uuid};
@@ -33,6 +34,8 @@ struct PendingFetch {
 pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let version = cx.version();
     let read_committed = request.isolation_level == READ_COMMITTED;
+    let isolation = if read_committed { Isolation::Committed } else { Isolation::Uncommitted };
+
     let mut pending = PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed };
     let mut items = Vec::new();
     for topic in request.topics {
@@ -40,25 +43,10 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
         let mut results = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
             let mut result = empty_partition(partition.partition);
-            let number =
-                u32::try_from(partition.partition).map_err(|_| error::unknown_topic(&stream));
-            let offset =
-                u64::try_from(partition.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange);
-            let epoch = check_epoch(partition.current_leader_epoch, cx.node());
-            match epoch.and(number).and_then(|number| offset.map(|offset| (number, offset))) {
-                Ok((number, offset)) => {
+            match read_item(&stream, &partition, isolation, cx.node()) {
+                Ok(item) => {
                     pending.positions.push((pending.topics.len(), results.len()));
-                    items.push(ReadItem {
-                        isolation: if read_committed {
-                            Isolation::Committed
-                        } else {
-                            Isolation::Uncommitted
-                        },
-                        stream: stream.clone(),
-                        partition: number,
-                        offset,
-                        max_bytes: size(partition.partition_max_bytes),
-                    });
+                    items.push(item);
                 }
                 Err(code) => result.error_code = code.into(),
             }
@@ -70,6 +58,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
             partitions: results,
         });
     }
+
     // Respond without waiting if there is nothing to read or a partition already has an error.
     let rejected = pending
         .topics
@@ -78,6 +67,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     if items.is_empty() {
         return HandlerResult::respond(pending.build_response(Vec::new(), version));
     }
+
     let max_bytes = size(request.max_bytes).min(RESPONSE_BYTES_MAX);
     let read = Read {
         items,
@@ -87,6 +77,21 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     };
     cx.submit(0, ReadRequest::Batches(read));
     HandlerResult::pending(pending)
+}
+
+/// Converts a partition of a request to a read, or returns the error code for that partition.
+#[inline]
+fn read_item(
+    stream: &StreamRef,
+    requested: &FetchPartition,
+    isolation: Isolation,
+    node: &Node,
+) -> Result<ReadItem, ErrorCode> {
+    check_epoch(requested.current_leader_epoch, node)?;
+    let partition = u32::try_from(requested.partition).map_err(|_| error::unknown_topic(stream))?;
+    let offset = u64::try_from(requested.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange)?;
+    let max_bytes = size(requested.partition_max_bytes);
+    Ok(ReadItem { isolation, stream: stream.clone(), partition, offset, max_bytes })
 }
 
 /// Rejects a leader epoch that is newer than the server's. An older one is accepted, because every
@@ -146,6 +151,7 @@ fn fill(result: &mut PartitionData, outcome: ReadOutcome, version: i16, read_com
         result.error_code = ErrorCode::UnsupportedCompressionType.into();
         return;
     }
+
     result.high_watermark = signed(outcome.end + outcome.unstable);
     result.last_stable_offset = signed(outcome.end);
     result.log_start_offset = signed(outcome.start);
@@ -157,15 +163,22 @@ fn fill(result: &mut PartitionData, outcome: ReadOutcome, version: i16, read_com
 
 /// Returns `true` if any batch in `piece` is compressed with zstd.
 fn contains_zstd(piece: &Bytes) -> bool {
+    // The positions in the header of a record batch. Its length counts the bytes after that field.
+    const LENGTH_START: usize = 8;
+    const LENGTH_END: usize = 12;
+    const ATTRIBUTES_LOW_BYTE: usize = 22;
+    const CODEC_MASK: u8 = 0x07;
+    const ZSTD: u8 = 4;
+
     let mut rest = &piece[..];
-    while let (Some(length), Some(attributes)) =
-        (rest.get(8..).and_then(|from| from.first_chunk().copied()), rest.get(22))
+    while let Some(length) = rest.get(LENGTH_START..).and_then(|from| from.first_chunk().copied())
+        && let Some(attributes) = rest.get(ATTRIBUTES_LOW_BYTE)
     {
-        if attributes & 0x07 == 4 {
+        if attributes & CODEC_MASK == ZSTD {
             return true;
         }
         let length = usize::try_from(i32::from_be_bytes(length)).unwrap_or(usize::MAX);
-        rest = rest.get(length.saturating_add(12)..).unwrap_or_default();
+        rest = rest.get(length.saturating_add(LENGTH_END)..).unwrap_or_default();
     }
     false
 }

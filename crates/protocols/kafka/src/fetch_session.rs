@@ -23,8 +23,19 @@ const SESSION_BYTES_MAX: usize = 4 << 20;
 /// The estimated memory of a partition without the name of its topic.
 const PARTITION_BYTES: usize = 256;
 
-/// The name and id of a topic, one of which is empty, and a partition.
-type PartitionKey = (Text, [u8; 16], i32);
+/// A partition, with the name and the id of its topic. One of these two is empty.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct PartitionKey {
+    topic: Text,
+    topic_id: Uuid,
+    partition: i32,
+}
+
+impl PartitionKey {
+    fn new(topic: &Text, topic_id: Uuid, partition: i32) -> Self {
+        Self { topic: topic.clone(), topic_id, partition }
+    }
+}
 
 #[derive(Debug)]
 struct CachedPartition {
@@ -52,16 +63,33 @@ impl FetchSession {
         self.bytes
     }
 
+    /// Checks that an incremental request continues this session, and applies it.
+    fn resume(&mut self, request: &FetchRequest, by_id: bool) -> Result<(), ErrorCode> {
+        if request.session_id != self.id {
+            return Err(ErrorCode::FetchSessionIdNotFound);
+        }
+        if request.session_epoch != self.next_epoch {
+            return Err(ErrorCode::InvalidFetchSessionEpoch);
+        }
+        if by_id != self.by_id {
+            return Err(ErrorCode::FetchSessionTopicIdError);
+        }
+
+        let fits = self.update(request);
+        if fits { Ok(()) } else { Err(ErrorCode::FetchSessionIdNotFound) }
+    }
+
     /// Applies the partitions of a request. Returns `false` and ends the session if it is too large.
     fn update(&mut self, request: &FetchRequest) -> bool {
         for topic in &request.topics {
             let name = topic.topic.detached();
             for partition in &topic.partitions {
-                let key = (name.clone(), topic.topic_id.0, partition.partition);
+                let key = PartitionKey::new(&name, topic.topic_id, partition.partition);
                 if let Some(cached) = self.partitions.get_mut(&key) {
                     cached.request = partition.clone();
                     continue;
                 }
+
                 self.next_rank += 1;
                 self.bytes += PARTITION_BYTES + name.len();
                 if self.bytes > SESSION_BYTES_MAX {
@@ -73,27 +101,35 @@ impl FetchSession {
                 self.partitions.insert(key, CachedPartition { request, rank, reported: None });
             }
         }
+
         for topic in &request.forgotten_topics_data {
             for partition in &topic.partitions {
-                let key = (topic.topic.clone(), topic.topic_id.0, *partition);
+                let key = PartitionKey::new(&topic.topic, topic.topic_id, *partition);
                 if self.partitions.remove(&key).is_some() {
                     self.bytes -= PARTITION_BYTES + topic.topic.len();
                 }
             }
         }
+
+        // The epoch wraps around to 1, because 0 would start a new session.
         self.next_epoch = self.next_epoch.checked_add(1).unwrap_or(1);
         true
     }
 
     /// Returns all partitions in the order of reading.
     fn topics(&self) -> Vec<FetchTopic> {
-        let mut all: Vec<_> = self.partitions.iter().collect();
-        all.sort_unstable_by_key(|(_, cached)| cached.rank);
-        let runs = all.chunk_by(|(one, _), (other, _)| (&one.0, one.1) == (&other.0, other.1));
-        let topics = runs.map(|run| FetchTopic {
-            topic: run[0].0.0.clone(),
-            topic_id: Uuid(run[0].0.1),
-            partitions: run.iter().map(|(_, cached)| cached.request.clone()).collect(),
+        let mut ordered: Vec<_> = self.partitions.iter().collect();
+        ordered.sort_unstable_by_key(|(_, cached)| cached.rank);
+
+        let runs =
+            ordered.chunk_by(|(a, _), (b, _)| a.topic == b.topic && a.topic_id == b.topic_id);
+        let topics = runs.map(|run| {
+            let (key, _) = run[0];
+            FetchTopic {
+                topic: key.topic.clone(),
+                topic_id: key.topic_id,
+                partitions: run.iter().map(|(_, cached)| cached.request.clone()).collect(),
+            }
         });
         topics.collect()
     }
@@ -102,27 +138,34 @@ impl FetchSession {
     fn finish(&mut self, status: &mut RequestStatus, id: i32, is_incremental: bool) {
         let RequestStatus::Response(response) = status else { return };
         let AnyResponse::Fetch(response) = &mut **response else { return };
+        // The response belongs to a session that has ended or has been replaced.
         if id != self.id {
             return;
         }
+
         response.session_id = id;
         for topic in &mut response.responses {
             topic.partitions.retain(|partition| {
-                let key = (topic.topic.clone(), topic.topic_id.0, partition.partition_index);
+                let key =
+                    PartitionKey::new(&topic.topic, topic.topic_id, partition.partition_index);
                 let Some(cached) = self.partitions.get_mut(&key) else { return !is_incremental };
                 let offsets = [
                     partition.high_watermark,
                     partition.last_stable_offset,
                     partition.log_start_offset,
                 ];
-                let has_moved = cached.reported.replace(offsets) != Some(offsets);
+                let has_moved = cached.reported != Some(offsets);
+                cached.reported = Some(offsets);
+
                 let has_records =
                     partition.records.as_ref().is_some_and(|records| !records.is_empty());
                 if has_records {
                     self.next_rank += 1;
                     cached.rank = self.next_rank;
                 }
-                !is_incremental || has_moved || has_records || partition.error_code != 0
+
+                let has_news = has_moved || has_records || partition.error_code != 0;
+                !is_incremental || has_news
             });
         }
         response.responses.retain(|topic| !is_incremental || !topic.partitions.is_empty());
@@ -132,33 +175,33 @@ impl FetchSession {
 /// Handles a Fetch request, with or without a session.
 pub(crate) fn begin(mut request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let by_id = cx.version() >= FIRST_BY_ID;
+    // A session id must be a positive `i32`.
     let new_id = cx.sequence % (1 << 30) + 1;
     let session = &mut *cx.fetch_session;
-    let id = request.session_id;
     let epoch = request.session_epoch;
-    let is_incremental = id != 0 && epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH;
-    if is_incremental {
-        let error = if id != session.id {
-            Some(ErrorCode::FetchSessionIdNotFound)
-        } else if epoch != session.next_epoch {
-            Some(ErrorCode::InvalidFetchSessionEpoch)
-        } else if by_id != session.by_id {
-            Some(ErrorCode::FetchSessionTopicIdError)
-        } else {
-            (!session.update(&request)).then_some(ErrorCode::FetchSessionIdNotFound)
-        };
-        if let Some(error_code) = error.map(ErrorCode::number) {
+    let is_incremental = request.session_id != 0 && epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH;
+
+    // This is the id for the response, which is 0 without a session.
+    let id = if is_incremental {
+        if let Err(code) = session.resume(&request, by_id) {
+            let error_code = code.number();
             return HandlerResult::respond(FetchResponse { error_code, ..Default::default() });
         }
         request.topics = session.topics();
+        session.id
     } else if epoch == INITIAL_EPOCH {
         let id = i32::try_from(new_id).unwrap_or(1);
         *session = FetchSession { id, by_id, ..FetchSession::default() };
+        // A request that is too large ends the session again, and is served without one.
         session.update(&request);
-    } else if id == session.id {
-        *session = FetchSession::default();
-    }
-    let id = if is_incremental || epoch == INITIAL_EPOCH { session.id } else { 0 };
+        session.id
+    } else {
+        if request.session_id == session.id {
+            *session = FetchSession::default();
+        }
+        0
+    };
+
     request.session_id = 0;
     request.session_epoch = FINAL_EPOCH;
     match fetch::begin(request, cx) {

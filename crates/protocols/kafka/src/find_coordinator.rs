@@ -17,6 +17,7 @@ pub(crate) fn find(request: FindCoordinatorRequest, cx: &mut RequestContext<'_>)
         GROUP | TRANSACTION => None,
         _ => Some((ErrorCode::InvalidRequest, Text::from_static("unknown coordinator key type"))),
     };
+
     let placement = Placement::of(cx.peer);
     let coordinator = |key: Text| match &error {
         None => {
@@ -35,6 +36,7 @@ pub(crate) fn find(request: FindCoordinatorRequest, cx: &mut RequestContext<'_>)
             ..Default::default()
         },
     };
+
     if cx.version() >= FIRST_BATCHED {
         let coordinators = request.coordinator_keys.into_iter().map(coordinator).collect();
         return HandlerResult::respond(FindCoordinatorResponse {
@@ -42,6 +44,7 @@ pub(crate) fn find(request: FindCoordinatorRequest, cx: &mut RequestContext<'_>)
             ..Default::default()
         });
     }
+
     let only = coordinator(request.key);
     HandlerResult::respond(FindCoordinatorResponse {
         error_code: only.error_code,

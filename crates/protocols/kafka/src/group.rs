@@ -70,7 +70,7 @@ use kafka_codec::messages::offset_fetch_response::OffsetFetchResponseGroup;
 use kafka_codec::messages::{
     DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     LeaveGroupRequest, ListGroupsRequest, ListGroupsResponse, OffsetCommitRequest,
-    OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse,
+    OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse, SyncGroupRequest,
 };
 use kafka_codec::{AnyRequest, ErrorCode, Message, Text};
 
@@ -141,9 +141,11 @@ impl GroupCoordinator {
     /// counts as empty from now, because the time at which its last member left is not stored.
     fn start_restored_timers(&mut self, now: Now, out: &mut Effects) {
         self.transactions.start(now, out);
-        if !std::mem::take(&mut self.restored) {
+        if !self.restored {
             return;
         }
+        self.restored = false;
+
         for id in self.groups.keys().cloned().collect::<Vec<_>>() {
             let Some(rows) = self.restored_rows.remove(&id) else {
                 self.with_group(&id, now, out, |group, _| group.empty_since_ms = now.unix_ms);
@@ -178,11 +180,14 @@ impl GroupCoordinator {
         let settings = &self.settings;
         let mut cx = Context { now, timers, parked, random, settings, out, available_bytes };
         let result = work(group, &mut cx);
+
         group.store_membership(&mut cx);
-        let is_needed = group.schedule_sweep(&mut cx) || group.stored.retry_timer.is_set();
+        let has_sweep = group.schedule_sweep(&mut cx);
+        let is_needed = has_sweep || group.stored.retry_timer.is_set();
         if !is_needed {
             group.close(&mut cx);
         }
+
         let memory_bytes = if is_needed { group.memory_bytes() } else { 0 };
         self.memory_bytes =
             (self.memory_bytes + memory_bytes).saturating_sub(group.accounted_bytes);
@@ -207,26 +212,47 @@ impl GroupCoordinator {
         true
     }
 
+    /// Checks a request to join, and creates the group for a member that has no ID yet.
+    fn prepare_join(&mut self, join: &JoinCommand, now: Now) -> Result<(), ErrorCode> {
+        let request = &join.request;
+        check_group(&request.group_id)?;
+        join::check(request, &self.settings)?;
+
+        if request.member_id.is_empty() {
+            let exists = self.create(&request.group_id, now);
+            if !exists {
+                return Err(ErrorCode::GroupMaxSizeReached);
+            }
+        } else if !self.groups.contains_key(&request.group_id) {
+            return Err(ErrorCode::UnknownMemberId);
+        }
+        Ok(())
+    }
+
     fn join(&mut self, join: &JoinCommand, now: Now, out: &mut Effects) {
         let request = &join.request;
         let id = &request.group_id;
-        let error = if let Err(code) = check_group(id) {
-            Some(code)
-        } else if let Err(code) = join::check(request, &self.settings) {
-            Some(code)
-        } else if request.member_id.is_empty() && !self.create(id, now) {
-            Some(ErrorCode::GroupMaxSizeReached)
-        } else if !self.groups.contains_key(id) {
-            Some(ErrorCode::UnknownMemberId)
-        } else {
-            None
-        };
-        if let Some(code) = error {
+        if let Err(code) = self.prepare_join(join, now) {
             let response = join::error_response(code, request.member_id.clone());
             out.replies.push((join.waiter.from, response.encode(join.waiter.version)));
             return;
         }
         self.with_group(id, now, out, |group, cx| group.join(join, cx));
+    }
+
+    /// Passes a SyncGroup request to its group, which sends the response unless this fails.
+    fn sync_group(
+        &mut self,
+        waiter: ReplyTo,
+        request: &SyncGroupRequest,
+        now: Now,
+        out: &mut Effects,
+    ) -> Result<(), ErrorCode> {
+        check_group(&request.group_id)?;
+        self.with_group(&request.group_id, now, out, |group, cx| {
+            group.sync(waiter, request, cx);
+        })
+        .ok_or(ErrorCode::UnknownMemberId)
     }
 
     fn leave(
@@ -272,7 +298,9 @@ impl GroupCoordinator {
         if id.len() > GROUP_ID_BYTES_MAX {
             return error(ErrorCode::InvalidGroupId);
         }
+
         if !self.groups.contains_key(id) {
+            // Only a commit from outside of a group, which has no generation, can create the group.
             if request.generation_id_or_member_epoch >= 0 {
                 return error(if version >= FIRST_COMMIT_WITH_NOT_FOUND {
                     ErrorCode::GroupIdNotFound
@@ -284,11 +312,13 @@ impl GroupCoordinator {
                 return error(ErrorCode::InvalidCommitOffsetSize);
             }
         }
+
         self.with_group(id, now, out, |group, cx| group.commit(request, cx))
             .unwrap_or_else(|| error(ErrorCode::CoordinatorNotAvailable))
     }
 
     fn fetch(&self, version: i16, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        // An old request names one group directly, and is converted to the newer form and back.
         if version < FIRST_FETCH_OF_GROUPS {
             let topics = request.topics.map(|topics| {
                 let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
@@ -299,26 +329,29 @@ impl GroupCoordinator {
                 topics.collect()
             });
             let group_id = request.group_id;
-            let one = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
-            let fetched = offset_requests::fetch_response(self.groups.get(&one.group_id), &one);
+            let query = OffsetFetchRequestGroup { group_id, topics, ..Default::default() };
+            let fetched = offset_requests::fetch_response(self.groups.get(&query.group_id), &query);
             let fetched = self.mark_unstable(fetched, request.require_stable);
             return OffsetFetchResponse {
                 topics: offset_requests::to_legacy_topics(fetched),
                 ..Default::default()
             };
         }
+
         let mut seen = BTreeSet::new();
-        let groups = request.groups.into_iter().map(|one| {
-            let code = if !seen.insert(one.group_id.clone()) {
+        let groups = request.groups.into_iter().map(|query| {
+            let is_duplicate = !seen.insert(query.group_id.clone());
+            let code = if is_duplicate {
                 // Duplicates would let a small request produce a very large response.
                 ErrorCode::InvalidRequest
             } else if version >= offset_requests::FIRST_BY_ID {
                 ErrorCode::UnknownTopicId
             } else {
-                let fetched = offset_requests::fetch_response(self.groups.get(&one.group_id), &one);
+                let fetched =
+                    offset_requests::fetch_response(self.groups.get(&query.group_id), &query);
                 return self.mark_unstable(fetched, request.require_stable);
             };
-            let group_id = one.group_id;
+            let group_id = query.group_id;
             let error_code = code.number();
             OffsetFetchResponseGroup { group_id, error_code, ..Default::default() }
         });
@@ -345,6 +378,8 @@ impl GroupCoordinator {
         DescribeGroupsResponse { groups: groups.collect(), ..Default::default() }
     }
 
+    /// Deletes groups without members. Also returns the topics for which the last deleted group has
+    /// shared consumers.
     fn delete(
         &mut self,
         request: DeleteGroupsRequest,
@@ -383,6 +418,7 @@ impl GroupCoordinator {
         (DeleteGroupsResponse { results, ..Default::default() }, consumed)
     }
 
+    /// Executes a request and adds its response to `out`, unless its handler responds itself.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other modules handle the other APIs")]
     fn execute(
         &mut self,
@@ -395,20 +431,13 @@ impl GroupCoordinator {
         let version = waiter.version;
         let body = match request {
             AnyRequest::JoinGroup(request) => {
-                return self.join(&JoinCommand { waiter, client, request }, now, out);
+                self.join(&JoinCommand { waiter, client, request }, now, out);
+                return;
             }
-            AnyRequest::SyncGroup(request) => {
-                let id = &request.group_id;
-                let checked = check_group(id);
-                let sync = |group: &mut Group, cx: &mut Context<'_>| {
-                    group.sync(waiter, &request, cx);
-                };
-                if checked.is_ok() && self.with_group(id, now, out, sync).is_some() {
-                    return;
-                }
-                membership::sync_error_response(checked.err().unwrap_or(ErrorCode::UnknownMemberId))
-                    .encode(version)
-            }
+            AnyRequest::SyncGroup(request) => match self.sync_group(waiter, &request, now, out) {
+                Ok(()) => return,
+                Err(code) => membership::sync_error_response(code).encode(version),
+            },
             AnyRequest::Heartbeat(request) => {
                 let id = &request.group_id;
                 let result = check_group(id).and_then(|()| {
@@ -421,11 +450,12 @@ impl GroupCoordinator {
                 membership::heartbeat_response(result).encode(version)
             }
             AnyRequest::LeaveGroup(request) => self.leave(waiter, &request, now, out),
+
             AnyRequest::OffsetCommit(request) => {
                 let is_reset = self.is_reset(&request, &client.host);
                 let response = self.commit(version, &request, now, out);
-                out.change = (is_reset && !out.rows.is_empty())
-                    .then(|| offset_requests::reset_change(&request));
+                let has_reset = is_reset && !out.rows.is_empty();
+                out.change = has_reset.then(|| offset_requests::reset_change(&request));
                 response.encode(version)
             }
             AnyRequest::OffsetFetch(request) => {
@@ -434,16 +464,19 @@ impl GroupCoordinator {
             }
             AnyRequest::ListGroups(request) => self.list(&request).encode(version),
             AnyRequest::DescribeGroups(request) => self.describe(version, request).encode(version),
-            AnyRequest::OffsetDelete(request) => self
-                .with_group(&request.group_id, now, out, |group, cx| {
+            AnyRequest::OffsetDelete(request) => {
+                let response = self.with_group(&request.group_id, now, out, |group, cx| {
                     group.delete_offsets(&request, cx)
-                })
-                .inspect(|_| {
-                    out.change =
-                        (!out.rows.is_empty()).then(|| offset_requests::deletion_change(&request))
-                })
-                .unwrap_or_else(|| offset_delete::error_response(ErrorCode::GroupIdNotFound))
-                .encode(version),
+                });
+                if let Some(response) = response {
+                    let has_deleted = !out.rows.is_empty();
+                    out.change = has_deleted.then(|| offset_requests::deletion_change(&request));
+                    response.encode(version)
+                } else {
+                    offset_delete::error_response(ErrorCode::GroupIdNotFound).encode(version)
+                }
+            }
+
             AnyRequest::DeleteGroups(request) => match self.delete(request, now, out) {
                 (response, topics) if topics.is_empty() => response.encode(version),
                 // The session deletes the shared consumers of a share group.
@@ -456,6 +489,7 @@ impl GroupCoordinator {
                 None => return,
             },
         };
+
         out.replies.push((waiter.from, body));
     }
 }
@@ -475,8 +509,10 @@ impl Coordinator for GroupCoordinator {
 
     /// Restores one row. Rows in an unknown format are ignored.
     fn restore(&mut self, key: &[u8], value: &[u8]) {
-        let Some((group, topic, partition)) = offsets::parse_row_key(key) else {
-            return self.restore_other(key, value);
+        let Some(offsets::OffsetKey { group, topic, partition }) = offsets::parse_row_key(key)
+        else {
+            self.restore_other(key, value);
+            return;
         };
         let Some(committed) = CommittedOffset::from_row(value) else { return };
         let group = self.groups.entry(group).or_insert_with_key(|id| Group::new(id, 0));
@@ -492,6 +528,7 @@ impl Coordinator for GroupCoordinator {
     /// change of any other row in full.
     fn revert(&mut self, now: Now, key: &[u8], stored: Option<&[u8]>) {
         if let Some((id, row)) = RowId::parse(key) {
+            // The refused change can have removed the group, whose row is then still stored.
             if stored.is_some() {
                 self.groups.entry(id.clone()).or_insert_with_key(|id| Group::new(id, now.unix_ms));
             }
@@ -499,7 +536,11 @@ impl Coordinator for GroupCoordinator {
             self.with_group(&id, now, out, |group, cx| group.on_row_refused(row, stored, cx));
             return;
         }
-        let Some((id, topic, partition)) = offsets::parse_row_key(key) else { return };
+
+        let Some(offsets::OffsetKey { group: id, topic, partition }) = offsets::parse_row_key(key)
+        else {
+            return;
+        };
         let stored = stored.and_then(CommittedOffset::from_row);
         if stored.is_some() {
             self.groups.entry(id.clone()).or_insert_with_key(|id| Group::new(id, now.unix_ms));
@@ -525,12 +566,14 @@ impl Coordinator for GroupCoordinator {
                 self.execute(ReplyTo { from, version }, client, *request, now, out);
             }
             Command::Malformed { api, version } => {
-                out.replies
-                    .extend(command::malformed_response(api, version).map(|body| (from, body)));
+                if let Some(body) = command::malformed_response(api, version) {
+                    out.replies.push((from, body));
+                }
             }
             Command::Unknown => {
-                let reply = self.execute_internal(from, &key, command, now, out);
-                out.replies.extend(reply.map(|body| (from, body)));
+                if let Some(body) = self.execute_internal(from, &key, command, now, out) {
+                    out.replies.push((from, body));
+                }
             }
         }
     }
@@ -547,6 +590,7 @@ impl Coordinator for GroupCoordinator {
         for (_, group, member) in &waiting {
             self.with_group(group, now, out, |group, cx| group.disconnect(member, conn, cx));
         }
+
         // Complete rebalances only after all members of this connection are disconnected. Otherwise
         // some of them would still count as joined.
         for (_, group, _) in &waiting {
@@ -651,7 +695,10 @@ impl Coordinator for GroupCoordinator {
     }
 
     fn owner_of(&self, consumer: &ConsumerName, metadata: &[u8]) -> Option<&'static str> {
-        let group = metadata.is_empty().then(|| self.find(&consumer.name))??;
+        if !metadata.is_empty() {
+            return None;
+        }
+        let group = self.find(&consumer.name)?;
         group.is_share().then_some(monitoring::SHARE_GROUP)
     }
 }

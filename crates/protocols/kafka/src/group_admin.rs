@@ -24,7 +24,6 @@ use crate::share_session::consumer_name;
 
 /// API versions that have the required fields and identify topics by name.
 const LIST: i16 = 4;
-
 const FETCH: i16 = 7;
 const COMMIT: i16 = 8;
 const DELETE: i16 = 2;
@@ -46,6 +45,7 @@ fn build_command<M: Message>(
     command.put(&Text::default());
     command.put_nullable(None::<&Text>);
     command.put_slice(&request.encode(version));
+
     let key = Bytes::copy_from_slice(group.as_bytes());
     CoordinatorCommand {
         coordinator: GROUP_MODULE.into(),
@@ -147,6 +147,7 @@ impl GroupAdmin for KafkaGroupAdmin {
     fn decode_fetch_offsets(&self, response: Bytes) -> Result<Vec<GroupPosition>, RequestError> {
         let response: OffsetFetchResponse = decode_response(response, FETCH)?;
         check(response.error_code)?;
+
         let mut positions = Vec::new();
         for topic in &response.topics {
             for partition in &topic.partitions {
@@ -170,11 +171,13 @@ impl GroupAdmin for KafkaGroupAdmin {
                 committed_metadata: None,
             });
         }
+
         let topics = topics.into_iter().map(|(stream, partitions)| OffsetCommitRequestTopic {
             name: Text::from(String::from_utf8_lossy(stream).into_owned()),
             partitions,
             ..Default::default()
         });
+
         let request = OffsetCommitRequest {
             group_id: Text::from(group),
             // Commit as a client that is not a group member.

@@ -73,10 +73,13 @@ const FIRST_FETCH_OF_GROUPS: i16 = 8;
 /// The first OffsetFetch version that identifies topics by ID.
 const FIRST_BY_ID: i16 = 10;
 
+/// Forwards a group request to the coordinator.
 #[expect(clippy::wildcard_enum_match_arm, reason = "other modules handle the other APIs")]
 pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) -> RequestStatus {
     let error_code = UNAVAILABLE.number();
     let api = request.key();
+
+    // The fallback is the response in case the command fails.
     let (group, mut fallback): (Text, AnyResponse) = match request {
         AnyRequest::JoinGroup(request) => {
             let member_id = request.member_id;
@@ -124,6 +127,7 @@ pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) ->
             return RequestStatus::NoResponse;
         }
     };
+
     let code = match call_group(&group, api, cx.version(), &body, &cx).await {
         Ok(body) => return RequestStatus::EncodedResponse(body),
         // The Java consumer fails if a membership request gets REQUEST_TIMED_OUT.
@@ -156,32 +160,42 @@ fn operation_of(api: ApiKey) -> Operation {
     }
 }
 
-/// Sends one command per group, and adds the responses to `merged`. Each group comes with its
-/// request and its response in case of an error.
+/// The part of a request that is about one group.
+struct GroupCall {
+    group_id: Text,
+    request: AnyRequest,
+    /// The response in case the command fails.
+    fallback: AnyResponse,
+}
+
+/// Sends one command per group, and adds the responses to `merged`.
 async fn call_groups(
-    groups: Vec<(Text, AnyRequest, AnyResponse)>,
+    groups: Vec<GroupCall>,
     mut merged: AnyResponse,
     cx: &TaskContext,
 ) -> AnyResponse {
     let version = cx.version();
     let mut pending = Vec::with_capacity(groups.len());
-    for (group, request, fallback) in groups {
+    for GroupCall { group_id, request, fallback } in groups {
         let mut body = Writer::new(version, request.key().is_flexible(version));
         request.write(&mut body);
-        pending
-            .push((call_group(&group, request.key(), version, &body.into_bytes(), cx), fallback));
+        let reply = call_group(&group_id, request.key(), version, &body.into_bytes(), cx);
+        pending.push((reply, fallback));
     }
+
     for (reply, mut part) in pending {
         match reply.await {
             Ok(body) => {
                 let decoded =
                     AnyResponse::decode(part.key(), cx.version(), body.clone(), &Limits::default());
+                // The consumers of a share group are in the broker, so the session deletes them.
                 if let Ok(AnyResponse::DeleteGroups(response)) = &decoded
                     && let Some(result) = response.results.first()
                 {
                     let topics = crate::internal::deleted_topics(response, cx.version(), &body);
                     crate::share_admin::delete_consumers(&result.group_id, &topics, cx);
                 }
+
                 debug_assert!(
                     decoded.is_ok(),
                     "the coordinator responds in the version of the command"
@@ -217,9 +231,10 @@ async fn describe_each(mut request: DescribeGroupsRequest, cx: &TaskContext) -> 
     // Duplicates would let a small request produce a very large response.
     let mut seen = hashbrown::HashSet::new();
     request.groups.retain(|id| seen.insert(id.clone()));
+
     let include_authorized_operations = request.include_authorized_operations;
     let groups = request.groups.into_iter().map(|group_id| {
-        let one =
+        let single =
             DescribeGroupsRequest { groups: vec![group_id.clone()], include_authorized_operations };
         let group = DescribedGroup {
             error_code: UNAVAILABLE.into(),
@@ -227,18 +242,18 @@ async fn describe_each(mut request: DescribeGroupsRequest, cx: &TaskContext) -> 
             ..Default::default()
         };
         let response = DescribeGroupsResponse { groups: vec![group], ..Default::default() };
-        (group_id, one.into(), response.into())
+        GroupCall { group_id, request: single.into(), fallback: response.into() }
     });
     call_groups(groups.collect(), DescribeGroupsResponse::default().into(), cx).await
 }
 
 async fn delete_each(request: DeleteGroupsRequest, cx: &TaskContext) -> AnyResponse {
     let groups = request.groups_names.into_iter().map(|group_id| {
-        let one = DeleteGroupsRequest { groups_names: vec![group_id.clone()] };
+        let single = DeleteGroupsRequest { groups_names: vec![group_id.clone()] };
         let result =
             DeletableGroupResult { group_id: group_id.clone(), error_code: UNAVAILABLE.into() };
         let response = DeleteGroupsResponse { results: vec![result], ..Default::default() };
-        (group_id, one.into(), response.into())
+        GroupCall { group_id, request: single.into(), fallback: response.into() }
     });
     call_groups(groups.collect(), DeleteGroupsResponse::default().into(), cx).await
 }
@@ -247,12 +262,13 @@ async fn fetch_each(request: OffsetFetchRequest, cx: &TaskContext) -> AnyRespons
     let require_stable = request.require_stable;
     let groups = request.groups.into_iter().map(|group| {
         let group_id = group.group_id.clone();
-        let one = OffsetFetchRequest { groups: vec![group], require_stable, ..Default::default() };
+        let single =
+            OffsetFetchRequest { groups: vec![group], require_stable, ..Default::default() };
         let response = OffsetFetchResponse {
             groups: vec![unavailable_group(group_id.clone())],
             ..Default::default()
         };
-        (group_id, one.into(), response.into())
+        GroupCall { group_id, request: single.into(), fallback: response.into() }
     });
     call_groups(groups.collect(), OffsetFetchResponse::default().into(), cx).await
 }

@@ -305,7 +305,11 @@ impl FoundTopics {
     /// Returns a topic if it has the partition.
     pub(crate) fn partition(&self, topic: &StreamRef, partition: i32) -> Result<&Topic, ErrorCode> {
         let topic = self.get(topic)?;
-        topic.has_partition(partition).then_some(topic).ok_or(ErrorCode::UnknownTopicOrPartition)
+        if topic.has_partition(partition) {
+            Ok(topic)
+        } else {
+            Err(ErrorCode::UnknownTopicOrPartition)
+        }
     }
 }
 

@@ -13,6 +13,22 @@ use crate::metadata::LEADER_EPOCH;
 use crate::produce::signed;
 use crate::task::TaskContext;
 
+/// The timestamps with a special meaning.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
+
+/// An offset that the broker must find, with the indexes of its result in the response.
+struct OffsetLookup {
+    topic_index: usize,
+    result_index: usize,
+    partition: u32,
+    position: Position,
+}
+
 /// The meaning of the timestamp field of a request.
 enum OffsetQuery {
     Position(Position),
@@ -23,15 +39,14 @@ enum OffsetQuery {
 
 fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
     match timestamp {
-        -1 if is_uncommitted => OffsetQuery::Position(Position::HighWatermark),
-        -3 if is_uncommitted => OffsetQuery::Position(Position::UncommittedMaxTimestamp),
+        LATEST if is_uncommitted => OffsetQuery::Position(Position::HighWatermark),
+        MAX_TIMESTAMP if is_uncommitted => OffsetQuery::Position(Position::UncommittedMaxTimestamp),
         0.. if is_uncommitted => OffsetQuery::Position(Position::UncommittedTime(timestamp)),
-        -1 => OffsetQuery::Position(Position::Latest),
-        // All data is local, so the earliest local offset (-4) is the earliest offset.
-        -2 | -4 => OffsetQuery::Position(Position::Earliest),
-        -3 => OffsetQuery::Position(Position::MaxTimestamp),
-        // The latest tiered offset and the earliest offset pending upload.
-        -5 | -6 => OffsetQuery::TieredStorage,
+        LATEST => OffsetQuery::Position(Position::Latest),
+        // Clients see all data as local.
+        EARLIEST | EARLIEST_LOCAL => OffsetQuery::Position(Position::Earliest),
+        MAX_TIMESTAMP => OffsetQuery::Position(Position::MaxTimestamp),
+        LATEST_TIERED | EARLIEST_PENDING_UPLOAD => OffsetQuery::TieredStorage,
         0.. => OffsetQuery::Position(Position::Time(timestamp)),
         _ => OffsetQuery::Unknown,
     }
@@ -39,6 +54,8 @@ fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
 
 pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> ListOffsetsResponse {
     let is_uncommitted = request.isolation_level != READ_COMMITTED;
+
+    // Each partition starts with a result without an offset, which its lookup fills in.
     let mut topics = Vec::new();
     let mut streams = Vec::new();
     let mut pending = Vec::new();
@@ -53,6 +70,7 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                 leader_epoch: -1,
                 ..Default::default()
             };
+
             let number =
                 u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
             match check_epoch(partition.current_leader_epoch, cx.node()).and(number) {
@@ -63,7 +81,12 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                         result.error_code = ErrorCode::UnsupportedVersion.into();
                     }
                     OffsetQuery::Position(position) => {
-                        pending.push((topics.len(), results.len(), number, position));
+                        pending.push(OffsetLookup {
+                            topic_index: topics.len(),
+                            result_index: results.len(),
+                            partition: number,
+                            position,
+                        });
                     }
                 },
             }
@@ -72,11 +95,18 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
         topics.push(ListOffsetsTopicResponse { name: topic.name, partitions: results });
         streams.push(stream);
     }
+
     cx.call_each(
         pending,
-        |&(topic, _, number, position)| Call::list_offset(streams[topic].clone(), number, position),
-        |&(topic, partition, ..), reply| {
-            let result = &mut topics[topic].partitions[partition];
+        |lookup| {
+            Call::list_offset(
+                streams[lookup.topic_index].clone(),
+                lookup.partition,
+                lookup.position,
+            )
+        },
+        |lookup, reply| {
+            let result = &mut topics[lookup.topic_index].partitions[lookup.result_index];
             match reply {
                 Ok(Some(located)) => {
                     result.offset = signed(located.offset);
@@ -88,7 +118,7 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    result.error_code = error::code(&error, &streams[topic]).into();
+                    result.error_code = error::code(&error, &streams[lookup.topic_index]).into();
                 }
             }
         },

@@ -33,10 +33,10 @@ pub(crate) const LEADER_EPOCH: i32 = 0;
 const NAME_BYTES_MAX: usize = 249;
 
 pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> RequestStatus {
-    let mut invalid = Vec::new();
     // Versions up to 3 lack this field, so only the node's configuration decides.
     let allowed = cx.version() < 4 || request.allow_auto_topic_creation;
     let create = allowed && cx.node().auto_create_streams;
+    let mut invalid = Vec::new();
     let requested = match request.topics {
         None => None,
         // Version 0 has no null list. An empty list requests all topics.
@@ -48,6 +48,7 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Request
         Ok(streams) => streams,
         Err(close) => return RequestStatus::Close(close),
     };
+
     let placement = Placement::of(&cx.peer);
     // The stream of a stream queue can have a name that Kafka clients cannot use.
     let mut topics: Vec<_> = streams
@@ -56,6 +57,7 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Request
         .map(|stream| topic(stream, &placement, request.include_topic_authorized_operations))
         .collect();
     topics.append(&mut invalid);
+
     let brokers = placement.brokers.iter().map(|broker| MetadataResponseBroker {
         node_id: broker.id,
         host: broker.host.as_str().into(),
@@ -121,7 +123,12 @@ fn requested_streams(
     refs
 }
 
-fn topic(stream: &StreamStatus, placement: &Placement, operations: bool) -> MetadataResponseTopic {
+/// Describes a topic. If it has an error, it has only the name or the ID that the client has sent.
+fn topic(
+    stream: &StreamStatus,
+    placement: &Placement,
+    with_operations: bool,
+) -> MetadataResponseTopic {
     let requested_name = match &stream.requested {
         StreamRef::Name(name) => Some(text(name)),
         StreamRef::Id(_) => None,
@@ -133,9 +140,10 @@ fn topic(stream: &StreamStatus, placement: &Placement, operations: bool) -> Meta
     let mut topic = MetadataResponseTopic {
         name: requested_name,
         topic_id: requested_id,
-        topic_authorized_operations: topic_operations(operations),
+        topic_authorized_operations: topic_operations(with_operations),
         ..Default::default()
     };
+
     match &stream.error {
         Some(RequestError::ShardUnavailable) => {
             topic.error_code = ErrorCode::LeaderNotAvailable.into()

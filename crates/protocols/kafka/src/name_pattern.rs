@@ -29,6 +29,7 @@ pub(crate) struct NamePattern {
 
 impl NamePattern {
     pub(crate) fn new(pattern: &str) -> Result<Self, ErrorCode> {
+        // The pattern is parsed alone first, so that it cannot close the group that anchors it.
         let syntax = syntax::Config::new().unicode(false).utf8(false);
         if pattern.len() > TEXT_BYTES_MAX
             || can_enable_unicode(pattern)
@@ -36,10 +37,12 @@ impl NamePattern {
         {
             return Err(INVALID);
         }
+
         let compiler = thompson::Config::new()
             .utf8(false)
             .which_captures(WhichCaptures::None)
             .nfa_size_limit(Some(COMPILED_BYTES_MAX));
+        // A full cache makes the search fail, instead of being cleared.
         let config =
             DFA::config().cache_capacity(CACHE_BYTES_MAX).minimum_cache_clear_count(Some(0));
         let dfa = DFA::builder()
@@ -48,6 +51,7 @@ impl NamePattern {
             .thompson(compiler)
             .build(&format!("^(?:{pattern})$"))
             .map_err(|_| INVALID)?;
+
         let budget = WORK_MAX / dfa.get_nfa().states().len().max(1);
         Ok(Self { cache: dfa.create_cache(), dfa, budget })
     }
@@ -67,6 +71,7 @@ impl NamePattern {
         Ok(selected)
     }
 
+    /// Returns `None` if the budget or the cache is exhausted.
     fn is_match(&mut self, name: &[u8]) -> Option<bool> {
         let Self { dfa, cache, budget } = self;
         let input = Input::new(name).anchored(Anchored::Yes);
@@ -75,6 +80,7 @@ impl NamePattern {
             if state.is_dead() {
                 return Some(false);
             }
+            // Only a transition that may be missing from the cache counts against the budget.
             if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
                 *budget = budget.checked_sub(1)?;
             }

@@ -44,12 +44,15 @@ pub(crate) async fn handle(request: OffsetCommitRequest, cx: &TaskContext) -> Of
         OffsetCommit { request, version: cx.version(), topics: FoundTopics::default() };
     let topics = commit.request.topics.iter().map(|topic| commit.stream(topic)).collect();
     commit.topics = FoundTopics::readable(topics, cx).await;
+
     let Some(known) = commit.known_partitions() else {
         return commit.respond(None, ErrorCode::InvalidCommitOffsetSize);
     };
     if known.topics.is_empty() && !commit.request.topics.is_empty() {
+        // Every partition has its own error, so the coordinator has nothing to do.
         return commit.respond(None, UNAVAILABLE);
     }
+
     let version = cx.version().min(LAST_BY_NAME);
     let body = known.encode(version);
     match call_group(&known.group_id, ApiKey::OffsetCommit, version, &body, cx).await {
@@ -66,9 +69,11 @@ impl OffsetCommit {
     /// Returns the request for the coordinator: the last entry of each partition that exists.
     /// Returns `None` if their rows would exceed [`COMMIT_BYTES_MAX`].
     fn known_partitions(&mut self) -> Option<OffsetCommitRequest> {
+        // The topics are taken out so that only the other fields are cloned.
         let requested = std::mem::take(&mut self.request.topics);
         let mut known = self.request.clone();
         self.request.topics = requested;
+
         let mut topics: BTreeMap<&Text, BTreeMap<i32, &OffsetCommitRequestPartition>> =
             BTreeMap::new();
         let mut bytes = 0;
@@ -80,16 +85,18 @@ impl OffsetCommit {
             };
             let partitions = topics.entry(&found.name).or_default();
             for partition in
-                topic.partitions.iter().filter(|it| found.has_partition(it.partition_index))
+                topic.partitions.iter().filter(|entry| found.has_partition(entry.partition_index))
             {
                 bytes += row_bytes(partition);
-                bytes -=
-                    partitions.insert(partition.partition_index, partition).map_or(0, row_bytes);
+                if let Some(replaced) = partitions.insert(partition.partition_index, partition) {
+                    bytes -= row_bytes(replaced);
+                }
                 if exceeds("bytes per offset commit", bytes, COMMIT_BYTES_MAX) {
                     return None;
                 }
             }
         }
+
         let topics = topics.into_iter().filter(|(_, partitions)| !partitions.is_empty());
         known.topics.extend(topics.map(|(name, partitions)| OffsetCommitRequestTopic {
             name: name.clone(),
@@ -99,20 +106,26 @@ impl OffsetCommit {
         Some(known)
     }
 
+    /// Combines the errors of the lookup with `body`, which is the coordinator's response. An
+    /// existing partition that is missing from `body` gets the code `fallback`.
     fn respond(&self, body: Option<Bytes>, fallback: ErrorCode) -> OffsetCommitResponse {
         let version = self.version.min(LAST_BY_NAME);
         let response = body
             .and_then(|body| OffsetCommitResponse::decode(body, version, &Limits::default()).ok());
         let mut codes: HashMap<Text, HashMap<i32, i16>> = HashMap::new();
         for topic in response.into_iter().flat_map(|response| response.topics) {
-            let partitions = topic.partitions.iter().map(|it| (it.partition_index, it.error_code));
+            let partitions =
+                topic.partitions.iter().map(|entry| (entry.partition_index, entry.error_code));
             codes.entry(topic.name).or_default().extend(partitions);
         }
+
         let topics = self.request.topics.iter().map(|topic| {
             let found = self.topics.get(&self.stream(topic));
-            let codes = found.ok().and_then(|found| codes.get(&found.name));
+            let topic_codes = found.ok().and_then(|found| codes.get(&found.name));
             let code = |partition: i32| match found {
-                Ok(found) if found.has_partition(partition) => codes?.get(&partition).copied(),
+                Ok(found) if found.has_partition(partition) => {
+                    topic_codes?.get(&partition).copied()
+                }
                 Ok(_) => Some(ErrorCode::UnknownTopicOrPartition.number()),
                 Err(code) => Some(code.number()),
             };

@@ -19,23 +19,25 @@ pub(crate) async fn handle(
     let failed =
         |code: ErrorCode| OffsetDeleteResponse { error_code: code.into(), ..Default::default() };
     let checks = check_readable(&topics, &cx).await;
+
+    // Only the readable topics stay in the request.
     let mut denied = Vec::new();
     for (topic, check) in std::mem::take(&mut request.topics).into_iter().zip(checks) {
         match check {
-            Ok(()) => {
-                request.topics.push(topic);
-                continue;
+            Ok(()) => request.topics.push(topic),
+            Err(code @ ErrorCode::TopicAuthorizationFailed) => {
+                let partitions =
+                    topic.partitions.iter().map(|partition| OffsetDeleteResponsePartition {
+                        partition_index: partition.partition_index,
+                        error_code: code.into(),
+                    });
+                let partitions = partitions.collect();
+                denied.push(OffsetDeleteResponseTopic { name: topic.name, partitions });
             }
-            Err(ErrorCode::TopicAuthorizationFailed) => {}
             Err(code) => return failed(code),
         }
-        let partitions = topic.partitions.iter().map(|partition| OffsetDeleteResponsePartition {
-            partition_index: partition.partition_index,
-            error_code: ErrorCode::TopicAuthorizationFailed.into(),
-        });
-        let partitions = partitions.collect();
-        denied.push(OffsetDeleteResponseTopic { name: topic.name, partitions });
     }
+
     let version = cx.version();
     let group = &request.group_id;
     let reply =
@@ -44,6 +46,7 @@ pub(crate) async fn handle(
         Ok(body) => body,
         Err(error) => return failed(coordinator_error(&error)),
     };
+
     let response = OffsetDeleteResponse::decode(body, version, &Limits::default());
     let mut response = response.unwrap_or_else(|_| failed(UNAVAILABLE));
     if response.error_code == 0 {

@@ -55,34 +55,38 @@ async fn fetch_groups(
     let topics = request.groups.iter().filter_map(|group| group.topics.as_ref()).flatten();
     let lookups = look_up(topics.map(|topic| StreamRef::Id(topic.topic_id.0)));
     let mut names = find_names(lookups, cx).await?;
+
     let mut pending = Vec::new();
-    let mut groups = Vec::new();
     for group in &request.groups {
-        let mut one = group.clone();
-        for topic in one.topics.iter_mut().flatten() {
-            topic.name = names.get(&topic.topic_id).cloned().unwrap_or_default();
-        }
-        if let Some(topics) = &mut one.topics {
+        let mut named_group = group.clone();
+        if let Some(topics) = &mut named_group.topics {
             topics.retain(|topic| names.contains_key(&topic.topic_id));
+            for topic in topics {
+                topic.name = names.get(&topic.topic_id).cloned().unwrap_or_default();
+            }
         }
-        let one = OffsetFetchRequest {
-            groups: vec![one],
+        let named_request = OffsetFetchRequest {
+            groups: vec![named_group],
             require_stable: request.require_stable,
             ..Default::default()
         };
         let id = &group.group_id;
-        let body = one.encode(LAST_BY_NAME);
+        let body = named_request.encode(LAST_BY_NAME);
         pending.push((id, call_group(id, ApiKey::OffsetFetch, LAST_BY_NAME, &body, cx)));
     }
+
+    let mut groups = Vec::new();
     for (id, reply) in pending {
         groups.push(group_result(id, reply.await));
     }
+
     // A group that has requested all its offsets needs the IDs of their topics.
-    let all =
+    let unfiltered =
         request.groups.iter().zip(&groups).filter(|(requested, _)| requested.topics.is_none());
     let lookups =
-        look_up(all.flat_map(|(_, group)| &group.topics).map(|topic| by_name(&topic.name)));
+        look_up(unfiltered.flat_map(|(_, group)| &group.topics).map(|topic| by_name(&topic.name)));
     names.extend(find_names(lookups, cx).await?);
+
     let ids: HashMap<&Text, Uuid> = names.iter().map(|(id, name)| (name, *id)).collect();
     for (requested, group) in request.groups.iter().zip(&mut groups) {
         let mut fetched = std::mem::take(&mut group.topics).into_iter();

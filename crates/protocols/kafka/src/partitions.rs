@@ -34,14 +34,18 @@ pub(crate) async fn create(
     request: CreatePartitionsRequest,
     cx: TaskContext,
 ) -> CreatePartitionsResponse {
-    let mut times: BTreeMap<Text, usize> = BTreeMap::new();
-    request.topics.iter().for_each(|topic| *times.entry(topic.name.clone()).or_default() += 1);
+    let mut occurrences: BTreeMap<Text, usize> = BTreeMap::new();
+    for topic in &request.topics {
+        *occurrences.entry(topic.name.clone()).or_default() += 1;
+    }
+
     let mut results = Vec::new();
     let mut pending = Vec::new();
     for topic in request.topics {
         let mut result =
             CreatePartitionsTopicResult { name: topic.name.clone(), ..Default::default() };
-        if let Err((code, reason)) = check_topic(&topic, times.get(&topic.name), cx.node()) {
+        let is_duplicate = occurrences.get(&topic.name) != Some(&1);
+        if let Err((code, reason)) = check_topic(&topic, is_duplicate, cx.node()) {
             result.error_code = code.into();
             result.error_message = Some(reason.into());
         } else {
@@ -52,9 +56,10 @@ pub(crate) async fn create(
         }
         results.push(result);
     }
-    for (at, reply) in pending {
+
+    for (index, reply) in pending {
         let Err(cause) = reply.await else { continue };
-        let result = &mut results[at];
+        let result = &mut results[index];
         let stream = StreamRef::Name(result.name.bytes().clone());
         result.error_code = error::declare_code(&cause, &stream).into();
         result.error_message = Some(match cause == RequestError::InvalidNumber {
@@ -67,12 +72,12 @@ pub(crate) async fn create(
 
 fn check_topic(
     topic: &CreatePartitionsTopic,
-    times: Option<&usize>,
+    is_duplicate: bool,
     node: &Node,
 ) -> Result<(), (ErrorCode, &'static str)> {
     let mut brokers =
         topic.assignments.iter().flatten().flat_map(|assignment| &assignment.broker_ids);
-    if times != Some(&1) {
+    if is_duplicate {
         Err((ErrorCode::InvalidRequest, "duplicate topic in the request"))
     } else if !brokers.all(|id| is_node(node, *id)) {
         Err((ErrorCode::InvalidReplicaAssignment, "the assignment names an unknown broker"))
@@ -87,11 +92,12 @@ pub(crate) async fn describe_log_dirs(
     cx: TaskContext,
 ) -> DescribeLogDirsResponse {
     let wanted: Option<BTreeSet<(Text, i32)>> = request.topics.map(|topics| {
-        let each = topics
+        topics
             .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|at| (topic.topic.clone(), *at)));
-        each.collect()
+            .flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic.clone(), *index)))
+            .collect()
     });
+
     let mut topics = Vec::<DescribeLogDirsTopic>::new();
     let mut skip = 0;
     loop {
@@ -102,15 +108,17 @@ pub(crate) async fn describe_log_dirs(
             let error_code = ErrorCode::KafkaStorageError.into();
             return DescribeLogDirsResponse { error_code, ..Default::default() };
         };
+
         for details in &page.partitions {
             let name = text(&details.declaration.name);
             let partition_index = details.partition.cast_signed();
-            if wanted
+            let is_wanted = wanted
                 .as_ref()
-                .is_some_and(|wanted| !wanted.contains(&(name.clone(), partition_index)))
-            {
+                .is_none_or(|wanted| wanted.contains(&(name.clone(), partition_index)));
+            if !is_wanted {
                 continue;
             }
+
             let partition_size = signed(details.contents.bytes);
             let partition =
                 DescribeLogDirsPartition { partition_index, partition_size, ..Default::default() };
@@ -119,14 +127,24 @@ pub(crate) async fn describe_log_dirs(
                 None => topics.push(DescribeLogDirsTopic { name, partitions: vec![partition] }),
             }
         }
+
         skip += page.partitions.len() as u64;
         if skip >= page.total || page.partitions.is_empty() {
             break;
         }
     }
+
     let log_dir = LOG_DIRECTORY.into();
     let results = vec![DescribeLogDirsResult { log_dir, topics, ..Default::default() }];
     DescribeLogDirsResponse { results, ..Default::default() }
+}
+
+/// An epoch whose end the broker must find, with the indexes of its result in the response.
+struct EpochLookup {
+    topic_index: usize,
+    result_index: usize,
+    partition: u32,
+    epoch: i32,
 }
 
 /// Handles OffsetForLeaderEpoch. No leader lacks a record that a reader has seen, so every known
@@ -138,7 +156,7 @@ pub(crate) async fn find_epoch_ends(
     let mut topics = Vec::new();
     let mut streams = Vec::new();
     let mut pending = Vec::new();
-    for (at, topic) in request.topics.into_iter().enumerate() {
+    for (topic_index, topic) in request.topics.into_iter().enumerate() {
         streams.push(StreamRef::Name(topic.topic.bytes().clone()));
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for asked in topic.partitions {
@@ -146,25 +164,32 @@ pub(crate) async fn find_epoch_ends(
             let number = u32::try_from(asked.partition).or(Err(ErrorCode::UnknownTopicOrPartition));
             match check_epoch(asked.current_leader_epoch, cx.node()).and(number) {
                 Err(code) => result.error_code = code.into(),
-                Ok(number) => pending.push((at, partitions.len(), number, asked.leader_epoch)),
+                Ok(partition) => pending.push(EpochLookup {
+                    topic_index,
+                    result_index: partitions.len(),
+                    partition,
+                    epoch: asked.leader_epoch,
+                }),
             }
             partitions.push(result);
         }
         topics.push(OffsetForLeaderTopicResult { topic: topic.topic, partitions });
     }
+
     cx.call_each(
         pending,
-        |&(topic, _, number, _)| {
-            Call::list_offset(streams[topic].clone(), number, Position::HighWatermark)
+        |&EpochLookup { topic_index, partition, .. }| {
+            Call::list_offset(streams[topic_index].clone(), partition, Position::HighWatermark)
         },
-        |&(topic, partition, _, epoch), reply| {
-            let result = &mut topics[topic].partitions[partition];
+        |&EpochLookup { topic_index, result_index, epoch, .. }, reply| {
+            let result = &mut topics[topic_index].partitions[result_index];
             if let Err(cause) = &reply {
-                result.error_code = error::code(cause, &streams[topic]).into();
+                result.error_code = error::code(cause, &streams[topic_index]).into();
             } else if let Ok(Some(end)) = reply
                 && (0..=leader_epoch(cx.node())).contains(&epoch)
             {
-                (result.leader_epoch, result.end_offset) = (epoch, signed(end.offset));
+                result.leader_epoch = epoch;
+                result.end_offset = signed(end.offset);
             }
         },
     )

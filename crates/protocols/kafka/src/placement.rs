@@ -81,7 +81,10 @@ impl Placement {
         // FNV-1a, because all nodes must make the same choice.
         let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
         let slot = key.iter().fold(0x811c_9dc5, step).wrapping_add(index) as usize;
-        let id = self.topology.as_ref().and_then(|it| it.shard(ShardId::DEFAULT_HOME).leader);
+        let id = self
+            .topology
+            .as_ref()
+            .and_then(|topology| topology.shard(ShardId::DEFAULT_HOME).leader);
         let found = self.brokers.iter().find(|broker| Some(broker.id) == id);
         found.unwrap_or(&self.brokers[slot % self.brokers.len()])
     }
@@ -111,6 +114,7 @@ impl Placement {
         if topology.shards.len() > 1 {
             leader = self.leader_of(&shard).id;
         }
+
         let epoch = topology.leader_epoch;
         // A shard without replicas is so new that this node has not heard of it yet.
         let mut assignment = if shard.leader.is_none() && !shard.replicas.is_empty() {
@@ -118,6 +122,9 @@ impl Placement {
         } else {
             Assignment::of(leader, epoch)
         };
+
+        // The advertised leader is already in the lists. It stands for its own replica, or else for
+        // the shard's leader, to which it forwards.
         let has_replica = shard.replicas.iter().any(|replica| replica.node == assignment.leader);
         let replaced = if has_replica { Some(leader) } else { shard.leader };
         for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != replaced) {

@@ -46,8 +46,8 @@ struct PendingProduce {
 #[derive(Debug)]
 struct SubmittedAppend {
     /// The indexes of its result in the response.
-    topic: u32,
-    partition: u32,
+    topic_index: u32,
+    result_index: u32,
     /// The number of records that the next reply is about, if the request has no response.
     records: u64,
     /// Present for a batch of an idempotent producer, until its first reply.
@@ -57,11 +57,11 @@ struct SubmittedAppend {
 }
 
 pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    let no_response = request.acks == 0;
     let request_error = check_request(request, cx.version());
-    let mut pending = PendingProduce { no_response, ..PendingProduce::default() };
     let transactional_id = request.transactional_id.as_ref().filter(|id| !id.is_empty());
-    let is_version_2 = cx.version() >= FIRST_THAT_JOINS;
+    let no_response = request.acks == 0;
+    let mut pending = PendingProduce { no_response, ..PendingProduce::default() };
+
     for topic in &request.topic_data {
         let mut results = Vec::with_capacity(topic.partition_data.len());
         for partition in &topic.partition_data {
@@ -74,35 +74,13 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
                 Some(error) => Err(error.clone()),
                 None => append(topic, partition, no_response, cx.version()),
             };
+
             match checked {
                 Ok(append) => {
-                    let position = (pending.topics.len(), results.len());
-                    let position = (u32::try_from(position.0), u32::try_from(position.1));
-                    let (Ok(topic), Ok(partition)) = position else { continue };
-                    let index = u32::try_from(pending.appends.len()).unwrap_or(u32::MAX);
-                    // Each transaction of version 2 has its own epoch, so it begins at 0.
-                    let needs_predecessor = is_version_2 && !begins_sequence(&append);
-                    let transaction = transactional_id.map(|id| broker_api::AppendTransaction {
-                        coordinator: crate::GROUP_MODULE.into(),
-                        id: id.bytes().clone(),
-                        may_join: is_version_2 && !needs_predecessor,
-                    });
-                    let append = Append { transaction, ..append };
-                    let records = if no_response { record_count(&append.batch) } else { 0 };
-                    let ticket = if no_response {
-                        // The client learns of no failure, so it repeats no batch.
-                        cx.submit(index, WriteRequest::Append(append));
-                        None
-                    } else {
-                        cx.producers.submit(cx.request_id(index), append, cx.out)
-                    };
-                    pending.appends.push(SubmittedAppend {
-                        topic,
-                        partition,
-                        records,
-                        ticket,
-                        needs_predecessor,
-                    });
+                    // The codec's limits keep both indexes far below 2^32.
+                    let Ok(topic_index) = u32::try_from(pending.topics.len()) else { continue };
+                    let Ok(result_index) = u32::try_from(results.len()) else { continue };
+                    pending.submit(append, transactional_id, topic_index, result_index, cx);
                 }
                 Err((code, text)) => {
                     if no_response {
@@ -130,6 +108,7 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
             partition_responses: results,
         });
     }
+
     pending.remaining = pending.appends.len();
     if pending.remaining == 0 {
         return HandlerResult::Complete(pending.finish());
@@ -178,6 +157,7 @@ const MAGIC_AT: usize = 16;
 const ATTRIBUTES_AT: usize = 21;
 const RECORD_COUNT_AT: usize = 57;
 const HEADER_BYTES: usize = 61;
+const CODEC_MASK: u8 = 0x07;
 const ZSTD: u8 = 4;
 const CONTROL: u8 = 0x20;
 
@@ -193,6 +173,7 @@ fn record_count(batch: &Bytes) -> u64 {
     u64::from(count).min(batch.len() as u64).max(1)
 }
 
+/// Checks that the bytes are exactly one batch, with a compression type that `version` allows.
 fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
     let reject = |code, text| Err((code, Text::from_static(text)));
     let magic = batch.get(MAGIC_AT).copied();
@@ -202,13 +183,17 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
             "each partition must contain exactly one record batch with magic 2",
         );
     }
+
     let length = batch.get(LENGTH_AT..).and_then(|from| from.first_chunk().copied());
     let length = length.map(i32::from_be_bytes).and_then(|length| usize::try_from(length).ok());
-    let (Some(length), true) = (length, batch.len() >= HEADER_BYTES) else {
-        return reject(
-            ErrorCode::CorruptMessage,
-            "the record batch header is truncated or has an invalid length",
-        );
+    let length = match length {
+        Some(length) if batch.len() >= HEADER_BYTES => length,
+        Some(_) | None => {
+            return reject(
+                ErrorCode::CorruptMessage,
+                "the record batch header is truncated or has an invalid length",
+            );
+        }
     };
     match batch.len().cmp(&LENGTH_FROM.saturating_add(length)) {
         std::cmp::Ordering::Less => {
@@ -225,8 +210,10 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
         }
         std::cmp::Ordering::Equal => {}
     }
+
+    // The compression type is in the low byte of the attributes.
     let attributes = batch.get(ATTRIBUTES_AT + 1).copied().unwrap_or_default();
-    let codec = attributes & 0x07;
+    let codec = attributes & CODEC_MASK;
     if codec > ZSTD || (codec == ZSTD && version < FIRST_WITH_ZSTD) {
         return reject(
             ErrorCode::UnsupportedCompressionType,
@@ -242,34 +229,36 @@ impl PendingRequest for PendingProduce {
         let Some(submitted) = self.appends.get_mut(index as usize) else {
             return RequestStatus::Pending;
         };
-        let reply = match submitted.needs_predecessor && is_outside_transaction(&reply) {
-            true => Reply::Error(RequestError::OutOfOrder),
-            false => reply,
-        };
-        let topic = submitted.topic;
-        let partition = submitted.partition;
+        // The producer's first batch has not added the partition, so this one has overtaken it.
+        let lacks_predecessor = submitted.needs_predecessor && is_outside_transaction(&reply);
+        let reply = if lacks_predecessor { Reply::Error(RequestError::OutOfOrder) } else { reply };
         let ticket = submitted.ticket.take();
-        let Some(topic) = self.topics.get_mut(topic as usize) else {
+
+        let Some(topic) = self.topics.get_mut(submitted.topic_index as usize) else {
             return RequestStatus::Pending;
         };
         let stream = stream_of(&topic.name, topic.topic_id, cx.version() >= FIRST_BY_ID);
-        let Some(result) = topic.partition_responses.get_mut(partition as usize) else {
+        let Some(result) = topic.partition_responses.get_mut(submitted.result_index as usize)
+        else {
             return RequestStatus::Pending;
         };
+
         if let Reply::Records(found) = reply {
             // The topic is a filter view. Its records are published to their own subjects.
             let ack_level = if self.no_response { AckLevel::Routed } else { AckLevel::Stored };
-            for one in found.records {
-                let publish = Publish::new(Address::shared(one.subject), one.record);
+            for addressed in found.records {
+                let publish = Publish::new(Address::shared(addressed.subject), addressed.record);
                 cx.submit(index, Request::Publish(Publish { ack_level, ..publish }));
                 self.remaining += 1;
             }
+            // Each further reply with this index is about one of those publishes.
             submitted.records = 1;
         } else if let Reply::Appended(appended) = reply {
             result.log_append_time_ms = appended.append_time_ms.unwrap_or(-1);
             result.base_offset = signed(appended.base_offset);
             result.log_start_offset = signed(appended.log_start);
         } else if let Reply::Coordinator(code) = reply {
+            // The transaction coordinator has rejected the batch with a Kafka error code.
             if self.no_response {
                 let records = submitted.records;
                 let reason = "its transaction does not accept it";
@@ -288,7 +277,7 @@ impl PendingRequest for PendingProduce {
             ));
         } else if !matches!(reply, Reply::Published(_)) {
             let rejected = reply.error().clone();
-            // After a failover, this node forwards to the next leader.
+            // A failover keeps the connection open, because this node forwards to the next leader.
             let is_failover =
                 matches!(rejected, RequestError::UnknownOutcome | RequestError::ShardUnavailable);
             if self.no_response {
@@ -297,17 +286,9 @@ impl PendingRequest for PendingProduce {
                 self.is_refused |= !is_failover;
             }
             let code = error::code(&rejected, &stream);
-            result.error_code = code.into();
-            result.error_message = error::message(&rejected).map(Text::from);
-            // Applications drop the listed records and send the others again (KIP-467).
-            if let RequestError::MissingKeys(records) = rejected {
-                let record_error = |index: u32| BatchIndexAndErrorMessage {
-                    batch_index: index.cast_signed(),
-                    batch_index_error_message: result.error_message.clone(),
-                };
-                result.record_errors = records.into_iter().map(record_error).collect();
-            }
+            set_error(result, code, rejected);
         }
+
         if let Some(ticket) = ticket {
             cx.producers.complete(ticket, result.error_code, cx.out);
         }
@@ -316,7 +297,61 @@ impl PendingRequest for PendingProduce {
     }
 }
 
+/// Describes the broker's rejection of a batch in the result of its partition.
+fn set_error(result: &mut PartitionProduceResponse, code: ErrorCode, rejected: RequestError) {
+    result.error_code = code.into();
+    result.error_message = error::message(&rejected).map(Text::from);
+
+    // Applications drop the listed records and send the others again (KIP-467).
+    if let RequestError::MissingKeys(records) = rejected {
+        let record_error = |index: u32| BatchIndexAndErrorMessage {
+            batch_index: index.cast_signed(),
+            batch_index_error_message: result.error_message.clone(),
+        };
+        result.record_errors = records.into_iter().map(record_error).collect();
+    }
+}
+
 impl PendingProduce {
+    /// Submits a batch whose result has the given indexes in the response.
+    #[inline]
+    fn submit(
+        &mut self,
+        append: Append,
+        transactional_id: Option<&Text>,
+        topic_index: u32,
+        result_index: u32,
+        cx: &mut RequestContext<'_>,
+    ) {
+        // With KIP-890, each transaction has its own epoch. Its first batch in a partition has the
+        // sequence number 0, and only that batch may add the partition.
+        let joins_implicitly = cx.version() >= FIRST_THAT_JOINS;
+        let needs_predecessor = joins_implicitly && !begins_sequence(&append);
+        let transaction = transactional_id.map(|id| broker_api::AppendTransaction {
+            coordinator: crate::GROUP_MODULE.into(),
+            id: id.bytes().clone(),
+            may_join: joins_implicitly && !needs_predecessor,
+        });
+        let append = Append { transaction, ..append };
+
+        let index = u32::try_from(self.appends.len()).unwrap_or(u32::MAX);
+        let records = if self.no_response { record_count(&append.batch) } else { 0 };
+        let ticket = if self.no_response {
+            // The client learns of no failure, so it repeats no batch.
+            cx.submit(index, WriteRequest::Append(append));
+            None
+        } else {
+            cx.producers.submit(cx.request_id(index), append, cx.out)
+        };
+        self.appends.push(SubmittedAppend {
+            topic_index,
+            result_index,
+            records,
+            ticket,
+            needs_predecessor,
+        });
+    }
+
     fn finish(&mut self) -> RequestStatus {
         if self.is_refused {
             return RequestStatus::Refused;

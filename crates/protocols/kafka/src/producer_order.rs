@@ -113,17 +113,22 @@ impl ProducerOrder {
         append: Append,
         out: &mut Outbox,
     ) -> Option<BatchTicket> {
-        let Some((key, first, next)) = parse(&append) else {
+        let Some(BatchRange { key, first, next }) = parse(&append) else {
             out.send_request(id, WriteRequest::Append(append));
             return None;
         };
+
         self.forget_idle();
         let sequence = self.sequences.entry(key).or_default();
-        let continues = sequence.next.replace(next) == Some(first);
-        sequence.run += u64::from(!continues);
+        let continues = sequence.next == Some(first);
+        sequence.next = Some(next);
+        if !continues {
+            sequence.run += 1;
+        }
         let run = sequence.run;
         let follows_unacknowledged =
             continues && (sequence.in_flight > 0 || sequence.failed_run == Some(run));
+
         let batch = HeldBatch { id, run, append };
         if sequence.held.is_empty() && sequence.can_start(run) {
             sequence.start(batch, &mut self.refused, out);
@@ -137,6 +142,7 @@ impl ProducerOrder {
     pub(crate) fn complete(&mut self, ticket: BatchTicket, error_code: i16, out: &mut Outbox) {
         let Some(sequence) = self.sequences.get_mut(&ticket.key) else { return };
         sequence.in_flight -= 1;
+
         let is_retriable = RETRIABLE.iter().any(|code| code.number() == error_code);
         if error_code == ErrorCode::None.number() {
             sequence.is_known = true;
@@ -148,6 +154,7 @@ impl ProducerOrder {
             // The client gives this batch up, and the log tells it about the gap, as Kafka does.
             sequence.next = None;
         }
+
         while sequence.held.front().is_some_and(|batch| sequence.can_start(batch.run))
             && let Some(batch) = sequence.held.pop_front()
         {
@@ -200,13 +207,22 @@ impl Sequence {
     }
 }
 
-/// Returns the sequence of an idempotent batch, its start, and the start of the batch after it.
-fn parse(append: &Append) -> Option<(SequenceKey, Position, Position)> {
+/// The position of a batch in its sequence.
+struct BatchRange {
+    key: SequenceKey,
+    first: Position,
+    /// The start of the following batch.
+    next: Position,
+}
+
+/// Reads the header of a batch. Returns `None` unless it is an idempotent batch with records.
+fn parse(append: &Append) -> Option<BatchRange> {
     let field = |at: usize| append.batch.get(at..);
     let producer_id = i64::from_be_bytes(*field(PRODUCER_ID_AT)?.first_chunk()?);
     if producer_id < 0 {
         return None;
     }
+
     let epoch = i16::from_be_bytes(*field(EPOCH_AT)?.first_chunk()?);
     let sequence = i32::from_be_bytes(*field(SEQUENCE_AT)?.first_chunk()?);
     let count = i32::from_be_bytes(*field(COUNT_AT)?.first_chunk()?);
@@ -214,9 +230,10 @@ fn parse(append: &Append) -> Option<(SequenceKey, Position, Position)> {
     if count <= 0 {
         return None;
     }
+
     let topic = foldhash::quality::FixedState::default().hash_one(&append.stream);
     let key = SequenceKey { topic, partition: append.partition, producer_id };
     // Sequence numbers wrap from `i32::MAX` to 0.
     let next = Position { epoch, sequence: sequence.wrapping_add(count) & i32::MAX };
-    Some((key, Position { epoch, sequence }, next))
+    Some(BatchRange { key, first: Position { epoch, sequence }, next })
 }

@@ -28,41 +28,20 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
         let error_code = ErrorCode::UnknownTopicOrPartition.into();
         return HandlerResult::respond(DescribeQuorumResponse { error_code, ..Default::default() });
     }
-    let topology = cx.node().topology.get().unwrap_or_else(|| {
-        let id = cx.node().id();
-        let own = ClusterNode {
-            id,
-            replica: ReplicaKind::Voter,
-            is_in_sync: true,
-            lag_entries: Some(0),
-            ..Default::default()
-        };
-        Topology { leader: Some(id), nodes: vec![own], ..Default::default() }.into()
-    });
-    let states = |kind: ReplicaKind| {
-        let nodes = topology.nodes.iter().filter(|node| node.replica == kind);
-        let states = nodes.map(|node| {
-            let heard_ms = cx.now.unix_ms.saturating_sub(signed(node.silent_ms));
-            let end = node.lag_entries.map(|lag| topology.commit_index.saturating_sub(lag));
-            ReplicaState {
-                replica_id: node.id,
-                log_end_offset: end.map_or(-1, signed),
-                last_fetch_timestamp: heard_ms,
-                last_caught_up_timestamp: if node.is_in_sync { heard_ms } else { -1 },
-                ..Default::default()
-            }
-        });
-        states.collect()
-    };
+
+    let topology = cx.node().topology.get().unwrap_or_else(|| single_node(cx.node().id()).into());
+    let code =
+        if topology.leader.is_some() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
     let partition = PartitionData {
-        error_code: topology.leader.map_or(ErrorCode::NotLeaderOrFollower.into(), |_| 0),
+        error_code: code.into(),
         leader_id: topology.leader.unwrap_or(-1),
         leader_epoch: i32::try_from(topology.term).unwrap_or(i32::MAX),
         high_watermark: signed(topology.commit_index),
-        current_voters: states(ReplicaKind::Voter),
-        observers: states(ReplicaKind::Learner),
+        current_voters: replica_states(&topology, ReplicaKind::Voter, cx.now.unix_ms),
+        observers: replica_states(&topology, ReplicaKind::Learner, cx.now.unix_ms),
         ..Default::default()
     };
+
     let nodes = Placement::of(cx.peer).brokers.into_iter().map(|broker| {
         let host = broker.host.into();
         let port = u16::try_from(broker.port).unwrap_or_default();
@@ -79,11 +58,40 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
     })
 }
 
+/// Presents a node without a cluster as a quorum with one voter.
+fn single_node(id: i32) -> Topology {
+    let node = ClusterNode {
+        id,
+        replica: ReplicaKind::Voter,
+        is_in_sync: true,
+        lag_entries: Some(0),
+        ..Default::default()
+    };
+    Topology { leader: Some(id), nodes: vec![node], ..Default::default() }
+}
+
+fn replica_states(topology: &Topology, kind: ReplicaKind, now_ms: i64) -> Vec<ReplicaState> {
+    let nodes = topology.nodes.iter().filter(|node| node.replica == kind);
+    let states = nodes.map(|node| {
+        let heard_ms = now_ms.saturating_sub(signed(node.silent_ms));
+        let end = node.lag_entries.map(|lag| topology.commit_index.saturating_sub(lag));
+        ReplicaState {
+            replica_id: node.id,
+            log_end_offset: end.map_or(-1, signed),
+            last_fetch_timestamp: heard_ms,
+            last_caught_up_timestamp: if node.is_in_sync { heard_ms } else { -1 },
+            ..Default::default()
+        }
+    });
+    states.collect()
+}
+
 /// Handles ElectLeaders. Without a list of partitions, Kafka reports only those that it changed.
 pub(crate) async fn elect(request: ElectLeadersRequest, cx: TaskContext) -> ElectLeadersResponse {
     let topics = request.topic_partitions.unwrap_or_default();
     let streams = topics.iter().map(|topic| StreamRef::Name(topic.topic.bytes().clone())).collect();
-    let mut streams = cx.streams(streams, false).await.into_iter();
+    let mut streams = cx.existing_streams(streams).await.into_iter();
+
     let results = topics.into_iter().map(|asked| {
         let count = found(streams.next()).map(|status| status.partitions);
         let results = asked.partitions.iter().map(|&partition_id| {

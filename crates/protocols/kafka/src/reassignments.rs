@@ -34,7 +34,8 @@ pub(crate) async fn alter(
 ) -> AlterPartitionReassignmentsResponse {
     let names =
         request.topics.iter().map(|topic| StreamRef::Name(topic.name.bytes().clone())).collect();
-    let mut streams = cx.streams(names, false).await.into_iter();
+    let mut streams = cx.existing_streams(names).await.into_iter();
+
     let mut responses = Vec::new();
     for topic in request.topics {
         let stream = found(streams.next());
@@ -44,15 +45,19 @@ pub(crate) async fn alter(
                 Ok(stream) => reassign(&cx, stream, &asked).await,
                 Err(refusal) => Err(refusal.clone()),
             };
-            let (code, message) = result.err().unzip();
+            let (code, message) = match result {
+                Ok(()) => (ErrorCode::None, None),
+                Err((code, message)) => (code, Some(message)),
+            };
             partitions.push(ReassignablePartitionResponse {
                 partition_index: asked.partition_index,
-                error_code: code.unwrap_or(ErrorCode::None).into(),
+                error_code: code.into(),
                 error_message: message.map(Into::into),
             });
         }
         responses.push(ReassignableTopicResponse { name: topic.name, partitions });
     }
+
     AlterPartitionReassignmentsResponse {
         responses,
         allow_replication_factor_change: request.allow_replication_factor_change,
@@ -61,6 +66,7 @@ pub(crate) async fn alter(
     }
 }
 
+/// Starts the move of a partition. A request without replicas cancels its move (KIP-455).
 async fn reassign(
     cx: &TaskContext,
     stream: &StreamStatus,
@@ -74,6 +80,7 @@ async fn reassign(
         Some(replicas) => choose_shard(cx, stream, partition, replicas)?,
         None => None,
     };
+
     let request = MovePartition { stream: stream.name.clone(), partition, to };
     let Err(cause) = cx.call(StreamRequest::Move(request)).await else { return Ok(()) };
     Err(if let RequestError::InvalidRecord(reason) = cause {
@@ -103,6 +110,7 @@ fn choose_shard(
         );
         return Err((ErrorCode::InvalidReplicationFactor, reason));
     }
+
     let topology = cx.node().topology.get().unwrap_or_default();
     // The newest shard is first, because the oldest is a home, to which no partition can move.
     let others = topology.shards.iter().rev().map(|shard| {
@@ -111,6 +119,8 @@ fn choose_shard(
     let matching = std::iter::once((None, current)).chain(others).filter(|(_, nodes)| {
         nodes.len() == replicas.len() && nodes.iter().all(|node| replicas.contains(node))
     });
+
+    // This selects the first candidate with the requested leader, or else the first of all.
     let best = matching.min_by_key(|(_, nodes)| nodes.first() != replicas.first());
     let reason =
         "no data shard is on exactly these brokers; `robust-ctl cluster status` lists them";
@@ -126,6 +136,7 @@ pub(crate) async fn list(
         let error_code = ErrorCode::KafkaStorageError.into();
         return ListPartitionReassignmentsResponse { error_code, ..Default::default() };
     };
+
     let wanted: Option<BTreeSet<_>> = request.topics.as_ref().map(|topics| {
         topics
             .iter()
@@ -134,6 +145,7 @@ pub(crate) async fn list(
             })
             .collect()
     });
+
     let placement = Placement::of(&cx.peer);
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     for moving in moves {
@@ -142,11 +154,13 @@ pub(crate) async fn list(
         if wanted.as_ref().is_some_and(|all| !all.contains(&(name.clone(), partition_index))) {
             continue;
         }
+
         let [old, new] = [moving.from, moving.to]
             .map(|shard| placement.assignment_on(&moving.stream, moving.partition, shard).replicas);
         let adding_replicas = new.iter().copied().filter(|node| !old.contains(node)).collect();
         let removing_replicas: Vec<_> =
             old.into_iter().filter(|node| !new.contains(node)).collect();
+        // As in Kafka, a moving partition has both its new and its old replicas.
         let replicas = [&new[..], &removing_replicas[..]].concat();
         topics.entry(name).or_default().push(OngoingPartitionReassignment {
             partition_index,
@@ -155,6 +169,7 @@ pub(crate) async fn list(
             removing_replicas,
         });
     }
+
     let topics =
         topics.into_iter().map(|(name, partitions)| OngoingTopicReassignment { name, partitions });
     ListPartitionReassignmentsResponse { topics: topics.collect(), ..Default::default() }

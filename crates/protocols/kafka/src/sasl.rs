@@ -88,6 +88,7 @@ pub(crate) fn authenticate(
         let text = format!("malformed SASL {mechanism} message");
         return HandlerResult::respond(error_response(ErrorCode::SaslAuthenticationFailed, &text));
     };
+
     *cx.sasl = SaslState::Verifying(mechanism);
     let client = cx.header.client_id.as_ref().map(|id| Bytes::copy_from_slice(id.as_bytes()));
     let client = client.unwrap_or_default();
@@ -115,7 +116,10 @@ fn credentials(mechanism: &'static str, message: &Bytes) -> Option<Credentials> 
         OAUTHBEARER => {
             // RFC 7628: `n,,` SOH `auth=Bearer TOKEN` SOH [more pairs] SOH.
             let mut fields = message.split(|byte| *byte == 1);
-            fields.next().filter(|gs2| gs2.starts_with(b"n,"))?;
+            let gs2_header = fields.next()?;
+            if !gs2_header.starts_with(b"n,") {
+                return None;
+            }
             let token = fields.find_map(|field| field.strip_prefix(b"auth=Bearer "))?;
             Some(Credentials::Token(Secret(Bytes::copy_from_slice(token))))
         }
@@ -146,23 +150,22 @@ impl PendingRequest for PendingSaslAuthenticate {
         cx: &mut RequestContext<'_>,
     ) -> RequestStatus {
         let SaslState::Verifying(mechanism) = *cx.sasl else { return RequestStatus::NoResponse };
-        let with_bytes = |auth_bytes| SaslAuthenticateResponse { auth_bytes, ..Default::default() };
-        let (state, response) = if let Reply::Authenticated(identity) = reply {
-            let session_lifetime_ms = identity.lifetime_ms;
-            (
-                SaslState::Authenticated,
-                SaslAuthenticateResponse {
-                    session_lifetime_ms,
-                    ..with_bytes(identity.final_message)
-                },
-            )
+
+        let response = if let Reply::Authenticated(identity) = reply {
+            *cx.sasl = SaslState::Authenticated;
+            SaslAuthenticateResponse {
+                session_lifetime_ms: identity.lifetime_ms,
+                auth_bytes: identity.final_message,
+                ..Default::default()
+            }
         } else if let Reply::Challenge(challenge) = reply {
-            (SaslState::MechanismSelected(mechanism), with_bytes(challenge))
+            *cx.sasl = SaslState::MechanismSelected(mechanism);
+            SaslAuthenticateResponse { auth_bytes: challenge, ..Default::default() }
         } else {
+            *cx.sasl = SaslState::Failed;
             let text = failure_message(mechanism, reply.error());
-            (SaslState::Failed, error_response(ErrorCode::SaslAuthenticationFailed, &text))
+            error_response(ErrorCode::SaslAuthenticationFailed, &text)
         };
-        *cx.sasl = state;
         RequestStatus::respond(response)
     }
 }

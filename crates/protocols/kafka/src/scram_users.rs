@@ -28,26 +28,28 @@ pub(crate) async fn describe(
     request: DescribeUserScramCredentialsRequest,
     cx: TaskContext,
 ) -> DescribeUserScramCredentialsResponse {
-    // An empty list requests all users.
-    let names: Vec<_> =
-        request.users.unwrap_or_default().into_iter().map(|user| user.name).collect();
     let reply = cx.call(Call::describe_policy()).await;
     let mut response = DescribeUserScramCredentialsResponse::default();
     let policy = match reply {
         Ok(policy) => policy,
         Err(error) => {
-            (response.error_code, response.error_message) = policy_request_error(&error);
-            return response;
+            let (error_code, error_message) = policy_request_error(&error);
+            return DescribeUserScramCredentialsResponse { error_code, error_message, ..response };
         }
     };
+
+    // An empty list requests all users.
+    let names: Vec<_> =
+        request.users.unwrap_or_default().into_iter().map(|user| user.name).collect();
     if names.is_empty() {
         let described = policy.users_after("").map(|user| describe_user(user));
         response.results = described.filter(|user| !user.credential_infos.is_empty()).collect();
         return response;
     }
-    for (index, name) in names.iter().enumerate() {
+
+    for name in &names {
         let known = policy.user(name).map(|user| describe_user(user));
-        let is_duplicate = names.iter().enumerate().any(|(at, other)| at != index && other == name);
+        let is_duplicate = names.iter().filter(|other| *other == name).nth(1).is_some();
         let fail = |code: ErrorCode, reason: &str| DescribeUserScramCredentialsResult {
             user: name.clone(),
             error_code: code.into(),
@@ -82,15 +84,17 @@ fn describe_user(user: &User) -> DescribeUserScramCredentialsResult {
 /// The first error of each user, or `None` on success.
 type Outcomes = BTreeMap<String, Option<(ErrorCode, String)>>;
 
-pub(crate) async fn alter(
-    request: AlterUserScramCredentialsRequest,
-    cx: TaskContext,
-) -> AlterUserScramCredentialsResponse {
-    let mut outcomes = Outcomes::new();
+/// Records an error of a user, unless the user already has one.
+fn fail(outcomes: &mut Outcomes, name: &str, code: ErrorCode, reason: &str) {
+    outcomes.entry(name.to_owned()).or_default().get_or_insert((code, reason.to_owned()));
+}
+
+/// Returns the changes to apply, each with its user. Every user gets an entry in `outcomes`.
+fn valid_changes(
+    request: &AlterUserScramCredentialsRequest,
+    outcomes: &mut Outcomes,
+) -> Vec<(String, Change)> {
     let mut changes = Vec::new();
-    let fail = |outcomes: &mut Outcomes, name: &str, code, reason: &str| {
-        outcomes.entry(name.to_owned()).or_default().get_or_insert((code, reason.to_owned()));
-    };
     for deletion in &request.deletions {
         match mechanism(deletion.mechanism) {
             Some(mechanism) => {
@@ -100,16 +104,17 @@ pub(crate) async fn alter(
             }
             None => {
                 let code = ErrorCode::UnsupportedSaslMechanism;
-                fail(&mut outcomes, &deletion.name, code, "unknown SCRAM mechanism");
+                fail(outcomes, &deletion.name, code, "unknown SCRAM mechanism");
             }
         }
     }
+
     // Credentials for both mechanisms of a user are applied as one change.
     let mut passwords = BTreeMap::<String, Vec<Credential>>::new();
     for put in &request.upsertions {
         let Some(mechanism) = mechanism(put.mechanism) else {
             let code = ErrorCode::UnsupportedSaslMechanism;
-            fail(&mut outcomes, &put.name, code, "unknown SCRAM mechanism");
+            fail(outcomes, &put.name, code, "unknown SCRAM mechanism");
             continue;
         };
         let iterations = u32::try_from(put.iterations).unwrap_or(0);
@@ -120,18 +125,29 @@ pub(crate) async fn alter(
             }
             Err(error) => {
                 let code = ErrorCode::UnacceptableCredential;
-                fail(&mut outcomes, &put.name, code, &error.to_string());
+                fail(outcomes, &put.name, code, &error.to_string());
             }
         }
     }
-    let set =
-        |(name, credentials): (String, _)| (name.clone(), Change::PutScram(name, credentials));
-    changes.extend(passwords.into_iter().map(set));
+    for (name, credentials) in passwords {
+        changes.push((name.clone(), Change::PutScram(name, credentials)));
+    }
+
     // If any change of a user is invalid, none of that user's changes are applied.
     changes.retain(|(name, _)| outcomes.get(name).is_some_and(Option::is_none));
+    changes
+}
+
+pub(crate) async fn alter(
+    request: AlterUserScramCredentialsRequest,
+    cx: TaskContext,
+) -> AlterUserScramCredentialsResponse {
+    let mut outcomes = Outcomes::new();
+    let changes = valid_changes(&request, &mut outcomes);
     if changes.is_empty() {
         return build_response(outcomes);
     }
+
     let (users, changes): (Vec<String>, _) = changes.into_iter().unzip();
     let results = match cx.call(Call::change_policy(changes)).await {
         Ok(results) => results,
@@ -153,7 +169,7 @@ pub(crate) async fn alter(
             (ErrorCode::InvalidRequest, reason) => (ErrorCode::UnacceptableCredential, reason),
             other => other,
         };
-        outcomes.entry(user.clone()).or_default().get_or_insert((code, reason));
+        fail(&mut outcomes, user, code, &reason);
     }
     build_response(outcomes)
 }

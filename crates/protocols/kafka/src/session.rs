@@ -38,6 +38,8 @@ use crate::{dispatch, versions};
 
 /// The maximum number of in-flight requests per connection. Reading pauses at the limit.
 const PENDING_MAX: usize = 256;
+/// The largest capacity that the queue of in-flight requests keeps while it is empty.
+const IDLE_CAPACITY_MAX: usize = 16;
 /// The maximum number of requests other than Produce that wait for the broker. Reading pauses at
 /// the limit, because a request of a few bytes can have a response of many megabytes.
 const QUERIES_MAX: usize = 2;
@@ -160,6 +162,7 @@ impl KafkaSession {
         }
     }
 
+    /// Returns `true` while no further request may be read.
     fn is_full(&self) -> bool {
         matches!(
             self.sasl,
@@ -181,6 +184,7 @@ impl KafkaSession {
         i32::try_from(left).unwrap_or(i32::MAX)
     }
 
+    /// Starts the handler of a request, and gives the request its position among the responses.
     fn request(&mut self, now: Now, frame: Bytes, out: &mut Outbox) -> Result<(), Close> {
         let violation = |error: kafka_codec::DecodeError| Close::Violation(error.to_string());
         let bytes = frame.len();
@@ -191,6 +195,8 @@ impl KafkaSession {
         {
             self.client_id = id[..id.floor_char_boundary(CLIENT_ID_BYTES_MAX)].into();
         }
+
+        // There is no body if the API or its version is not supported.
         let Some((api, body)) = body else {
             if header.key == ApiKey::ApiVersions.number() {
                 self.respond_in_version_zero(header, &versions::unsupported());
@@ -202,12 +208,16 @@ impl KafkaSession {
             let unknown = format!("unsupported API key {key} or version {version}");
             return Err(Close::Violation(unknown));
         };
+
         if self.peer.auth_required && !self.sasl.allows(api) {
             let reason =
                 format!("authentication required: received {api:?} before SASL authentication");
             return Err(Close::Rejected(reason));
         }
+        // The initial state allows exactly the requests of the handshake.
         self.is_established = self.is_established || !SaslState::Initial.allows(api);
+
+        // The copy lets the read buffer be freed while the request waits.
         let body = if api != ApiKey::Produce && body.len() <= DETACHED_MAX {
             Bytes::copy_from_slice(&body)
         } else {
@@ -218,25 +228,25 @@ impl KafkaSession {
             let client_id = header.client_id.as_ref();
             self.client_throttle.count(now.instant, Direction::Produce, bytes, client_id, out);
         }
-        let peer = &self.peer;
-        let sasl = &mut self.sasl;
-        let fetch_session = &mut self.fetch_session;
-        let shares = &mut self.shares;
+
         let mut cx = RequestContext {
-            peer,
+            peer: &self.peer,
             header: &header,
-            sasl,
-            fetch_session,
+            sasl: &mut self.sasl,
+            fetch_session: &mut self.fetch_session,
             producers: &mut self.producers,
-            shares,
+            shares: &mut self.shares,
             now,
             sequence,
             out,
         };
         let started = dispatch::begin(api, body, &self.limits, &mut cx).map_err(violation)?;
+
         let state = match started {
             HandlerResult::Pending(handler) => {
-                self.queries += usize::from(api != ApiKey::Produce);
+                if api != ApiKey::Produce {
+                    self.queries += 1;
+                }
                 ResponseState::Pending(handler)
             }
             HandlerResult::Complete(status) => {
@@ -262,6 +272,7 @@ impl KafkaSession {
         self.pending.push_back(pending);
     }
 
+    /// Passes a broker reply to its handler, and encodes the response if that completes it.
     fn reply(
         &mut self,
         now: Now,
@@ -270,24 +281,21 @@ impl KafkaSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         let throttle_ms = self.throttle_ms(now);
+
+        // A request can complete before all its replies arrive. The late ones are ignored.
         let (sequence, index) = handler::split_request_id(token);
         let position =
             sequence.checked_sub(self.first_sequence).and_then(|at| usize::try_from(at).ok());
         let Some(pending) = position.and_then(|at| self.pending.get_mut(at)) else { return Ok(()) };
         let ResponseState::Pending(handler) = &mut pending.state else { return Ok(()) };
-        let peer = &self.peer;
-        let sasl = &mut self.sasl;
-        let fetch_session = &mut self.fetch_session;
-        let header = &pending.header;
-        let shares = &mut self.shares;
-        let producers = &mut self.producers;
+
         let mut cx = RequestContext {
-            peer,
-            header,
-            sasl,
-            fetch_session,
-            producers,
-            shares,
+            peer: &self.peer,
+            header: &pending.header,
+            sasl: &mut self.sasl,
+            fetch_session: &mut self.fetch_session,
+            producers: &mut self.producers,
+            shares: &mut self.shares,
             now,
             sequence,
             out,
@@ -296,10 +304,13 @@ impl KafkaSession {
         if matches!(status, RequestStatus::Refused) {
             self.refused_until.get_or_insert(now.instant + REFUSAL_LINGER);
         }
+
         if !matches!(status, RequestStatus::Pending) {
             pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
             self.buffered_bytes += pending.state.bytes();
-            self.queries -= usize::from(pending.api != ApiKey::Produce);
+            if pending.api != ApiKey::Produce {
+                self.queries -= 1;
+            }
             if matches!(pending.api, ApiKey::Fetch | ApiKey::ShareFetch) {
                 self.client_throttle.count(
                     now.instant,
@@ -310,6 +321,7 @@ impl KafkaSession {
                 );
             }
         }
+
         if self.sasl == SaslState::Authenticated {
             self.login_deadline = None;
         }
@@ -358,7 +370,8 @@ impl KafkaSession {
             self.pending.pop_front();
             self.first_sequence += 1;
         }
-        if self.pending.is_empty() && self.pending.capacity() > 16 {
+
+        if self.pending.is_empty() && self.pending.capacity() > IDLE_CAPACITY_MAX {
             self.pending = VecDeque::new();
         }
     }
@@ -376,6 +389,7 @@ impl KafkaSession {
         })
     }
 
+    /// Starts the complete requests in the buffer, until reading must pause.
     fn read(
         &mut self,
         now: Now,
@@ -383,6 +397,7 @@ impl KafkaSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         while !self.is_full() && !self.draining {
+            // A TLS client that skips SASL logs in with its certificate.
             if self.sasl == SaslState::Initial && self.peer.auth_required && self.peer.encrypted {
                 let Some((key, client)) = peek_header(buffer) else { return Ok(()) };
                 if ApiKey::from_number(key).is_some_and(|api| !self.sasl.allows(api)) {
@@ -394,15 +409,18 @@ impl KafkaSession {
                     return Ok(());
                 }
             }
+
             self.is_next_deferred = !self.pending.is_empty() && asks_for_log_end(buffer);
             if self.is_next_deferred {
                 return Ok(());
             }
+
             let Some(frame) = self.next_frame(buffer)? else { return Ok(()) };
             self.active_at = now.instant;
             self.received_request = true;
             let result =
                 self.request(now, frame, out).and_then(|()| self.fail_refused_batches(now, out));
+            // The completed responses are sent even if the connection then closes.
             self.flush(now, out);
             result?;
         }
@@ -474,6 +492,7 @@ impl Session for KafkaSession {
                 let result = self
                     .reply(now, token, reply, out)
                     .and_then(|()| self.fail_refused_batches(now, out));
+                // The completed responses are sent even if the connection then closes.
                 self.flush(now, out);
                 result?;
             }
@@ -484,6 +503,7 @@ impl Session for KafkaSession {
             Input::Timeout => {
                 self.client_throttle.paused_until.take_if(|until| *until <= now.instant);
                 let is_due = self.deadline().is_some_and(|deadline| deadline <= now.instant);
+                // After a refusal, the connection is closed below with that reason.
                 if is_due && self.refused_until.is_none() {
                     return Err(Close::Timeout);
                 }
@@ -509,8 +529,13 @@ impl Session for KafkaSession {
             )
             | Input::Opened
             | Input::Deliveries(_) => {}
-            Input::End => self.shares.iter().for_each(|shares| shares.lock().close_all(out)),
+            Input::End => {
+                if let Some(shares) = &self.shares {
+                    shares.lock().close_all(out);
+                }
+            }
         }
+
         if self.sasl == SaslState::Failed && self.pending.is_empty() {
             return Err(Close::Rejected("authentication failed".to_owned()));
         }
@@ -522,6 +547,7 @@ impl Session for KafkaSession {
         if self.draining && self.pending.is_empty() && self.linger_until.is_none() {
             return Err(Close::Draining);
         }
+
         if self.is_full() || self.draining {
             out.pause();
         }
@@ -533,7 +559,7 @@ impl Session for KafkaSession {
         let timeout = if self.received_request { IDLE_MAX } else { FIRST_REQUEST_TIMEOUT };
         let idle = self.active_at + timeout;
         let timeout = self.pending.is_empty().then(|| self.login_deadline.unwrap_or(idle));
-        let linger = self.linger_until.filter(|_| self.draining);
+        let linger = if self.draining { self.linger_until } else { None };
         self.refused_until.or(linger).or(self.client_throttle.paused_until).or(timeout)
     }
 

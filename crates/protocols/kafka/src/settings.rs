@@ -48,6 +48,7 @@ pub(crate) struct StoredSettings {
 }
 
 impl StoredSettings {
+    /// Returns the value that is set on the resource itself, without any default.
     pub(crate) fn own(&self, kind: i8, resource: &str, name: &str) -> Option<String> {
         self.resources.get(&(kind, resource.to_owned()))?.get(name).cloned()
     }

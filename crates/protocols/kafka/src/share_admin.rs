@@ -72,6 +72,7 @@ pub(crate) async fn describe(
     let topics = groups.iter().flat_map(|group| &group.topics);
     let lookups = look_up(topics.map(|topic| by_name(&topic.topic_name)));
     let found = FoundTopics::new(cx.calls.call_all(lookups).await);
+
     let mut requests = Vec::new();
     for group in &mut groups {
         for topic in &mut group.topics {
@@ -84,41 +85,62 @@ pub(crate) async fn describe(
             }));
         }
     }
+
     let replies = cx.calls.call_all(requests).await;
+    // Both lists have one element per partition, in the order of the loops above and below.
     let ends: Vec<_> =
         replies.iter().map(|reply| end_request(reply).map(|request| cx.call(request))).collect();
     let mut replies = replies.into_iter().zip(ends);
+
     for (group, lists_all) in groups.iter_mut().zip(lists_all) {
         for topic in &mut group.topics {
             for (partition, (reply, end)) in topic.partitions.iter_mut().zip(&mut replies) {
                 if let Some(status) = own_status(&reply) {
                     let mut backlog = status.backlog;
-                    if let Some(end) = end
-                        && let Ok(Some(end)) = end.await
+                    if let Some(end_reply) = end
+                        && let Ok(Some(located)) = end_reply.await
                     {
-                        backlog = end.offset.saturating_sub(status.delivered.offset);
+                        backlog = located.offset.saturating_sub(status.delivered.offset);
                     }
-                    let is_unused = status.delivered.offset == 0 && backlog == 0;
-                    if is_unused && !matches!(status.config.start, ConsumerStart::Offset(_)) {
-                        continue;
-                    }
-                    let start =
-                        if status.pending == 0 { status.delivered } else { status.ack_floor };
-                    partition.start_offset = signed(start.offset);
-                    partition.lag = signed(backlog + status.pending);
+                    set_position(partition, status, backlog);
                 } else if !matches!(reply, Err(RequestError::NotFound)) {
                     partition.error_code = code_of(&reply, &topic.topic_name);
                 }
             }
-            topic.partitions.retain(|partition| {
-                let is_unavailable =
-                    partition.error_code == ErrorCode::NotLeaderOrFollower.number();
-                !lists_all || partition.start_offset >= 0 || is_unavailable
-            });
         }
-        group.topics.retain(|topic| !lists_all || !topic.partitions.is_empty());
+        if lists_all {
+            remove_without_position(group);
+        }
     }
     DescribeShareGroupOffsetsResponse { groups, ..Default::default() }
+}
+
+/// Reports the start offset and the lag of a consumer that has `backlog` undelivered records.
+fn set_position(
+    partition: &mut DescribeShareGroupOffsetsResponsePartition,
+    status: &ConsumerStatus,
+    backlog: u64,
+) {
+    // Before the first record, a group has a position only if an administrator has set one.
+    let is_unused = status.delivered.offset == 0 && backlog == 0;
+    if is_unused && !matches!(status.config.start, ConsumerStart::Offset(_)) {
+        return;
+    }
+
+    let start = if status.pending == 0 { status.delivered } else { status.ack_floor };
+    partition.start_offset = signed(start.offset);
+    partition.lag = signed(backlog + status.pending);
+}
+
+/// Removes the partitions without a position. An unavailable one stays, because it may have one.
+fn remove_without_position(group: &mut DescribeShareGroupOffsetsResponseGroup) {
+    for topic in &mut group.topics {
+        topic.partitions.retain(|partition| {
+            let is_unavailable = partition.error_code == ErrorCode::NotLeaderOrFollower.number();
+            partition.start_offset >= 0 || is_unavailable
+        });
+    }
+    group.topics.retain(|topic| !topic.partitions.is_empty());
 }
 
 /// Returns the state of a share group's consumer from its description.
@@ -146,50 +168,72 @@ async fn list_partitions(
         .iter()
         .map(|group| share_request(&group.group_id, Operation::Describe, &query));
     let replies = cx.calls.call_all(queries.collect()).await;
+
     let mut groups = Vec::new();
-    let mut count = 0;
+    let mut partition_count = 0;
     for (group, reply) in request.groups.into_iter().zip(replies) {
         let mut result = DescribeShareGroupOffsetsResponseGroup {
             group_id: group.group_id,
             ..Default::default()
         };
-        let known = internal::share_state(reply).map(|state| state.topics).or_else(|code| {
-            if code == ErrorCode::GroupIdNotFound.number() { Ok(Vec::new()) } else { Err(code) }
-        });
-        let whole = |topic: Topic| DescribeShareGroupOffsetsRequestTopic {
-            topic_name: topic.name,
-            partitions: (0..topic.partitions).collect(),
-        };
-        let topics = known.and_then(|known| {
-            let topics = group.topics.unwrap_or_else(|| known.into_iter().map(whole).collect());
-            // The request for each partition has a copy of both names.
-            if result.group_id.len() > GROUP_ID_BYTES_MAX {
-                return Err(ErrorCode::InvalidGroupId.number());
+        match select_topics(&result.group_id, group.topics, reply) {
+            Ok(topics) => {
+                partition_count += topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
+                if partition_count > DESCRIBED_MAX {
+                    result.error_code = ErrorCode::InvalidRequest.number();
+                } else {
+                    result.topics = topics.into_iter().map(without_offsets).collect();
+                }
             }
-            if topics.iter().any(|topic| topic.topic_name.len() > TOPIC_BYTES_MAX) {
-                return Err(ErrorCode::InvalidTopicException.number());
-            }
-            count += topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
-            if count > DESCRIBED_MAX { Err(ErrorCode::InvalidRequest.number()) } else { Ok(topics) }
-        });
-        result.error_code = topics.as_ref().err().copied().unwrap_or_default();
-        for topic in topics.unwrap_or_default() {
-            let unknown = |partition_index| DescribeShareGroupOffsetsResponsePartition {
-                partition_index,
-                start_offset: -1,
-                leader_epoch: LEADER_EPOCH,
-                ..Default::default()
-            };
-            let partitions = topic.partitions.into_iter().map(unknown).collect();
-            result.topics.push(DescribeShareGroupOffsetsResponseTopic {
-                topic_name: topic.topic_name,
-                partitions,
-                ..Default::default()
-            });
+            Err(code) => result.error_code = code,
         }
         groups.push(result);
     }
     groups
+}
+
+/// Returns the requested topics, or else all topics of the group according to the coordinator's
+/// `reply`. The error is a Kafka error code.
+fn select_topics(
+    group: &Text,
+    requested: Option<Vec<DescribeShareGroupOffsetsRequestTopic>>,
+    reply: Result<Bytes, RequestError>,
+) -> Result<Vec<DescribeShareGroupOffsetsRequestTopic>, i16> {
+    let consumed = match internal::share_state(reply) {
+        Ok(state) => state.topics,
+        Err(code) if code == ErrorCode::GroupIdNotFound.number() => Vec::new(),
+        Err(code) => return Err(code),
+    };
+    let all_partitions = |topic: Topic| DescribeShareGroupOffsetsRequestTopic {
+        topic_name: topic.name,
+        partitions: (0..topic.partitions).collect(),
+    };
+    let topics = requested.unwrap_or_else(|| consumed.into_iter().map(all_partitions).collect());
+
+    // The request for each partition has a copy of both names.
+    if group.len() > GROUP_ID_BYTES_MAX {
+        return Err(ErrorCode::InvalidGroupId.number());
+    }
+    if topics.iter().any(|topic| topic.topic_name.len() > TOPIC_BYTES_MAX) {
+        return Err(ErrorCode::InvalidTopicException.number());
+    }
+    Ok(topics)
+}
+
+fn without_offsets(
+    topic: DescribeShareGroupOffsetsRequestTopic,
+) -> DescribeShareGroupOffsetsResponseTopic {
+    let unknown = |partition_index| DescribeShareGroupOffsetsResponsePartition {
+        partition_index,
+        start_offset: -1,
+        leader_epoch: LEADER_EPOCH,
+        ..Default::default()
+    };
+    DescribeShareGroupOffsetsResponseTopic {
+        topic_name: topic.topic_name,
+        partitions: topic.partitions.into_iter().map(unknown).collect(),
+        ..Default::default()
+    }
 }
 
 /// Calls `operation` with the consumer and the new start offset of each partition that exists.
@@ -201,11 +245,10 @@ fn for_partitions<T>(
     let mut results = Vec::new();
     for topic in &request.topics {
         let name = by_name(&topic.topic_name);
-        for partition in topic
-            .partitions
-            .iter()
-            .filter(|partition| found.partition(&name, partition.partition_index).is_ok())
-        {
+        for partition in &topic.partitions {
+            if found.partition(&name, partition.partition_index).is_err() {
+                continue;
+            }
             let consumer =
                 consumer_name(&request.group_id, &topic.topic_name, partition.partition_index);
             results.push(operation(consumer, partition.start_offset.max(0).unsigned_abs()));
@@ -214,6 +257,7 @@ fn for_partitions<T>(
     results
 }
 
+/// Sets the start offsets of a group without members, by importing a state into each consumer.
 pub(crate) async fn alter(
     request: AlterShareGroupOffsetsRequest,
     cx: TaskContext,
@@ -229,6 +273,7 @@ pub(crate) async fn alter(
             return AlterShareGroupOffsetsResponse { error_code, ..Default::default() };
         }
     };
+
     // A consumer that exists rejects this, and the import then moves it.
     let creations = for_partitions(&request, &found, |consumer, offset| {
         let config = consumer_config(&state, ConsumerStart::Offset(offset));
@@ -254,23 +299,31 @@ pub(crate) async fn alter(
             None => None,
         });
     }
+    alter_response(&request, &found, replies)
+}
 
+/// Builds the response of [`alter`]. `replies` has an element for each existing partition, which is
+/// `None` if its consumer belongs to another protocol.
+fn alter_response<T>(
+    request: &AlterShareGroupOffsetsRequest,
+    found: &FoundTopics,
+    replies: Vec<Option<Result<T, RequestError>>>,
+) -> AlterShareGroupOffsetsResponse {
     let mut replies = replies.into_iter();
     let mut response = AlterShareGroupOffsetsResponse::default();
     for topic in &request.topics {
         let name = by_name(&topic.topic_name);
         let partitions = topic.partitions.iter().map(|partition| {
             let mut error_message = None;
-            let error_code = match found
-                .partition(&name, partition.partition_index)
-                .map(|_| replies.next().flatten())
-            {
-                Ok(Some(Ok(_))) => 0,
-                Ok(None) => {
-                    error_message = Some(Text::from(FOREIGN_MESSAGE));
-                    FOREIGN_CODE.number()
-                }
-                Ok(Some(Err(error))) => error::code(&error, &name).number(),
+            let error_code = match found.partition(&name, partition.partition_index) {
+                Ok(_) => match replies.next().flatten() {
+                    Some(Ok(_)) => 0,
+                    Some(Err(error)) => error::code(&error, &name).number(),
+                    None => {
+                        error_message = Some(Text::from(FOREIGN_MESSAGE));
+                        FOREIGN_CODE.number()
+                    }
+                },
                 Err(code) => code.number(),
             };
             AlterShareGroupOffsetsResponsePartition {
@@ -279,6 +332,7 @@ pub(crate) async fn alter(
                 error_message,
             }
         });
+
         let partitions = partitions.collect();
         let topic_id = found.get(&name).map(|found| found.id).unwrap_or_default();
         response.responses.push(AlterShareGroupOffsetsResponseTopic {
@@ -290,6 +344,7 @@ pub(crate) async fn alter(
     response
 }
 
+/// Removes topics from a group without members, and then deletes its consumers of them.
 pub(crate) async fn delete(
     request: DeleteShareGroupOffsetsRequest,
     cx: TaskContext,
@@ -300,6 +355,7 @@ pub(crate) async fn delete(
     let result =
         |topic_name| DeleteShareGroupOffsetsResponseTopic { topic_name, ..Default::default() };
     let mut results: Vec<_> = names.into_iter().map(result).collect();
+
     let mut command = ShareCommand { must_be_empty: true, ..Default::default() };
     for result in &mut results {
         match found.get(&by_name(&result.topic_name)) {
@@ -310,6 +366,8 @@ pub(crate) async fn delete(
             Err(code) => result.error_code = code.number(),
         }
     }
+
+    // The reply has the topics that the group had before, sorted by name.
     let reply = cx.call(share_request(&request.group_id, Operation::Delete, &command)).await;
     let known = match internal::share_state(reply) {
         Ok(state) => state.topics,
@@ -317,18 +375,24 @@ pub(crate) async fn delete(
             return DeleteShareGroupOffsetsResponse { error_code, ..Default::default() };
         }
     };
+
     let mut deletions = Vec::new();
-    for (at, result) in results.iter_mut().enumerate().filter(|(_, result)| result.error_code == 0)
-    {
-        match known.binary_search_by(|topic| topic.name.cmp(&result.topic_name)) {
-            Ok(index) => deletions.extend(
-                delete_requests(&request.group_id, &known[index]).map(|one| (at, cx.call(one))),
-            ),
-            Err(_) => result.error_code = ErrorCode::UnknownTopicOrPartition.number(),
+    for (result_index, result) in results.iter_mut().enumerate() {
+        if result.error_code != 0 {
+            continue;
+        }
+        let Ok(index) = known.binary_search_by(|topic| topic.name.cmp(&result.topic_name)) else {
+            result.error_code = ErrorCode::UnknownTopicOrPartition.number();
+            continue;
+        };
+        for deletion in delete_requests(&request.group_id, &known[index]) {
+            deletions.push((result_index, cx.call(deletion)));
         }
     }
-    for (at, reply) in deletions {
-        let result = &mut results[at];
+
+    // A topic reports the first error of its partitions.
+    for (result_index, reply) in deletions {
+        let result = &mut results[result_index];
         let reply = reply.await;
         if result.error_code == 0 {
             result.error_code = code_of(&reply, &result.topic_name);

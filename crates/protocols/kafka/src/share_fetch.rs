@@ -38,8 +38,20 @@ const RECORD_LIMIT: i8 = 1;
 /// The maximum response size, regardless of the client's limit.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
-/// The first offset, the last offset and the types of an acknowledgement batch.
-type AckBatch<'a> = (i64, i64, &'a [i8]);
+/// The types of acknowledgements.
+const GAP: i8 = 0;
+const ACCEPT: i8 = 1;
+const RELEASE: i8 = 2;
+const REJECT: i8 = 3;
+const RENEW: i8 = 4;
+
+/// An acknowledgement batch of either request.
+struct AckBatch<'a> {
+    first: i64,
+    last: i64,
+    /// One type for all offsets, or one for each.
+    types: &'a [i8],
+}
 
 /// Consecutive offsets with the same type of acknowledgement.
 struct AckRun {
@@ -85,12 +97,13 @@ pub(crate) async fn acknowledge(
     cx: TaskContext,
 ) -> ShareAcknowledgeResponse {
     let result = async { begin_acknowledge(&request, &shares)?.run(&shares, &cx).await };
-    let ShareFetchResponse { acquisition_lock_timeout_ms, responses: topics, .. } = match result
-        .await
-    {
+    let response = match result.await {
         Ok(response) => response,
         Err(error_code) => return ShareAcknowledgeResponse { error_code, ..Default::default() },
     };
+
+    // The request has run as a fetch of no records, whose response must be converted.
+    let ShareFetchResponse { acquisition_lock_timeout_ms, responses: topics, .. } = response;
     let acknowledged = |result: &PartitionData| share_acknowledge_response::PartitionData {
         partition_index: result.partition_index,
         error_code: result.acknowledge_error_code,
@@ -120,27 +133,30 @@ fn begin_fetch(
         completes_batch: request.share_acquire_mode != RECORD_LIMIT,
         ..Default::default()
     };
+
     let partitions = request.topics.iter().flat_map(|topic| {
         topic
             .partitions
             .iter()
             .map(|partition| ((topic.topic_id, partition.partition_index), partition))
     });
+    // A request that opens a session cannot acknowledge records.
     if epoch == INITIAL_EPOCH
         && partitions.clone().any(|(_, partition)| !partition.acknowledgement_batches.is_empty())
     {
         return Err(ErrorCode::InvalidRequest);
     }
+
     let sessions = &mut *shares.lock();
     let session = fetch.enter(&request.group_id, &request.member_id, epoch, sessions)?;
     for (key, partition) in partitions {
-        let batches = partition.acknowledgement_batches.iter();
-        fetch.acknowledge(
-            session,
-            key,
-            batches
-                .map(|batch| (batch.first_offset, batch.last_offset, &batch.acknowledge_types[..])),
-        );
+        let batches = partition.acknowledgement_batches.iter().map(|batch| AckBatch {
+            first: batch.first_offset,
+            last: batch.last_offset,
+            types: &batch.acknowledge_types,
+        });
+        fetch.acknowledge(session, key, batches);
+
         if session.partitions.len() < PARTITIONS_MAX || session.partitions.contains_key(&key) {
             session.partitions.entry(key).or_default().is_fetched = true;
         } else {
@@ -148,6 +164,7 @@ fn begin_fetch(
             fetch.result(key).error_code = ErrorCode::InvalidRequest.number();
         }
     }
+
     for topic in &request.forgotten_topics_data {
         for partition in &topic.partitions {
             session
@@ -170,26 +187,27 @@ fn begin_acknowledge(
     if epoch == INITIAL_EPOCH {
         return Err(ErrorCode::InvalidShareSessionEpoch);
     }
+
     let sessions = &mut *shares.lock();
     let session = fetch.enter(&request.group_id, &request.member_id, epoch, sessions)?;
     for topic in &request.topics {
         for partition in &topic.partitions {
             let key = (topic.topic_id, partition.partition_index);
-            let batches = partition.acknowledgement_batches.iter();
+            let batches = partition.acknowledgement_batches.iter().map(|batch| AckBatch {
+                first: batch.first_offset,
+                last: batch.last_offset,
+                types: &batch.acknowledge_types,
+            });
+            // A partition gets a result even if it has no batches.
             fetch.result(key);
-            fetch.acknowledge(
-                session,
-                key,
-                batches.map(|batch| {
-                    (batch.first_offset, batch.last_offset, &batch.acknowledge_types[..])
-                }),
-            );
+            fetch.acknowledge(session, key, batches);
         }
     }
     Ok(fetch)
 }
 
 impl ShareFetch {
+    /// Checks the names and the epoch of the request, and returns its session.
     fn enter<'a>(
         &mut self,
         group: &Option<Text>,
@@ -202,13 +220,14 @@ impl ShareFetch {
                 .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()))
                 .ok_or(ErrorCode::InvalidRequest)
         };
-        self.key = (name(group)?, name(member)?);
+        self.key = SessionKey { group: name(group)?, member: name(member)? };
         self.is_final = epoch == FINAL_EPOCH;
         let session = sessions.enter(&self.key, epoch)?;
         self.lock_duration_ms = session.lock_duration_ms;
         Ok(session)
     }
 
+    /// Returns the result of a partition, which adds the partition to the response.
     fn result(&mut self, key: PartitionKey) -> &mut PartitionData {
         let new = || PartitionData { partition_index: key.1, ..Default::default() };
         self.results.entry(key).or_insert_with(new)
@@ -221,27 +240,30 @@ impl ShareFetch {
         key: PartitionKey,
         batches: impl Iterator<Item = AckBatch<'a>>,
     ) {
-        let renews = |run: &AckRun| run.outcome == AckOutcome::InProgress;
-        let runs = match runs_of(batches) {
-            Some(runs) if runs.is_empty() => return,
-            Some(runs) if !session.allows_renewal && runs.iter().any(renews) => {
-                return self.result(key).acknowledge_error_code =
-                    ErrorCode::InvalidRecordState.number();
-            }
-            Some(runs) => runs,
-            None => {
-                return self.result(key).acknowledge_error_code =
-                    ErrorCode::InvalidRequest.number();
-            }
+        let Some(runs) = runs_of(batches) else {
+            self.result(key).acknowledge_error_code = ErrorCode::InvalidRequest.number();
+            return;
         };
-        self.renews |= runs.iter().any(renews);
+        if runs.is_empty() {
+            return;
+        }
+        let renews = runs.iter().any(|run| run.outcome == AckOutcome::InProgress);
+        if renews && !session.allows_renewal {
+            self.result(key).acknowledge_error_code = ErrorCode::InvalidRecordState.number();
+            return;
+        }
+        self.renews |= renews;
+
         let mut outcomes = Vec::new();
-        let mut is_held = true;
+        let mut are_all_held = true;
         for AckRun { first, last, outcome, is_gap } in runs {
             let taken = session.take(key, first, last);
             let held: u64 = taken.iter().map(|range| range.last - range.first + 1).sum();
+            let acknowledged = last - first + 1;
             // A gap can be a marker that the session has already settled.
-            is_held &= is_gap || held > last - first;
+            are_all_held &= is_gap || held >= acknowledged;
+
+            // `take` returns descending ranges. The client continues to hold those that it renews.
             for range in taken.into_iter().rev() {
                 if outcome == AckOutcome::InProgress {
                     session.hold(key, range);
@@ -249,13 +271,17 @@ impl ShareFetch {
                 outcomes.push(RangeOutcome { range, outcome: outcome.clone() });
             }
         }
+
+        // The held records are settled even if others cause an error.
         let consumer =
             session.partitions.get(&key).and_then(|partition| partition.consumer.as_ref());
         let result = self.result(key);
-        if !is_held || consumer.is_none() {
+        if !are_all_held || consumer.is_none() {
             result.acknowledge_error_code = ErrorCode::InvalidRecordState.number();
         }
-        if let Some(consumer) = consumer.filter(|_| !outcomes.is_empty()) {
+        if let Some(consumer) = consumer
+            && !outcomes.is_empty()
+        {
             self.settlements
                 .push((key, operate(consumer, ConsumerOperation::SettleRanges(outcomes))));
         }
@@ -269,14 +295,18 @@ impl ShareFetch {
     ) -> Result<ShareFetchResponse, i16> {
         if self.takes_locks() {
             let query = ShareCommand { needs_only_settings: true, ..Default::default() };
-            let reply = cx.call(internal::share_request(&self.key.0, Operation::Use, &query)).await;
+            let reply =
+                cx.call(internal::share_request(&self.key.group, Operation::Use, &query)).await;
             // The earlier settings stay in use while the coordinator is unavailable.
             if let Ok(state) = internal::share_state(reply) {
                 self.apply_settings(&state, shares);
             }
         }
+
         let (fetched, new) = self.partitions(shares);
         self.open_partitions(new, shares, cx).await?;
+
+        // The settlements and the first acquisition share one round trip to the broker.
         let settlements: Vec<_> =
             self.settlements.drain(..).map(|(key, request)| (key, cx.call(request))).collect();
         let (first, others) = fetched.split_at(fetched.len().min(1));
@@ -287,11 +317,14 @@ impl ShareFetch {
             }
         }
         self.acquire(others, shares, cx).await;
+
+        // After a wait, the partition that has ended it is read first.
         let (mut keys, waits) = self.waits(shares);
         if let Some(available) = cx.calls.call_any(waits).await {
             keys.rotate_left(available);
             self.acquire(&keys, shares, cx).await;
         }
+
         if self.is_final {
             let releases = shares.lock().close(&self.key);
             releases.into_iter().for_each(|request| cx.calls.send_oneway(request));
@@ -315,8 +348,12 @@ impl ShareFetch {
     /// has the current settings.
     fn partitions(&self, shares: &ShareSessionsHandle) -> (Vec<PartitionKey>, Vec<PartitionKey>) {
         let mut sessions = shares.lock();
-        let session = sessions.get_mut(&self.key).filter(|_| self.takes_locks());
-        let Some(session) = session else { return Default::default() };
+        let Some(session) = sessions.get_mut(&self.key) else { return Default::default() };
+        if !self.takes_locks() {
+            return Default::default();
+        }
+
+        // A request that only renews locks reads nothing, but needs the current lock duration.
         if self.records == 0 {
             let is_outdated = |key: &PartitionKey| {
                 session.partitions.get(key).is_some_and(|partition| partition.is_outdated)
@@ -324,6 +361,7 @@ impl ShareFetch {
             let settled = self.settlements.iter().map(|(key, _)| *key);
             return (Vec::new(), settled.filter(is_outdated).collect());
         }
+
         session.fetches = session.fetches.wrapping_add(1);
         let fetched = session.partitions.iter().filter(|(_, partition)| partition.is_fetched);
         let mut keys: Vec<_> = fetched.clone().map(|(key, _)| *key).collect();
@@ -346,9 +384,10 @@ impl ShareFetch {
         let mut new = Vec::new();
         let mut command = ShareCommand::default();
         for key in keys {
-            match found.partition(&StreamRef::Id(key.0.0), key.1) {
+            let (topic_id, partition) = key;
+            match found.partition(&StreamRef::Id(topic_id.0), partition) {
                 Ok(topic) => {
-                    new.push((key, consumer_name(&self.key.0, &topic.name, key.1)));
+                    new.push((key, consumer_name(&self.key.group, &topic.name, partition)));
                     command.added.push(topic.clone());
                 }
                 Err(code) => self.result(key).error_code = code.number(),
@@ -358,14 +397,19 @@ impl ShareFetch {
         if new.is_empty() {
             return Ok(());
         }
-        let reply = cx.call(internal::share_request(&self.key.0, Operation::Use, &command)).await;
+
+        // The group stores its topics, so that it can later describe and delete its consumers.
+        let reply =
+            cx.call(internal::share_request(&self.key.group, Operation::Use, &command)).await;
         let state = internal::share_state(reply)?;
         self.apply_settings(&state, shares);
+
         let descriptions = new.iter().map(|(_, name)| Call::describe_consumer(name.clone()));
         let replies = cx.calls.call_all(descriptions.collect()).await;
         let puts =
             new.iter().zip(replies).map(|((_, name), reply)| put_consumer(name, &state, reply));
         let replies = cx.calls.call_all(puts.collect()).await;
+
         for ((key, consumer), reply) in new.into_iter().zip(replies) {
             if is_foreign(&reply) {
                 let result = self.result(key);
@@ -400,12 +444,13 @@ impl ShareFetch {
                 // A client ignores the records of a partition that has an error.
                 continue;
             }
+
             let acquire = Acquire {
                 records: self.records,
                 completes_batch: self.completes_batch,
                 max_bytes: self.bytes,
                 has_others: self.has_records,
-                member: broker_api::member_token(self.key.1.as_bytes()),
+                member: broker_api::member_token(self.key.member.as_bytes()),
             };
             let request = shares.lock().get_mut(&self.key).and_then(|session| {
                 let consumer = session.partitions.get(key)?.consumer.as_ref()?;
@@ -424,17 +469,21 @@ impl ShareFetch {
         let has_result =
             self.has_records || self.results.values().any(|result| result.error_code != 0);
         let can_wait = !has_result && self.wait_ms > 0 && self.records > 0 && !self.is_final;
-        let mut sessions = shares.lock();
-        let Some(session) = sessions.get_mut(&self.key).filter(|_| can_wait) else {
+        if !can_wait {
             return Default::default();
-        };
-        let waits = session.partitions.iter().filter_map(|(key, partition)| {
-            let consumer = partition.consumer.as_ref().filter(|_| partition.is_fetched)?;
+        }
+
+        let mut sessions = shares.lock();
+        let Some(session) = sessions.get_mut(&self.key) else { return Default::default() };
+        let fetched = session.partitions.iter().filter(|(_, partition)| partition.is_fetched);
+        let waits = fetched.filter_map(|(key, partition)| {
+            let consumer = partition.consumer.as_ref()?;
             Some((*key, operate(consumer, ConsumerOperation::AwaitAvailable(self.wait_ms))))
         });
         waits.unzip()
     }
 
+    /// Adds acquired records to the session and the response, and lowers the remaining limits.
     fn on_acquired(
         &mut self,
         key: PartitionKey,
@@ -449,13 +498,18 @@ impl ShareFetch {
             Err(RequestError::NotFound | RequestError::Consumer(ConsumerError::NotFound)) => {
                 // The next fetch looks up the topic and creates the consumer again.
                 session.partitions.entry(key).and_modify(|partition| partition.consumer = None);
-                return self.wait_ms = 0;
+                self.wait_ms = 0;
+                return;
             }
-            Err(error) => return self.result(key).error_code = code_of(&error, key).number(),
+            Err(error) => {
+                self.result(key).error_code = code_of(&error, key).number();
+                return;
+            }
         };
         if ranges.is_empty() {
             return;
         }
+
         let records: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
         self.bytes = self.bytes.saturating_sub(batches.iter().map(Bytes::len).sum());
         self.has_records = true;
@@ -464,8 +518,12 @@ impl ShareFetch {
         } else {
             self.records.saturating_sub(u32::try_from(records).unwrap_or(u32::MAX))
         };
-        let consumer = session.partitions.get(&key).and_then(|it| it.consumer.as_ref());
-        if let Some(consumer) = consumer.filter(|_| batches.iter().all(is_control)) {
+
+        let consumer =
+            session.partitions.get(&key).and_then(|partition| partition.consumer.as_ref());
+        if let Some(consumer) = consumer
+            && batches.iter().all(is_control)
+        {
             // librdkafka does not acknowledge markers that arrive without records (ADR 125).
             let processed = |&range| RangeOutcome { range, outcome: AckOutcome::Processed };
             let settle = ConsumerOperation::SettleRanges(ranges.iter().map(processed).collect());
@@ -473,6 +531,7 @@ impl ShareFetch {
         } else {
             ranges.iter().for_each(|range| session.hold(key, *range));
         }
+
         let result = self.result(key);
         result.records = Records::new(batches);
         for range in ranges {
@@ -523,26 +582,29 @@ fn put_consumer(
 fn runs_of<'a>(batches: impl Iterator<Item = AckBatch<'a>>) -> Option<Vec<AckRun>> {
     let mut runs = Vec::new();
     let mut end = 0;
-    for (first, last, types) in batches {
+    for AckBatch { first, last, types } in batches {
         let mut first = u64::try_from(first).ok()?;
         let last = u64::try_from(last).ok()?;
-        if first < end
-            || last < first
-            || (types.len() != 1 && types.len() as u64 != last - first + 1)
-        {
+        // The batches must ascend without overlapping.
+        if first < end || last < first {
             return None;
         }
-        for run in types.chunk_by(|one, next| one == next) {
-            end = if types.len() == 1 { last + 1 } else { first + run.len() as u64 };
-            let outcome = match run.first()? {
-                // The types are gap, accept, release, reject and renew.
-                0 | 1 => AckOutcome::Processed,
-                2 => AckOutcome::Retry(0),
-                3 => AckOutcome::Terminated(Bytes::new()),
-                4 => AckOutcome::InProgress,
+        let has_single_type = types.len() == 1;
+        if !has_single_type && types.len() as u64 != last - first + 1 {
+            return None;
+        }
+
+        for run in types.chunk_by(|a, b| a == b) {
+            let ack_type = *run.first()?;
+            let outcome = match ack_type {
+                GAP | ACCEPT => AckOutcome::Processed,
+                RELEASE => AckOutcome::Retry(0),
+                REJECT => AckOutcome::Terminated(Bytes::new()),
+                RENEW => AckOutcome::InProgress,
                 _ => return None,
             };
-            runs.push(AckRun { first, last: end - 1, outcome, is_gap: run.first() == Some(&0) });
+            end = if has_single_type { last + 1 } else { first + run.len() as u64 };
+            runs.push(AckRun { first, last: end - 1, outcome, is_gap: ack_type == GAP });
             first = end;
         }
     }

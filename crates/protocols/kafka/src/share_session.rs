@@ -32,8 +32,13 @@ pub(crate) const NAME_BYTES_MAX: usize = 255;
 
 /// A topic ID and a partition.
 pub(crate) type PartitionKey = (Uuid, i32);
-/// A group ID and a member ID.
-pub(crate) type SessionKey = (Text, Text);
+
+/// Identifies a session within its connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SessionKey {
+    pub(crate) group: Text,
+    pub(crate) member: Text,
+}
 
 /// The access of a connection and its requests to its share sessions.
 #[derive(Clone, Debug, Default)]
@@ -87,10 +92,13 @@ impl ShareSessions {
                 model::reached_limits::report("share sessions per connection");
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
-            let session = self.0.entry((key.0.detached(), key.1.detached())).or_default();
+            // A session that is opened again keeps its records, but starts without partitions.
+            let key = SessionKey { group: key.group.detached(), member: key.member.detached() };
+            let session = self.0.entry(key).or_default();
             session.partitions.values_mut().for_each(|partition| partition.is_fetched = false);
             session.epoch = INITIAL_EPOCH;
         }
+
         let session = self.0.get_mut(key).ok_or(ErrorCode::ShareSessionNotFound)?;
         if epoch != session.epoch && epoch != FINAL_EPOCH {
             return Err(ErrorCode::InvalidShareSessionEpoch);
@@ -106,17 +114,19 @@ impl ShareSessions {
     /// Removes a session, and returns the requests that release its records.
     pub(crate) fn close(&mut self, key: &SessionKey) -> Vec<Request> {
         let Some(session) = self.0.remove(key) else { return Vec::new() };
-        let release = |(key, partition): (&PartitionKey, &SharePartition)| {
+        let mut releases = Vec::new();
+        for (key, partition) in &session.partitions {
             let held = session.held.range((*key, 0)..=(*key, u64::MAX));
-            let released = |(_, range): (_, &AcquiredRange)| RangeOutcome {
-                range: *range,
-                outcome: AckOutcome::Retry(0),
-            };
-            let outcomes: Vec<_> = held.map(released).collect();
-            let consumer = partition.consumer.as_ref().filter(|_| !outcomes.is_empty())?;
-            Some(operate(consumer, ConsumerOperation::SettleRanges(outcomes)))
-        };
-        session.partitions.iter().filter_map(release).collect()
+            let outcomes: Vec<_> = held
+                .map(|(_, &range)| RangeOutcome { range, outcome: AckOutcome::Retry(0) })
+                .collect();
+            if let Some(consumer) = &partition.consumer
+                && !outcomes.is_empty()
+            {
+                releases.push(operate(consumer, ConsumerOperation::SettleRanges(outcomes)));
+            }
+        }
+        releases
     }
 
     /// Releases the records of a connection that has closed.
@@ -174,6 +184,7 @@ impl ShareSession {
             self.held.range((partition, 0)..=(partition, last)).next_back()
             && range.last >= first
         {
+            // The parts of the range before `first` and after `last` stay held.
             self.held.remove(&key);
             if range.first < first {
                 self.held.insert(key, AcquiredRange { last: first - 1, ..range });
@@ -181,6 +192,7 @@ impl ShareSession {
             if range.last > last {
                 self.held.insert((partition, last + 1), AcquiredRange { first: last + 1, ..range });
             }
+
             taken.push(AcquiredRange {
                 first: range.first.max(first),
                 last: range.last.min(last),
@@ -213,6 +225,7 @@ pub(crate) fn start_of(state: &ShareState, consumer: &ConsumerName) -> ConsumerS
         _ if initial.is_some_and(|count| consumer.partition >= count.unsigned_abs()) => {
             ConsumerStart::First
         }
+        // As in ListOffsets, -1 is the end of the partition and -2 its start.
         -1 => ConsumerStart::New,
         ..-1 => ConsumerStart::First,
         time_ms => ConsumerStart::Time(time_ms),

@@ -43,11 +43,17 @@ impl TaskContext {
         }
     }
 
+    /// Describes streams like [`Self::streams`], without creating the missing ones.
+    pub(crate) async fn existing_streams(&self, streams: Vec<StreamRef>) -> Vec<StreamStatus> {
+        self.streams(streams, false).await
+    }
+
     /// Describes streams. If the request fails as a whole, each of them has its error.
     pub(crate) async fn streams(&self, streams: Vec<StreamRef>, create: bool) -> Vec<StreamStatus> {
         if streams.is_empty() {
             return Vec::new();
         }
+
         let request = Call::describe_streams(Some(streams.clone()), create);
         self.call(request).await.unwrap_or_else(|error| {
             let failed = |requested| StreamStatus {
@@ -123,8 +129,9 @@ impl PendingTask {
     fn poll(&mut self, cx: &mut RequestContext<'_>) -> Poll<RequestStatus> {
         let result = self.task.poll();
         for (id, request) in self.task.calls().take_requests() {
-            self.is_blocking &=
-                !matches!(request, Request::Service(ServiceRequest::Coordinator(_)));
+            if matches!(request, Request::Service(ServiceRequest::Coordinator(_))) {
+                self.is_blocking = false;
+            }
             match id {
                 Some(id) => cx.submit(u32::try_from(id.0).unwrap_or(u32::MAX), request),
                 None => cx.out.send_oneway(request),

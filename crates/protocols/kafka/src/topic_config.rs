@@ -53,16 +53,21 @@ impl TopicConfig {
         };
         let texts = String::from_utf8_lossy(&rules.settings).lines().filter_map(parse).collect();
         let mut config = Self { retention: retention.clone(), rules, texts };
+
         if config.keeps_everything() {
-            if retention.max_age_ms.or(retention.max_bytes).is_some() {
+            if retention.max_age_ms.is_some() || retention.max_bytes.is_some() {
+                // Another protocol has set a limit, so the empty policy no longer applies.
                 config.texts.remove("cleanup.policy");
             } else {
+                // The suspended limits exist only as texts, and must not count as changed below.
                 for name in ["retention.ms", "retention.bytes"] {
                     let text = config.texts.get(name).map(|(value, _)| value.clone());
                     config.apply(name, text.as_deref());
                 }
             }
         }
+
+        // A setting that differs from its text was changed through another protocol.
         for key in TOPIC_KEYS {
             let mut expected = Self::default();
             expected.apply(key.name, config.texts.get(key.name).map(|(value, _)| value.as_str()));
@@ -91,7 +96,10 @@ impl TopicConfig {
     /// client sets one.
     fn segment_limit(&self, name: &str) -> Option<u64> {
         let is_set = ["segment.ms", "segment.bytes"].iter().any(|key| self.texts.contains_key(key));
-        self.text(find_key(name)?).parse().ok().filter(|_| is_set || self.rules.inherits_defaults)
+        if !is_set && !self.rules.inherits_defaults {
+            return None;
+        }
+        self.text(find_key(name)?).parse().ok()
     }
 
     pub(crate) fn into_retention(mut self) -> Retention {
@@ -126,22 +134,26 @@ impl TopicConfig {
             let value = changed_value(key, self.text(key), change, node)?;
             self.put(key, value.map(|value| (value, SOURCE_TOPIC)));
         }
-        let number = |name| self.texts.get(name).and_then(|(value, _)| value.parse::<i64>().ok());
-        let exceeds = |(lower, higher): &(&'static str, &'static str)| {
-            number(*lower).zip(number(*higher)).is_some_and(|(low, high)| high >= 0 && low > high)
-        };
-        let ordered = [
-            ("min.compaction.lag.ms", "max.compaction.lag.ms"),
-            ("local.retention.ms", "retention.ms"),
-            ("local.retention.bytes", "retention.bytes"),
-        ];
+
+        self.check_order("min.compaction.lag.ms", "max.compaction.lag.ms")?;
         let is_tiered =
             self.texts.get("remote.storage.enable").is_some_and(|(text, _)| text == "true");
-        match ordered.iter().take(if is_tiered { 3 } else { 1 }).find(|pair| exceeds(pair)) {
-            Some((lower, higher)) => {
+        if is_tiered {
+            self.check_order("local.retention.ms", "retention.ms")?;
+            self.check_order("local.retention.bytes", "retention.bytes")?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the config `lower` does not exceed `higher`, whose negative values are no limit.
+    fn check_order(&self, lower: &str, higher: &str) -> Result<(), ConfigError> {
+        let number =
+            |name: &str| self.texts.get(name).and_then(|(value, _)| value.parse::<i64>().ok());
+        match (number(lower), number(higher)) {
+            (Some(low), Some(high)) if high >= 0 && low > high => {
                 Err((ErrorCode::InvalidConfig, format!("{lower} must not exceed {higher}")))
             }
-            None => Ok(()),
+            (_, _) => Ok(()),
         }
     }
 
@@ -191,11 +203,14 @@ impl TopicConfig {
     /// Changes the setting of a config to a valid value, or to its default.
     fn apply(&mut self, name: &str, value: Option<&str>) {
         let Self { retention, rules, .. } = self;
+        // Kafka writes "no limit" as a negative number or as `i64::MAX`.
         let number = value.and_then(|value| value.parse::<u64>().ok());
         let limit = number.filter(|number| *number < i64::MAX.unsigned_abs());
         let small = number.and_then(|number| u32::try_from(number).ok());
+        // For local retention, -1 is no limit, and -2 leaves the setting unset.
         let local = if value == Some("-1") { Some(i64::MAX.unsigned_abs()) } else { number };
         let has = |item| value.is_some_and(|list| items(list).any(|listed| listed == item));
+
         match name {
             "cleanup.policy" if !has("compact") => retention.cleanup = Cleanup::Delete,
             "cleanup.policy" if !has("delete") => retention.cleanup = Cleanup::Compact,
@@ -215,6 +230,7 @@ impl TopicConfig {
             "message.timestamp.type" => rules.uses_append_time = value == Some("LogAppendTime"),
             "min.cleanable.dirty.ratio" => {
                 let ratio = value.and_then(|value| value.parse::<f64>().ok());
+                // This rounds to the nearest percent.
                 let percent = |ratio: f64| {
                     (0..=100).find(|percent| f64::from(*percent) + 0.5 > ratio * 100.0)
                 };
@@ -231,6 +247,7 @@ impl TopicConfig {
     /// Returns the setting of a config as text, or `None` if it has its default or no setting.
     fn effective(&self, name: &str) -> Option<String> {
         let Self { retention, rules, .. } = self;
+
         let number = match name {
             "cleanup.policy" => {
                 return match retention.cleanup {
@@ -279,17 +296,21 @@ pub fn with_remote_configs(
     // A different default for one of these would remove or refuse records.
     const ALWAYS_COPIED: [&str; 4] =
         ["cleanup.policy", "max.message.bytes", "retention.bytes", "retention.ms"];
+
     let mut changes = Vec::new();
     let mut unknown = Vec::new();
     for remote in described.iter().filter(|remote| remote.value.is_some()) {
         let name = remote.name.clone();
         let value = remote.value.clone();
         if find_key(&name).is_none() {
-            unknown.extend((remote.config_source == SOURCE_TOPIC).then(|| name.to_string()));
+            if remote.config_source == SOURCE_TOPIC {
+                unknown.push(name.to_string());
+            }
         } else if remote.config_source != SOURCE_DEFAULT || ALWAYS_COPIED.contains(&name.as_str()) {
             changes.push(AlterableConfig { name, config_operation: SET, value });
         }
     }
+
     let mut config = TopicConfig::of(current);
     config.clear();
     config.change(&changes, node).map_err(|(_, reason)| reason)?;

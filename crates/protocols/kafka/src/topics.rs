@@ -32,15 +32,16 @@ const PARTITIONS_MAX: i32 = model::limits::PARTITIONS_MAX.cast_signed();
 type TopicError = (ErrorCode, String);
 
 pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> CreateTopicsResponse {
-    let mut named: BTreeMap<Text, u32> = BTreeMap::new();
+    let mut occurrences: BTreeMap<Text, u32> = BTreeMap::new();
     for topic in &request.topics {
-        *named.entry(topic.name.clone()).or_default() += 1;
+        *occurrences.entry(topic.name.clone()).or_default() += 1;
     }
+
     let mut topics = Vec::new();
     let mut pending = Vec::new();
     for topic in request.topics {
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
-        let checked = if named.get(&topic.name).is_some_and(|times| *times > 1) {
+        let checked = if occurrences.get(&topic.name).is_some_and(|count| *count > 1) {
             Err((ErrorCode::InvalidRequest, "duplicate topic in the request".to_owned()))
         } else {
             declaration(&topic, request.validate_only, &cx)
@@ -57,8 +58,9 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
         }
         topics.push(result);
     }
-    for (at, reply) in pending {
-        let result = &mut topics[at];
+
+    for (index, reply) in pending {
+        let result = &mut topics[index];
         match reply.await {
             Ok(status) => {
                 result.topic_id = Uuid(status.id);
@@ -76,6 +78,7 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
     CreateTopicsResponse { topics, ..Default::default() }
 }
 
+/// Validates a new topic, and converts it to the declaration of a stream.
 fn declaration(
     topic: &CreatableTopic,
     dry_run: bool,
@@ -89,6 +92,7 @@ fn declaration(
                  and '-'",
         );
     }
+
     let partitions = partitions(topic, cx.node())?;
     let replicas = replication_factor(cx.node());
     if topic.replication_factor != -1 && !(1..=replicas).contains(&topic.replication_factor) {
@@ -98,6 +102,7 @@ fn declaration(
         };
         return Err((ErrorCode::InvalidReplicationFactor, text + ", or -1 for the default"));
     }
+
     let values = topic.configs.iter().filter(|config| config.value.is_some());
     let changes = values.map(|config| AlterableConfig {
         name: config.name.clone(),
@@ -106,6 +111,7 @@ fn declaration(
     });
     let mut config = TopicConfig::inherited();
     config.change(&changes.collect::<Vec<_>>(), cx.node())?;
+
     Ok(StreamDeclaration {
         name: topic.name.bytes().clone(),
         filters: Vec::new(),
@@ -135,19 +141,22 @@ fn partitions(topic: &CreatableTopic, node: &Node) -> Result<u32, TopicError> {
             ),
         };
     }
+
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         let text = "with a manual assignment, the number of partitions and the replication factor \
              must be -1";
         return reject(ErrorCode::InvalidRequest, text);
     }
+
     let mut indexes: Vec<i32> =
         topic.assignments.iter().map(|assignment| assignment.partition_index).collect();
     indexes.sort_unstable();
-    let dense = indexes.iter().zip(0..PARTITIONS_MAX).filter(|(found, at)| *found == at).count();
-    if dense != indexes.len() {
+    let is_consecutive = indexes.iter().copied().eq((0..PARTITIONS_MAX).take(indexes.len()));
+    if !is_consecutive {
         let text = "a manual assignment must number partitions consecutively from 0";
         return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
+
     let is_valid = |ids: &[i32]| {
         (1..=node.replica_count()).contains(&ids.len()) && ids.iter().all(|id| is_node(node, *id))
     };
@@ -156,10 +165,11 @@ fn partitions(topic: &CreatableTopic, node: &Node) -> Result<u32, TopicError> {
             "a manual assignment must name existing nodes, and no more than there are replicas";
         return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
-    Ok(u32::try_from(dense).unwrap_or_default())
+    Ok(u32::try_from(indexes.len()).unwrap_or_default())
 }
 
 pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> DeleteTopicsResponse {
+    // Old versions have a list of names. In newer ones, each topic has a name or an ID.
     let mut requested: Vec<StreamRef> =
         request.topic_names.into_iter().map(|name| StreamRef::Name(name.into_bytes())).collect();
     let mut invalid = Vec::new();
@@ -175,21 +185,23 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
             }),
         }
     }
+
     // The response contains both the names and the IDs of the topics.
-    let streams = cx.streams(requested.clone(), false).await;
+    let streams = cx.existing_streams(requested.clone()).await;
     let mut responses = Vec::new();
     let mut pending = Vec::new();
-    for (at, requested) in requested.iter().enumerate() {
+    for (index, requested) in requested.iter().enumerate() {
         let mut response = match requested {
             StreamRef::Name(name) => named(name),
             StreamRef::Id(id) => {
                 DeletableTopicResult { name: None, topic_id: Uuid(*id), ..Default::default() }
             }
         };
-        match streams.get(at) {
+        match streams.get(index) {
             None => response.error_code = error::unknown_topic(requested).into(),
             Some(StreamStatus { error: Some(error), .. }) => {
                 if *error == RequestError::PermissionDenied {
+                    // No deletion reaches the broker, so this reports the attempt to its audit log.
                     let attempt = ApiCall::Attempt(Action::Delete, requested.clone());
                     let _denied = cx.call(ReadRequest::ApiCall(attempt)).await;
                 }
@@ -199,14 +211,15 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
                 response.name = Some(text(&status.name));
                 response.topic_id = Uuid(status.id);
                 let stream = StreamRef::Id(status.id);
-                pending.push((at, cx.call(StreamRequest::Delete(stream))));
+                pending.push((index, cx.call(StreamRequest::Delete(stream))));
             }
         }
         responses.push(response);
     }
-    for (at, reply) in pending {
+
+    for (index, reply) in pending {
         if let Err(error) = reply.await {
-            responses[at].error_code = error::code(&error, &requested[at]).into();
+            responses[index].error_code = error::code(&error, &requested[index]).into();
         }
     }
     responses.append(&mut invalid);

@@ -104,18 +104,23 @@ pub(crate) async fn add_partitions(
         let error_code = ErrorCode::ClusterAuthorizationFailed.number();
         return AddPartitionsToTxnResponse { error_code, ..Default::default() }.into();
     }
+
     let id = &request.v3_and_below_transactional_id;
     let topics = &request.v3_and_below_topics;
     let lookups = look_up(topics.iter().map(|topic| by_name(&topic.name)));
     let found = FoundTopics::new(cx.calls.call_all(lookups).await);
+
+    // One invalid partition fails the whole request.
     let error = |name: &Text, partition| found.partition(&by_name(name), partition).err();
-    if topics
+    let has_error = topics
         .iter()
-        .any(|topic| topic.partitions.iter().any(|at| error(&topic.name, *at).is_some()))
-    {
-        let code = |name: &Text, at| error(name, at).unwrap_or(ErrorCode::OperationNotAttempted);
+        .any(|topic| topic.partitions.iter().any(|index| error(&topic.name, *index).is_some()));
+    if has_error {
+        let code =
+            |name: &Text, index| error(name, index).unwrap_or(ErrorCode::OperationNotAttempted);
         return add_partitions_response(&request, code).into();
     }
+
     let reply = cx.call(coordinate(id, Operation::Transact, command_of(&request, &cx))).await;
     match internal::body(reply, DENIED) {
         Ok(body) => RequestStatus::EncodedResponse(body),
@@ -152,6 +157,7 @@ pub(crate) async fn commit_offsets(
     if let Err(code) = internal::body(check.await, DENIED) {
         return commit_response(&request, |_, _| code.number());
     }
+
     let mut known = request.clone();
     for topic in &mut known.topics {
         let name = by_name(&topic.name);
@@ -160,13 +166,19 @@ pub(crate) async fn commit_offsets(
             .retain(|partition| found.partition(&name, partition.partition_index).is_ok());
     }
     let reply = cx.call(coordinate(&known.group_id, Operation::Use, command_of(&known, &cx))).await;
-    let response = internal::response(reply, cx.version(), ErrorCode::GroupAuthorizationFailed);
+    let response: Result<TxnOffsetCommitResponse, _> =
+        internal::response(reply, cx.version(), ErrorCode::GroupAuthorizationFailed);
+
     // The coordinator accepts all partitions or none.
-    let code = response.map_or_else(i16::from, |response: TxnOffsetCommitResponse| {
-        let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
-        results.next().map_or(0, |result| result.error_code)
-    });
-    commit_response(&request, |name, at| {
-        found.partition(&by_name(name), at).map_or_else(i16::from, |_| code)
+    let commit_code = match response {
+        Ok(response) => {
+            let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
+            results.next().map_or(0, |result| result.error_code)
+        }
+        Err(code) => code.number(),
+    };
+    commit_response(&request, |name, index| match found.partition(&by_name(name), index) {
+        Ok(_) => commit_code,
+        Err(code) => code.number(),
     })
 }

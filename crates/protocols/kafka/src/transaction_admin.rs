@@ -33,27 +33,26 @@ pub(crate) async fn describe(
     // Duplicates would let a small request produce a very large response.
     ids.sort_unstable();
     ids.dedup();
+
+    // Each id needs its own command, because a command is authorized for one name.
     let commands = ids.iter().map(|id| {
-        let one = DescribeTransactionsRequest { transactional_ids: vec![id.clone()] };
-        coordinate(id, Operation::DescribeTransaction, command_of(&one, &cx))
+        let single = DescribeTransactionsRequest { transactional_ids: vec![id.clone()] };
+        coordinate(id, Operation::DescribeTransaction, command_of(&single, &cx))
     });
     let replies = cx.calls.call_all(commands.collect()).await;
-    let states =
-        ids.into_iter().zip(replies).flat_map(
-            |(transactional_id, reply)| match internal::response::<DescribeTransactionsResponse>(
-                reply,
-                cx.version(),
-                DENIED,
-            ) {
-                Ok(response) => response.transaction_states,
-                Err(code) => vec![TransactionState {
-                    error_code: code.number(),
-                    transactional_id,
-                    ..Default::default()
-                }],
-            },
-        );
-    DescribeTransactionsResponse { transaction_states: states.collect(), ..Default::default() }
+
+    let mut transaction_states = Vec::new();
+    for (transactional_id, reply) in ids.into_iter().zip(replies) {
+        match internal::response::<DescribeTransactionsResponse>(reply, cx.version(), DENIED) {
+            Ok(response) => transaction_states.extend(response.transaction_states),
+            Err(code) => transaction_states.push(TransactionState {
+                error_code: code.number(),
+                transactional_id,
+                ..Default::default()
+            }),
+        }
+    }
+    DescribeTransactionsResponse { transaction_states, ..Default::default() }
 }
 
 pub(crate) async fn list(
@@ -69,10 +68,12 @@ pub(crate) async fn list(
         Ok(pattern) => pattern,
         Err(code) => return failed(code),
     };
+
     let command =
         coordinate(&Text::default(), Operation::DescribeTransaction, command_of(&request, &cx));
     let mut response =
         internal::response(cx.call(command).await, cx.version(), DENIED).unwrap_or_else(failed);
+
     if let Some(pattern) = &mut pattern {
         let states = std::mem::take(&mut response.transaction_states);
         match pattern.select(states, |state| state.transactional_id.as_bytes()) {
@@ -87,6 +88,7 @@ pub(crate) async fn describe_producers(
     mut request: DescribeProducersRequest,
     cx: TaskContext,
 ) -> DescribeProducersResponse {
+    // Duplicates would let a small request produce a very large response.
     let mut seen = hashbrown::HashSet::new();
     let mut requests = Vec::new();
     for topic in &mut request.topics {
@@ -96,6 +98,7 @@ pub(crate) async fn describe_producers(
         }));
     }
     let replies = cx.calls.call_all(requests).await;
+
     let mut replies = replies.into_iter();
     let mut response = DescribeProducersResponse::default();
     for topic in request.topics {

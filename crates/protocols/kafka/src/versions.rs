@@ -39,7 +39,7 @@ pub(crate) fn response() -> ApiVersionsResponse {
         max_version_level: level,
     };
     ApiVersionsResponse {
-        api_keys: advertised().map(entry).collect(),
+        api_keys: ApiKey::ALL.iter().copied().map(entry).collect(),
         supported_features: FEATURES.iter().map(supported).collect(),
         finalized_features_epoch: 1,
         finalized_features: FEATURES.iter().map(finalized).collect(),
@@ -50,14 +50,14 @@ pub(crate) fn response() -> ApiVersionsResponse {
 /// Builds the version 0 response to an unsupported ApiVersions version (KIP-511). The client then
 /// retries with a version in the returned range.
 pub(crate) fn unsupported() -> ApiVersionsResponse {
-    let (first, last) = ApiKey::ApiVersions.versions();
     ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion.into(),
-        api_keys: vec![entry((ApiKey::ApiVersions, first, last))],
+        api_keys: vec![entry(ApiKey::ApiVersions)],
         ..Default::default()
     }
 }
 
-fn entry((api, first, last): (ApiKey, i16, i16)) -> ApiVersion {
-    ApiVersion { api_key: api.number(), min_version: first, max_version: last }
+fn entry(api: ApiKey) -> ApiVersion {
+    let (min_version, max_version) = api.versions();
+    ApiVersion { api_key: api.number(), min_version, max_version }
 }

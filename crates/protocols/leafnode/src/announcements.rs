@@ -41,6 +41,7 @@ fn consumer_memory(name: &str) -> usize {
     slot_bytes::<(String, Instant)>() + heap_bytes(name.len())
 }
 
+/// Announces the subjects of a consumer, or withdraws them with a `weight` of 0.
 fn write_consumer(name: &str, weight: u32, out: &mut BytesMut) {
     for prefix in CONSUMER_PREFIXES {
         leaf::subscription(out, format!("{prefix}{name}.>").as_bytes(), None, weight);
@@ -90,11 +91,13 @@ impl Announcements {
             *last = now;
             return;
         }
+
         if self.consumers.len() >= CONSUMERS_MAX
-            && let Some(oldest) = self.consumers.iter().min_by_key(|(_, last)| **last)
+            && let Some((oldest, _)) = self.consumers.iter().min_by_key(|(_, last)| **last)
         {
-            self.remove_consumer(&oldest.0.clone(), out);
+            self.remove_consumer(&oldest.clone(), out);
         }
+
         write_consumer(&name, 1, out);
         self.consumer_bytes += consumer_memory(&name);
         self.consumers.insert(name, now);

@@ -32,6 +32,8 @@ const DEFLATED: u8 = 0x02;
 const FIRST_SKIPPED: u8 = 0x80;
 const HEADER_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
+/// The blocks are raw DEFLATE streams.
+const HAS_ZLIB_HEADER: bool = false;
 
 /// The size of a full [`Dictionary`].
 pub(crate) const DICTIONARY_BYTES: usize = 4 * 1024;
@@ -59,7 +61,7 @@ impl Dictionary {
     fn deflate(&self, block: &[u8]) -> Option<Vec<u8>> {
         // A large block must not occupy the I/O worker for long.
         let level = if block.len() > DICTIONARY_BYTES { 2 } else { 9 };
-        let mut encoder = Compress::new(Compression::new(level), false);
+        let mut encoder = Compress::new(Compression::new(level), HAS_ZLIB_HEADER);
         encoder.set_dictionary(&self.0).ok()?;
         let mut body = Vec::with_capacity(block.len() + CHECKSUM_BYTES);
         let status = encoder.compress_vec(block, &mut body, FlushCompress::Finish).ok()?;
@@ -68,7 +70,7 @@ impl Dictionary {
 
     /// Returns `None` if the block is malformed or exceeds `block_max` bytes.
     fn inflate(&mut self, body: &[u8], block_max: usize) -> Option<Vec<u8>> {
-        let mut decoder = Decompress::new(false);
+        let mut decoder = Decompress::new(HAS_ZLIB_HEADER);
         decoder.set_dictionary(&self.0).ok()?;
         let mut block = Vec::with_capacity(block_max.min(BLOCK_BYTES));
         let status = decoder.decompress_vec(body, &mut block, FlushDecompress::Finish).ok()?;
@@ -116,18 +118,22 @@ pub(crate) fn read_chunk(
 ) -> Result<Option<usize>, &'static str> {
     const TOO_LARGE: &str = "an S2 block is too large";
     const MALFORMED: &str = "an S2 block is malformed";
+
     let Some(&[kind, low, middle, high]) = wire.first_chunk() else { return Ok(None) };
     let length = u32::from_le_bytes([low, middle, high, 0]) as usize;
     if length > block_max + CHECKSUM_BYTES {
         return Err(TOO_LARGE);
     }
     let Some(body) = wire.get(HEADER_BYTES..HEADER_BYTES + length) else { return Ok(None) };
+
     if let (DEFLATED, Some(dictionary)) = (kind, dictionary) {
         let block = dictionary.inflate(body, block_max).ok_or("a DEFLATE block is malformed")?;
         plain.extend_from_slice(&block);
         wire.advance(HEADER_BYTES + length);
+        // Loading the dictionary counts as work too, however small the block is.
         return Ok(Some(DICTIONARY_BYTES + block.len()));
     }
+
     let start = plain.len();
     if kind < FIRST_SKIPPED {
         let (checksum, mut block) = body.split_first_chunk::<CHECKSUM_BYTES>().ok_or(MALFORMED)?;
@@ -147,6 +153,7 @@ pub(crate) fn read_chunk(
             return Err("an S2 block has a wrong checksum");
         }
     }
+
     wire.advance(HEADER_BYTES + length);
     Ok(Some(plain.len() - start))
 }

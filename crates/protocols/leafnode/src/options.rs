@@ -75,7 +75,12 @@ impl Login {
             pass: self.password.clone(),
             auth_token: self.token.clone(),
             jwt: self.jwt.clone(),
-            nkey: self.key.as_ref().filter(|_| self.jwt.is_none()).map(|key| key.public_key()),
+            // A JWT contains the public key.
+            nkey: if self.jwt.is_some() {
+                None
+            } else {
+                self.key.as_ref().map(|key| key.public_key())
+            },
             sig: signature.map(|signature| URL_SAFE_NO_PAD.encode(signature)),
             ..LeafConnect::default()
         }

@@ -45,6 +45,16 @@ struct Pacer {
     ready_at: Instant,
 }
 
+impl Pacer {
+    /// Delays the next block by the time that `bytes` take, less up to [`BURST`] of idle time.
+    #[inline]
+    fn charge(&mut self, now: Instant, bytes: u64) {
+        let micros = bytes * 1_000_000 / self.bytes_per_second;
+        let from = self.ready_at.max(now.checked_sub(BURST).unwrap_or(now));
+        self.ready_at = from + Duration::from_micros(micros);
+    }
+}
+
 /// The send queue of a link.
 #[derive(Debug)]
 pub(crate) struct Sender {
@@ -71,7 +81,8 @@ pub(crate) struct Sender {
     /// The bytes that can be sent beyond the window until the next PONG.
     extra: u64,
     /// The time of the last PONG or increase of `extra`, and the bytes received since then.
-    progress: (Instant, u64),
+    progress_at: Instant,
+    received_since_progress: u64,
     shortest_rtt: Duration,
 }
 
@@ -95,7 +106,8 @@ impl Sender {
             window: WINDOW_MIN,
             window_max: (in_flight_max as u64).clamp(WINDOW_MIN, WINDOW_MAX),
             extra: 0,
-            progress: (now, 0),
+            progress_at: now,
+            received_since_progress: 0,
             shortest_rtt: Duration::MAX,
         }
     }
@@ -152,8 +164,9 @@ impl Sender {
 
     /// Returns the time at which the bandwidth limit lets queued messages continue.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let pacer = self.pacer.filter(|_| self.queued_bytes() > 0 && self.room() > 0)?;
-        Some(pacer.ready_at)
+        let pacer = self.pacer?;
+        let can_send = self.queued_bytes() > 0 && self.room() > 0;
+        can_send.then_some(pacer.ready_at)
     }
 
     /// Sends a PING.
@@ -161,7 +174,7 @@ impl Sender {
         encode::ping(&mut self.control);
         self.flush_control(out);
         if self.probes.is_empty() {
-            self.progress = (now, 0);
+            self.mark_progress(now);
         }
         self.probed = self.sent;
         self.probes.push_back(Probe { sent_at: now, position: self.sent });
@@ -172,25 +185,36 @@ impl Sender {
         let Probe { sent_at, position } = self.probes.pop_front()?;
         let rtt = now.saturating_duration_since(sent_at);
         self.shortest_rtt = self.shortest_rtt.min(rtt);
+
+        // The window shrinks if bytes wait in the network, and grows only if half of it is in use.
         let bytes = position - self.acknowledged;
         if rtt - self.shortest_rtt > TARGET_DELAY.max(self.shortest_rtt / 2) {
             self.window = self.window.saturating_sub(bytes / 2).max(WINDOW_MIN);
         } else if 2 * self.in_flight() >= self.window {
             self.window = (self.window + bytes.min(self.window)).min(self.window_max);
         }
+
         self.acknowledged = position;
         self.extra = 0;
-        self.progress = (now, 0);
+        self.mark_progress(now);
         Some(rtt)
     }
 
     /// Records that bytes have arrived from the peer.
     pub(crate) fn on_received(&mut self, now: Instant, bytes: usize) {
-        self.progress.1 += bytes as u64;
-        if self.room() == 0 && self.progress.1 >= WINDOW_MIN && now >= self.progress.0 + STALL {
+        self.received_since_progress += bytes as u64;
+        if self.room() == 0
+            && self.received_since_progress >= WINDOW_MIN
+            && now >= self.progress_at + STALL
+        {
             self.extra = (self.extra + WINDOW_MIN).min(self.window_max);
-            self.progress = (now, 0);
+            self.mark_progress(now);
         }
+    }
+
+    fn mark_progress(&mut self, now: Instant) {
+        self.progress_at = now;
+        self.received_since_progress = 0;
     }
 
     /// Writes the control lines.
@@ -205,25 +229,31 @@ impl Sender {
             && self.room() > 0
             && self.pacer.is_none_or(|pacer| pacer.ready_at <= now)
         {
-            let rate = self.pacer.map_or(u64::MAX, |pacer| pacer.bytes_per_second / 4);
-            let size = self.room().min(self.window / 8).min(rate);
+            // A block should fit an eighth of the window, and a quarter second of the bandwidth.
+            let paced_size = self.pacer.map_or(u64::MAX, |pacer| pacer.bytes_per_second / 4);
+            let size = self.room().min(self.window / 8).min(paced_size);
             let block = self.take_block(size);
             let before = self.sent;
             self.write(&block, out);
+
             if let Some(pacer) = &mut self.pacer {
-                let micros = (self.sent - before) * 1_000_000 / pacer.bytes_per_second;
-                let from = pacer.ready_at.max(now.checked_sub(BURST).unwrap_or(now));
-                pacer.ready_at = from + Duration::from_micros(micros);
+                pacer.charge(now, self.sent - before);
             }
+
             // A metered link needs few measurements while nothing waits.
             let is_sparing = self.dictionary.is_some() && self.queued_bytes() == 0;
-            if self.sent - self.probed >= self.window / if is_sparing { 2 } else { 8 } {
+            let pings_per_window = if is_sparing { 2 } else { 8 };
+            if self.sent - self.probed >= self.window / pings_per_window {
                 self.ping(now, out);
             }
         }
+
         if self.queued_bytes() == 0 {
-            (self.chunks, self.tail) = Default::default();
+            // An idle link keeps no buffers.
+            self.chunks = VecDeque::new();
+            self.tail = BytesMut::new();
         } else if self.room() == 0 && self.probes.is_empty() {
+            // The window is full, and no PONG is expected that would open it.
             self.ping(now, out);
         }
     }

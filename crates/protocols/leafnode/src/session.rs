@@ -151,6 +151,7 @@ pub(crate) struct LeafLinkSession {
 impl LeafLinkSession {
     pub(crate) fn new(now: Now, peer: Peer, links: Arc<LeafLinks>, dialed: Option<Dialed>) -> Self {
         let rate = dialed.as_ref().and_then(|dialed| dialed.options.bytes_per_second);
+
         Self {
             sender: Sender::new(now.instant, rate, peer.node.limits.max_pending_bytes / 2),
             stage: if dialed.is_some() { Stage::Info } else { Stage::Connect },
@@ -188,6 +189,7 @@ impl LeafLinkSession {
         }
     }
 
+    /// Handles one input. The caller then sends the output that it has queued.
     fn step(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         match input {
             Input::Opened => self.start(now, out),
@@ -199,6 +201,7 @@ impl LeafLinkSession {
                 }
                 self.sender.on_received(now.instant, received);
                 self.count(|counters| &counters.bytes_in, received);
+
                 let result = self.read(now, buffer, out);
                 // The driver repeats only the input that it holds itself. With the padding, its
                 // backpressure also applies to the rest of a decompressed block.
@@ -233,6 +236,7 @@ impl LeafLinkSession {
             || self.jetstream.as_ref().is_some_and(|jetstream| jetstream.is_busy())
     }
 
+    /// Executes the operations in the input, until it is used up or reading must pause.
     fn read(&mut self, now: Now, wire: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
         let mut decompressed_bytes = 0;
         let mut operations = 0;
@@ -242,15 +246,20 @@ impl LeafLinkSession {
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => {
                     self.operation(now, op, out)?;
-                    operations += usize::from(self.decompressed.is_some());
+                    if self.decompressed.is_some() {
+                        operations += 1;
+                    }
                     self.is_yielding = operations == DECOMPRESSED_OPERATIONS_MAX;
                     continue;
                 }
                 Ok(None) => {}
                 Err(error) => return Err(self.violation(error.text())),
             }
+
+            // The decoder needs more input. A compressed link can have another chunk in `wire`.
             let Some(plain) = &mut self.decompressed else { break };
             if plain.is_empty() {
+                // This frees the memory of the previous block.
                 *plain = BytesMut::new();
             }
             if decompressed_bytes >= DECOMPRESSED_BYTES_MAX {
@@ -281,12 +290,15 @@ impl LeafLinkSession {
     fn operation(&mut self, now: Now, op: LeafOp, out: &mut Outbox) -> Result<(), Close> {
         match (op, self.stage) {
             (LeafOp::Err(text), _) => return Err(self.on_peer_error(&text)),
+
+            // Before CONNECT, a leaf node can only negotiate compression.
             (LeafOp::Info(info), Stage::Connect) if self.early_infos < EARLY_INFOS_MAX => {
                 self.early_infos += 1;
                 self.on_info(now, &info, out)?;
             }
             (LeafOp::Connect(connect), Stage::Connect) => self.on_connect(*connect, out)?,
             (_, Stage::Connect) => return Err(self.violation("Authorization Violation")),
+
             (LeafOp::Info(info), _) => self.on_info(now, &info, out)?,
             (LeafOp::Ping, _) => {
                 encode::pong(&mut self.sender.control);
@@ -294,6 +306,7 @@ impl LeafLinkSession {
             }
             (LeafOp::Pong, _) => self.on_pong(now, out),
             (LeafOp::Ok, _) => {}
+
             (LeafOp::Message(message, queues), Stage::Open) => {
                 self.on_message(now, message, queues, out);
             }
@@ -302,10 +315,9 @@ impl LeafLinkSession {
             }
             (LeafOp::Subscribe(interest, _) | LeafOp::Unsubscribe(interest), Stage::Open) => {
                 self.withdraw_returned_marker(&interest);
-                self.subscriptions
-                    .remove(&interest)
-                    .into_iter()
-                    .for_each(|request| out.send_oneway(request));
+                for request in self.subscriptions.remove(&interest) {
+                    out.send_oneway(request);
+                }
             }
             (_, _) => return Err(self.violation("Unknown Protocol Operation")),
         }
@@ -355,6 +367,7 @@ impl LeafLinkSession {
             (AUTHENTICATE, reply) => self.on_authenticated(&reply, out)?,
             (OPEN, reply) => self.on_opened(now, reply, out)?,
             (FLUSH, _) => self.set_up(),
+            // The ranges of ids descend: sync calls, publishes and then subscriptions.
             (RequestId(sync::FIRST_SYNC_CALL..), reply) => self.on_sync_reply(id, &reply),
             (RequestId(FIRST_PUBLISH..), reply) => self.on_published(now, id, &reply),
             (_, Reply::Error(RequestError::Exists)) => return Err(self.on_loop()),
@@ -411,21 +424,29 @@ impl LeafLinkSession {
         if now.instant < self.tick_at {
             return Ok(());
         }
+
         let interval = self.links.settings().ping_interval;
         let silence = interval * SILENT_INTERVALS + self.sender.drain_time();
-        let since = self.keepalive.as_ref().map_or(Some(self.heard_at), |own| own.waiting_since);
+
+        // A metered link may be silent for as long as this server expects no answer.
+        let since = match &self.keepalive {
+            Some(keepalive) => keepalive.waiting_since,
+            None => Some(self.heard_at),
+        };
         let is_stale = since.is_some_and(|since| now.instant >= since.max(self.heard_at) + silence);
+        // Until the link is open, `tick_at` is the deadline of the handshake.
         if self.stage != Stage::Open || is_stale {
             encode::err(&mut self.sender.control, "Stale Connection");
             return Err(Close::Timeout);
         }
+
         self.tick_at = now.instant + interval;
         self.announcements.expire_consumers(now.instant, &mut self.sender.control);
-        if self
-            .keepalive
-            .as_mut()
-            .is_none_or(|own| own.is_due(now.instant, self.heard_at, interval))
-        {
+        let is_ping_due = match &mut self.keepalive {
+            Some(keepalive) => keepalive.is_due(now.instant, self.heard_at, interval),
+            None => true,
+        };
+        if is_ping_due {
             self.sender.ping(now.instant, out);
         }
         Ok(())
@@ -490,22 +511,30 @@ impl Drop for LeafLinkSession {
 impl Session for LeafLinkSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         let mut result = self.step(now, input, out);
+        // This precedes the check of the result, so that the peer gets the -ERR of a failure.
         self.sender.flush_control(out);
         let limits = &self.peer.node.limits;
-        if self.sender.is_overrun(limits.slow_consumer_bytes + limits.max_message_bytes) {
-            result = result.and(Err(Close::Rejected("it does not answer pings".to_owned())));
+        if result.is_ok()
+            && self.sender.is_overrun(limits.slow_consumer_bytes + limits.max_message_bytes)
+        {
+            result = Err(Close::Rejected("it does not answer pings".to_owned()));
         }
         if let Err(close) = &result {
             self.end.get_or_insert_with(|| (describe(close), Duration::ZERO));
             return result;
         }
+
+        // A metered leaf node that sends messages expects to hear from its hub.
         if let Some(keepalive) = &mut self.keepalive
             && self.dialed.is_some()
             && self.sender.queued_bytes() > 0
         {
             keepalive.waiting_since.get_or_insert(now.instant);
         }
+
+        // A request must not overtake the announcement of its inbox.
         if !self.announcements.has_gap() {
+            // The rate is 0 until it is set at run time, and `u64::MAX` for no limit.
             if self.is_uplink()
                 && let rate @ 1.. = self.links.uplink_rate.load(Ordering::Relaxed)
             {
@@ -513,6 +542,7 @@ impl Session for LeafLinkSession {
             }
             self.sender.flush_messages(now.instant, out);
         }
+
         if self.is_blocked() {
             out.pause();
         }
@@ -520,6 +550,7 @@ impl Session for LeafLinkSession {
             out.pause_deliveries();
         }
         out.set_queued_bytes(self.sender.queued_bytes());
+
         if let Some(LeafLink { counters, .. }) = self.link.as_deref() {
             counters.bytes_out.store(self.sender.sent_bytes(), Ordering::Relaxed);
             counters.queued_bytes.store(self.sender.queued_bytes() as u64, Ordering::Relaxed);
@@ -530,7 +561,7 @@ impl Session for LeafLinkSession {
 
     fn deadline(&self) -> Option<Instant> {
         let resume = self.is_yielding.then_some(self.heard_at);
-        let paced = self.sender.deadline().filter(|_| !self.announcements.has_gap());
+        let paced = if self.announcements.has_gap() { None } else { self.sender.deadline() };
         [Some(self.tick_at), resume, paced, self.held_acks.deadline()].into_iter().flatten().min()
     }
 

@@ -65,22 +65,27 @@ impl Subscriptions {
             group: interest.queue.clone(),
             weight: u16::try_from(weight).unwrap_or(u16::MAX),
         };
+
         let is_private = interest.subject.starts_with(b"$");
         let exchange = if is_private { private.clone() } else { Exchange::SHARED };
-        let mut all = vec![subscribe(number, exchange, filter.clone())];
+        let mut requests = vec![subscribe(number, exchange, filter.clone())];
         if matches_both_exchanges(&interest.subject) {
-            all.push(subscribe(number + 1, private.clone(), filter.with_scope(WildcardScope::All)));
+            let filter = filter.with_scope(WildcardScope::All);
+            requests.push(subscribe(number + 1, private.clone(), filter));
         }
-        Some(all)
+        Some(requests)
     }
 
     fn insert(&mut self, interest: &LeafInterest) -> Option<u32> {
         let number = self.next;
         self.next = number.checked_add(2)?;
+
         // The copies do not keep the read buffer alive.
         let subject = Bytes::copy_from_slice(&interest.subject);
         let queue = interest.queue.as_deref().map(Bytes::copy_from_slice);
-        self.queues.extend(queue.clone().map(|queue| (number, queue)));
+        if let Some(queue) = &queue {
+            self.queues.insert(number, queue.clone());
+        }
         self.numbers.insert(LeafInterest { subject, queue }, number);
         self.memory += entry_memory(interest);
         Some(number)
@@ -91,11 +96,13 @@ impl Subscriptions {
         let Some(number) = self.numbers.remove(interest) else { return Vec::new() };
         self.queues.remove(&number);
         self.memory -= entry_memory(interest);
+
         if self.numbers.len() < self.numbers.capacity() / 8 {
             self.numbers.shrink_to_fit();
             self.queues.shrink_to_fit();
         }
-        let last = number + u32::from(matches_both_exchanges(&interest.subject));
+
+        let last = if matches_both_exchanges(&interest.subject) { number + 1 } else { number };
         (number..=last).map(|number| SessionRequest::Unsubscribe(number).into()).collect()
     }
 

@@ -38,12 +38,13 @@ impl Ack {
         limits: &Limits,
     ) -> Result<Self, DecodeError> {
         let packet_id = body.packet_id()?;
-        let mut ack = Self::new(packet_id, ReasonCode::Success);
-        if version.is_v5() {
-            (ack.code, ack.properties) = decode_outcome(packet, body, limits)?;
-        }
+        let (code, properties) = if version.is_v5() {
+            decode_outcome(packet, body, limits)?
+        } else {
+            (ReasonCode::Success, None)
+        };
         body.finish()?;
-        Ok(ack)
+        Ok(Self { packet_id, code, properties })
     }
 
     /// Appends the packet to `out`, encoded as the type `packet`.

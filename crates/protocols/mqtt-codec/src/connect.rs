@@ -9,7 +9,7 @@
 
 use bytes::BytesMut;
 
-use crate::property::{self, MessageSection, WillSection};
+use crate::property::{self, MessageKind, MessageSection, WillSection};
 use crate::publish::is_as_indicated;
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
@@ -110,8 +110,10 @@ impl Connect {
         } else {
             None
         };
+
         let client_id = body.text()?;
         let will = Will::decode(flags, body, version, limits)?;
+
         if flags & PASSWORD != 0 && flags & USER_NAME == 0 && !version.is_v5() {
             return Err(DecodeError::Packet("a password without a user name")); // [MQTT311-3.1.2-22]
         }
@@ -121,6 +123,7 @@ impl Connect {
         };
         let user_name = if present(USER_NAME, body) { Some(body.text()?) } else { None };
         let password = if present(PASSWORD, body) { Some(body.binary()?) } else { None };
+
         body.finish()?;
         Ok(Self {
             version,
@@ -181,6 +184,7 @@ impl Body for Connect {
         if self.version.is_v5() {
             property::write_section(self.properties.as_deref(), sink);
         }
+
         sink.text(&self.client_id);
         if let Some(will) = &self.will {
             if self.version.is_v5() {
@@ -192,6 +196,7 @@ impl Body for Connect {
             sink.text(&will.topic);
             sink.binary(&will.payload);
         }
+
         if let Some(user_name) = &self.user_name {
             sink.text(user_name);
         }
@@ -202,6 +207,7 @@ impl Body for Connect {
 }
 
 impl Will {
+    /// Reads the will, if the `flags` of the CONNECT announce one.
     fn decode(
         flags: u8,
         body: &mut Reader,
@@ -217,8 +223,9 @@ impl Will {
             }
             return Ok(None);
         }
+
         let section = if version.is_v5() {
-            MessageSection::decode(body, true, limits)?
+            MessageSection::decode(body, MessageKind::Will, limits)?
         } else {
             MessageSection::default()
         };
@@ -229,6 +236,7 @@ impl Will {
         if topic.has_wildcard() {
             return Err(DecodeError::TopicName);
         }
+
         Ok(Some(Box::new(Self {
             topic,
             payload: body.binary()?,
@@ -268,19 +276,21 @@ impl ConnAck {
         limits: &Limits,
     ) -> Result<Self, DecodeError> {
         let flags = body.u8()?;
-        let code = body.u8()?;
-        let (session_present, code, properties) = match version {
-            Version::V31 => (false, ReasonCode::from_connect_return_code(code), None),
-            Version::V311 => {
-                (Self::decode_flags(flags)?, ReasonCode::from_connect_return_code(code), None)
-            }
-            Version::V5 => {
-                let code =
-                    ReasonCode::from_u8(code).filter(|code| code.is_valid_in(PacketType::ConnAck));
-                let properties = Properties::decode(PacketType::ConnAck, body, limits)?;
-                (Self::decode_flags(flags)?, code, properties)
-            }
+        let code_byte = body.u8()?;
+        let properties = if version.is_v5() {
+            Properties::decode(PacketType::ConnAck, body, limits)?
+        } else {
+            None
         };
+
+        // MQTT 3.1 has no Session Present flag.
+        let session_present = version != Version::V31 && Self::decode_flags(flags)?;
+        let code = if version.is_v5() {
+            ReasonCode::from_u8(code_byte).filter(|code| code.is_valid_in(PacketType::ConnAck))
+        } else {
+            ReasonCode::from_connect_return_code(code_byte)
+        };
+
         let code = code.ok_or(DecodeError::Packet("unknown CONNACK code"))?;
         if session_present && code.is_failure() {
             return Err(DecodeError::Protocol("Session Present is set in a failed CONNACK")); // [MQTT-3.2.2-6]
@@ -289,6 +299,7 @@ impl ConnAck {
         Ok(Self { session_present, code, properties })
     }
 
+    /// Returns the Session Present flag.
     fn decode_flags(flags: u8) -> Result<bool, DecodeError> {
         match flags {
             0 => Ok(false),

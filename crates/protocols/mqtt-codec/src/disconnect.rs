@@ -36,13 +36,13 @@ impl Disconnect {
         version: Version,
         limits: &Limits,
     ) -> Result<Self, DecodeError> {
-        let mut disconnect = Self::new(ReasonCode::Success);
-        if version.is_v5() {
-            (disconnect.code, disconnect.properties) =
-                decode_outcome(PacketType::Disconnect, body, limits)?;
-        }
+        let (code, properties) = if version.is_v5() {
+            decode_outcome(PacketType::Disconnect, body, limits)?
+        } else {
+            (ReasonCode::Success, None)
+        };
         body.finish()?;
-        Ok(disconnect)
+        Ok(Self { code, properties })
     }
 
     /// Appends the encoded packet to `out`.

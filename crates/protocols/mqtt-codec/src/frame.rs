@@ -113,13 +113,16 @@ impl Frame {
         let Some(&first) = buffer.first() else { return Ok(None) };
         let packet =
             PacketType::from_first_byte(first).ok_or(DecodeError::Packet("packet type 0"))?;
+
         let mut remaining = 0usize;
         for position in 0..4usize {
             let Some(&byte) = buffer.get(1 + position) else { return Ok(None) };
             remaining |= usize::from(byte & 0x7F) << (7 * position);
-            if byte & 0x80 != 0 {
+            let has_more_bytes = byte & 0x80 != 0;
+            if has_more_bytes {
                 continue;
             }
+
             let header_bytes = 2 + position;
             let packet_bytes = header_bytes + remaining;
             if packet_bytes as u64 > u64::from(max) {
@@ -127,7 +130,8 @@ impl Frame {
             }
             let shortest = byte != 0 || position == 0;
             let frame = Self { packet, flags: first & 0x0F, shortest, header_bytes, packet_bytes };
-            return Ok((packet_bytes <= buffer.len()).then_some(frame));
+            let is_complete = packet_bytes <= buffer.len();
+            return Ok(is_complete.then_some(frame));
         }
         Err(DecodeError::Packet("the remaining length is longer than four bytes"))
     }

@@ -94,12 +94,15 @@ pub fn decode(
     version: Version,
     limits: &Limits,
 ) -> Result<Option<Packet>, DecodeError> {
+    // A plain PUBACK is frequent, and can be read without splitting the buffer.
     if let Some(packet_id) = decode_puback(buffer, limits) {
         return Ok(Some(Packet::PubAck(Ack::new(packet_id, ReasonCode::Success))));
     }
+
     let Some(frame) = Frame::peek(buffer, limits.packet_bytes_max)? else { return Ok(None) };
     let body = &mut frame.take_body(buffer);
     frame.check(version)?;
+
     let Frame { packet, flags, .. } = frame;
     let ack = |body: &mut Reader| Ack::decode(packet, body, version, limits);
     Ok(Some(match packet {
@@ -125,8 +128,10 @@ pub fn decode(
 #[inline]
 pub fn decode_puback(buffer: &mut BytesMut, limits: &Limits) -> Option<PacketId> {
     let &[0x40, 2, high, low] = buffer.first_chunk::<4>()? else { return None };
-    let id =
-        PacketId::new(u16::from_be_bytes([high, low])).filter(|_| limits.packet_bytes_max >= 4)?;
+    let id = PacketId::new(u16::from_be_bytes([high, low]))?;
+    if limits.packet_bytes_max < 4 {
+        return None;
+    }
     buffer.advance(4);
     Some(id)
 }
@@ -169,9 +174,12 @@ pub fn decode_connect(
         Some(first) if first >> 4 == PacketType::Connect as u8 => {}
         Some(_) => return Err(DecodeError::Protocol("the first packet is not a CONNECT")),
     }
+
     let max = limits.connect_bytes_max.min(limits.packet_bytes_max);
     let Some(frame) = Frame::peek(buffer, max)? else { return Ok(None) };
     let connect = Connect::decode(&mut frame.take_body(buffer), limits)?;
+
+    // The rules for the fixed header depend on the version, which only the body gives.
     if frame.flags != 0 && connect.version != Version::V31 {
         return Err(DecodeError::Packet("invalid reserved flags in the fixed header"));
     }

@@ -82,6 +82,13 @@ pub struct MessageProperties {
     pub user_properties: UserProperties,
 }
 
+/// The kind of message that a property section belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageKind {
+    Publish,
+    Will,
+}
+
 /// The decoded property section of a PUBLISH or will.
 #[derive(Debug, Default)]
 pub(crate) struct MessageSection {
@@ -122,15 +129,17 @@ pub struct Properties {
 /// Returns the property identifiers that a packet type may carry as a bit set. All identifiers are
 /// below 64.
 const fn allowed(packet: PacketType) -> u64 {
+    /// Returns the set of `ids` and the user property, which is always allowed.
     const fn bits(ids: &[u8]) -> u64 {
         let mut bits = 1 << id::USER_PROPERTY;
-        let mut at = 0;
-        while at < ids.len() {
-            bits |= 1 << ids[at];
-            at += 1;
+        let mut index = 0;
+        while index < ids.len() {
+            bits |= 1 << ids[index];
+            index += 1;
         }
         bits
     }
+
     match packet {
         PacketType::Connect => {
             const BITS: u64 = bits(&[
@@ -206,7 +215,7 @@ fn once<T>(slot: &mut Option<T>, value: T) -> Result<(), DecodeError> {
     }
 }
 
-fn pair(
+fn read_user_property(
     reader: &mut Reader,
     pairs: &mut UserProperties,
     limits: &Limits,
@@ -227,24 +236,26 @@ impl MessageSection {
     /// Reads the section of a PUBLISH, or of a will.
     pub(crate) fn decode(
         reader: &mut Reader,
-        will: bool,
+        kind: MessageKind,
         limits: &Limits,
     ) -> Result<Self, DecodeError> {
         let mut section = Self::default();
         let mut rest = reader.properties()?;
         while !rest.is_empty() {
             match rest.u8()? {
-                id::TOPIC_ALIAS if !will => {
+                id::TOPIC_ALIAS if kind == MessageKind::Publish => {
                     let alias = NonZeroU16::new(rest.u16()?).ok_or(DecodeError::TopicAlias)?;
                     once(&mut section.topic_alias, alias)?;
                 }
-                id::SUBSCRIPTION_ID if !will => {
+                id::SUBSCRIPTION_ID if kind == MessageKind::Publish => {
                     if section.subscription_ids.len() >= usize::from(limits.filters_max) {
                         return Err(DecodeError::TooMany("subscription identifiers"));
                     }
                     section.subscription_ids.push(subscription_id(&mut rest)?);
                 }
-                id::WILL_DELAY if will => once(&mut section.will_delay_secs, rest.u32()?)?,
+                id::WILL_DELAY if kind == MessageKind::Will => {
+                    once(&mut section.will_delay_secs, rest.u32()?)?;
+                }
                 other => section.message.get_or_insert_default().take(other, &mut rest, limits)?,
             }
         }
@@ -296,6 +307,7 @@ impl MessageProperties {
         Ok(properties)
     }
 
+    /// Reads the value of the property `id` into its field.
     fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
         match id {
             id::PAYLOAD_FORMAT => once(&mut self.payload_is_utf8, rest.flag()?),
@@ -309,7 +321,7 @@ impl MessageProperties {
                 once(&mut self.response_topic, topic)
             }
             id::CORRELATION_DATA => once(&mut self.correlation_data, rest.binary()?),
-            id::USER_PROPERTY => pair(rest, &mut self.user_properties, limits),
+            id::USER_PROPERTY => read_user_property(rest, &mut self.user_properties, limits),
             _ => Err(NOT_ALLOWED),
         }
     }
@@ -327,6 +339,7 @@ impl Properties {
         if rest.is_empty() {
             return Ok(None);
         }
+
         let mut properties = Box::<Self>::default();
         while !rest.is_empty() {
             let id = rest.u8()?;
@@ -335,6 +348,7 @@ impl Properties {
             }
             properties.take(id, &mut rest, limits)?;
         }
+
         // MQTT 5.0 §3.1.2.11.10.
         if properties.authentication_data.is_some() && properties.authentication_method.is_none() {
             return Err(DecodeError::Protocol("authentication data without a method"));
@@ -342,6 +356,7 @@ impl Properties {
         Ok(Some(properties))
     }
 
+    /// Reads the value of the property `id` into its field.
     fn take(&mut self, id: u8, rest: &mut Reader, limits: &Limits) -> Result<(), DecodeError> {
         match id {
             id::SESSION_EXPIRY => once(&mut self.session_expiry_secs, rest.u32()?),
@@ -382,7 +397,7 @@ impl Properties {
             }
             id::SHARED_AVAILABLE => once(&mut self.shared_subscriptions_available, rest.flag()?),
             id::SUBSCRIPTION_ID => once(&mut self.subscription_id, subscription_id(rest)?),
-            id::USER_PROPERTY => pair(rest, &mut self.user_properties, limits),
+            id::USER_PROPERTY => read_user_property(rest, &mut self.user_properties, limits),
             _ => Err(NOT_ALLOWED),
         }
     }
@@ -465,13 +480,16 @@ impl Body for Properties {
         sink.text_property(id::REASON_STRING, self.reason_string.as_ref());
         sink.u16_property(id::RECEIVE_MAXIMUM, self.receive_maximum.map(NonZeroU16::get));
         sink.u16_property(id::TOPIC_ALIAS_MAXIMUM, self.topic_alias_maximum);
-        let one = self.maximum_qos.filter(|&qos| qos != Qos::ExactlyOnce);
-        sink.flag_property(id::MAXIMUM_QOS, one.map(|qos| qos == Qos::AtLeastOnce));
+
+        // A maximum of QoS 2 is expressed by omitting the property.
+        let reduced_qos = self.maximum_qos.filter(|&qos| qos != Qos::ExactlyOnce);
+        sink.flag_property(id::MAXIMUM_QOS, reduced_qos.map(|qos| qos == Qos::AtLeastOnce));
         sink.flag_property(id::RETAIN_AVAILABLE, self.retain_available);
         sink.u32_property(id::MAXIMUM_PACKET_SIZE, self.maximum_packet_size.map(NonZeroU32::get));
         sink.flag_property(id::WILDCARD_AVAILABLE, self.wildcard_subscriptions_available);
         sink.flag_property(id::SUBSCRIPTION_IDS_AVAILABLE, self.subscription_ids_available);
         sink.flag_property(id::SHARED_AVAILABLE, self.shared_subscriptions_available);
+
         if let Some(id) = self.subscription_id {
             sink.subscription_id_property(id);
         }

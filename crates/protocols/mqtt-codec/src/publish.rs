@@ -9,7 +9,7 @@ use std::num::NonZeroU16;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::property::{MessageSection, PublishSection};
+use crate::property::{MessageKind, MessageSection, PublishSection};
 use crate::reader::Reader;
 use crate::sink::{self, Body, Sink};
 use crate::{
@@ -82,6 +82,7 @@ impl Publish {
         if dup && qos == Qos::AtMostOnce && version != Version::V31 {
             return Err(DecodeError::Packet("DUP at QoS 0")); // [MQTT-3.3.1-2]
         }
+
         let topic = body.topic_name()?;
         let publish_qos = match qos {
             Qos::AtMostOnce => PublishQos::AtMostOnce,
@@ -89,13 +90,14 @@ impl Publish {
             Qos::ExactlyOnce => PublishQos::ExactlyOnce(body.packet_id()?),
         };
         let section = if version.is_v5() && !body.skip_empty_properties() {
-            MessageSection::decode(body, false, limits)?
+            MessageSection::decode(body, MessageKind::Publish, limits)?
         } else {
             MessageSection::default()
         };
         if topic.is_empty() && section.topic_alias.is_none() {
             return Err(DecodeError::Protocol("neither topic name nor topic alias"));
         }
+
         Ok(Self {
             dup,
             qos: publish_qos,
@@ -142,7 +144,7 @@ impl Publish {
 /// Returns `true` if the payload matches the payload format indicator in `properties`.
 #[inline]
 pub(crate) fn is_as_indicated(properties: Option<&MessageProperties>, payload: &[u8]) -> bool {
-    let indicated = properties.and_then(|own| own.payload_is_utf8);
+    let indicated = properties.and_then(|properties| properties.payload_is_utf8);
     indicated != Some(true) || std::str::from_utf8(payload).is_ok()
 }
 
@@ -233,17 +235,18 @@ impl<'a> PublishParts<'a> {
         reserve: usize,
         out: &mut BytesMut,
     ) -> Result<(), EncodeError> {
-        let section = if version.is_v5() { self.section_size() } else { 0 };
-        let remaining = self.remaining(version, section);
-        let head = remaining - self.payload_len;
-        sink::write_header(self.first_byte(), remaining, head + reserve, out)?;
+        let section_bytes = if version.is_v5() { self.section_size() } else { 0 };
+        let remaining = self.remaining(version, section_bytes);
+        let head_bytes = remaining - self.payload_len;
+        sink::write_header(self.first_byte(), remaining, head_bytes + reserve, out)?;
+
         out.field(self.topic);
         if let Some(id) = self.qos.packet_id() {
             out.packet_id(id);
         }
         if version.is_v5() {
-            out.var_int(section);
-            if section > 0 {
+            out.var_int(section_bytes);
+            if section_bytes > 0 {
                 self.section().write(out);
             }
         }

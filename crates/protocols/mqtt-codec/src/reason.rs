@@ -165,6 +165,8 @@ impl ReasonCode {
             Self::ClientIdentifierNotValid => 2,
             Self::BadUserNameOrPassword | Self::BadAuthenticationMethod => 4,
             Self::NotAuthorized | Self::Banned => 5,
+
+            // All other codes become "server unavailable".
             Self::GrantedQos1
             | Self::GrantedQos2
             | Self::DisconnectWithWill

@@ -10,6 +10,9 @@ use crate::{Binary, EncodeError, MqttString, PacketId};
 /// The largest value of a Variable Byte Integer.
 pub(crate) const VAR_INT_MAX: usize = 268_435_455;
 
+/// The size of the first byte and the longest remaining length.
+const FIXED_HEADER_BYTES_MAX: usize = 5;
+
 pub(crate) trait Sink {
     fn put(&mut self, bytes: &[u8]);
 
@@ -60,7 +63,8 @@ pub(crate) trait Sink {
             let low = (value & 0x7F) as u8;
             value >>= 7;
             if value == 0 {
-                return self.u8(low);
+                self.u8(low);
+                return;
             }
             self.u8(low | 0x80);
         }
@@ -119,7 +123,9 @@ pub(crate) fn write_header(
     if remaining > VAR_INT_MAX {
         return Err(EncodeError::TooLarge(remaining));
     }
-    out.reserve(reserve.saturating_add(5));
+
+    out.reserve(reserve.saturating_add(FIXED_HEADER_BYTES_MAX));
+    // The usual lengths, of one and two bytes, take a single write.
     match remaining {
         0..0x80 => out.put(&[first, remaining as u8]),
         0x80..0x4000 => out.put(&[first, remaining as u8 | 0x80, (remaining >> 7) as u8]),

@@ -109,10 +109,12 @@ impl SubscriptionOptions {
         if byte & reserved != 0 {
             return Err(DecodeError::Packet("a reserved subscription option is set"));
         }
+
         let qos = Qos::from_u8(byte & 0b11).ok_or(DecodeError::Protocol("maximum QoS 3"))?;
         if !version.is_v5() {
             return Ok(Self { qos, ..Self::default() });
         }
+
         let retain_handling = match byte >> 4 & 0b11 {
             0 => RetainHandling::Send,
             1 => RetainHandling::SendIfNew,

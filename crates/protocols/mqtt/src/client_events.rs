@@ -23,6 +23,7 @@ pub(crate) fn message(ClientEvent { client, at_ms, change }: &ClientEvent) -> Op
     let event = change.kind().name();
     let node = client.node.to_string();
     let subject = Subject::from_tokens(["$SYS", "brokers", &node, "clients", &id, event]).ok()?;
+
     let mut body = json!({
         "event": event,
         "clientid": id,
@@ -49,6 +50,7 @@ pub(crate) fn message(ClientEvent { client, at_ms, change }: &ClientEvent) -> Op
     if !matches!(change, ClientChange::SessionExpired) {
         add_connection(&mut body, client);
     }
+
     let record = Record {
         value: Some(body.to_string().into()),
         timestamp_ms: *at_ms,
@@ -77,7 +79,10 @@ fn add_subscription(body: &mut Value, client: &KnownClient, details: &Subscripti
             body[name] = value.as_str().into();
         }
     }
-    if let Some((granted, _)) = client.version.and_then(|_| GrantedOptions::read(options_blob)) {
+    // Only an MQTT client has a version, and options in this format.
+    if client.version.is_some()
+        && let Some((granted, _)) = GrantedOptions::read(options_blob)
+    {
         body["subopts"] = json!({
             "qos": granted.qos.as_u8(),
             "nl": u8::from(granted.no_local),

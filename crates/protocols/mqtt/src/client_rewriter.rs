@@ -49,20 +49,23 @@ impl ClientRewriter {
         if topic.is_empty() {
             return;
         }
+
         let text = topic.as_str();
-        let head = PREFIXES
+        let prefix_levels = PREFIXES
             .iter()
-            .find(|(listed, prefix, _)| *listed == action && text.starts_with(prefix));
-        let levels = text.split_inclusive('/').take(head.map_or(0, |(.., levels)| *levels));
-        let (head, rest) = text.split_at(levels.map(str::len).sum());
+            .find(|(listed, prefix, _)| *listed == action && text.starts_with(prefix))
+            .map_or(0, |(.., levels)| *levels);
+        let prefix_bytes = text.split_inclusive('/').take(prefix_levels).map(str::len).sum();
+        let (prefix, rest) = text.split_at(prefix_bytes);
+
         let names =
             ClientNames { client: &self.name, user: self.user.as_deref().unwrap_or_default() };
-        let other = match self.rules.rewrite(action, rest, names) {
+        let rewritten = match self.rules.rewrite(action, rest, names) {
             Ok(None) => return,
-            Ok(Some(other)) => MqttString::try_from(format!("{head}{other}").as_str()),
-            Err(RewriteError) => Ok(MqttString::from_static(INVALID_TOPIC)),
+            Ok(Some(new_rest)) => MqttString::try_from(format!("{prefix}{new_rest}").as_str()).ok(),
+            Err(RewriteError) => None,
         };
-        *topic = other.unwrap_or_else(|_| MqttString::from_static(INVALID_TOPIC));
+        *topic = rewritten.unwrap_or_else(|| MqttString::from_static(INVALID_TOPIC));
     }
 
     /// Rewrites the topic name of a PUBLISH.
@@ -75,11 +78,13 @@ impl ClientRewriter {
         if let Packet::Publish(publish) = packet {
             self.rewrite_topic(&mut publish.topic);
         } else if let Packet::Subscribe(subscribe) = packet {
-            let filters = subscribe.subscriptions.iter_mut().map(|one| &mut one.filter);
-            filters.for_each(|filter| self.rewrite(TopicAction::Subscribe, filter));
+            for subscription in &mut subscribe.subscriptions {
+                self.rewrite(TopicAction::Subscribe, &mut subscription.filter);
+            }
         } else if let Packet::Unsubscribe(unsubscribe) = packet {
-            let filters = unsubscribe.filters.iter_mut();
-            filters.for_each(|filter| self.rewrite(TopicAction::Subscribe, filter));
+            for filter in &mut unsubscribe.filters {
+                self.rewrite(TopicAction::Subscribe, filter);
+            }
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use broker_api::{
     Close, Delivery, DetachSession, DurableSubscription, Expiry, Limit, Matched, Outbox, Published,
-    PutSessionState, Reply, Request, RequestError, RequestId, SendRetained, SessionAttached,
-    SessionRequest, TailBatch,
+    PutSessionState, Reply, Request, RequestError, RequestId, SessionAttached, SessionRequest,
+    TailBatch,
 };
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
@@ -16,7 +16,7 @@ use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::enhanced_auth::EnhancedAuth;
 use crate::inbound::{Inbound, success_code};
 use crate::keep_alive::KeepAlive;
-use crate::outbound::{self, Outbound, Outgoing, TakeoverState};
+use crate::outbound::{self, Outbound, OutboundRow, Outgoing, TakeoverState};
 use crate::resume::{self, StateRow};
 use crate::stream_subscription::{self, MAX_QUEUED, StreamSubscription, StreamSubscriptions};
 use crate::subscribe::{self, PendingSubAcks, SubscribeContext};
@@ -88,6 +88,7 @@ impl Connected {
         let durable = expiry.is_durable();
         let outbound = OutboundAliases::new(topic_alias_maximum)
             .map(|aliases| Box::new(Outbound::new(window, durable, Some(aliases))));
+
         Self {
             writer,
             keep_alive: KeepAlive::new(keep_alive_secs, now),
@@ -154,29 +155,24 @@ impl Connected {
         cx: &mut Context<'_>,
     ) {
         let SessionAttached { subscriptions, state, handover, .. } = attached;
-        for DurableSubscription { number, filter, group, options_blob } in subscriptions {
-            let granted = GrantedOptions::read(&options_blob).map(|(granted, _)| granted);
-            let exclusive = granted.is_some_and(|granted| granted.exclusive);
-            let text = ParsedFilter::text(&filter, group.as_ref(), exclusive);
-            let restored = granted
-                .zip(text)
-                .is_some_and(|(granted, text)| self.subscriptions.restore(number, text, granted));
-            if !restored {
-                cx.out.send_oneway(SessionRequest::Unsubscribe(number));
-            }
+        for subscription in subscriptions {
+            self.restore_durable(&subscription, cx);
         }
+
         let mut takeover = handover.and_then(TakeoverState::decode).unwrap_or_default();
-        // The takeover state is more recent than the stored rows.
         let mut streams = std::mem::take(&mut takeover.streams);
-        let mut sent = Vec::new();
+        let mut outbound_rows = Vec::new();
         for (key, value) in state {
             match StateRow::read(&key, &value) {
                 Some(StateRow::Inbound { id, content }) => self.inbound().qos2.restore(id, content),
-                Some(StateRow::Outbound { id, tag, released }) => sent.push((id, tag, released)),
+                Some(StateRow::Outbound { id, tag, released }) => {
+                    outbound_rows.push(OutboundRow { id, tag, released });
+                }
                 Some(StateRow::Subscription { number, grant: granted, text }) => {
                     self.resubscribe(number, granted, text, limits, cx);
                 }
                 Some(StateRow::Offsets { number, offsets }) => {
+                    // The takeover state is more recent than the stored rows.
                     if streams.iter().all(|(known, _)| *known != number) {
                         streams.push((number, offsets));
                     }
@@ -184,6 +180,7 @@ impl Connected {
                 None => cx.delete_row(key),
             }
         }
+
         for (number, offsets) in streams {
             if let Some((text, granted)) = self.subscription(number)
                 && let Some(stream) =
@@ -192,9 +189,25 @@ impl Connected {
                 self.streams.push(stream);
             }
         }
-        if !takeover.is_empty() || !sent.is_empty() {
+
+        if !takeover.is_empty() || !outbound_rows.is_empty() {
             let writer = self.writer;
-            self.outbound().resume(takeover, sent, writer, cx);
+            self.outbound().resume(takeover, outbound_rows, writer, cx);
+        }
+    }
+
+    /// Adds a subscription that the broker has kept to the table, or ends it if that fails.
+    fn restore_durable(&mut self, subscription: &DurableSubscription, cx: &mut Context<'_>) {
+        let DurableSubscription { number, filter, group, options_blob } = subscription;
+        let is_restored = if let Some((granted, _)) = GrantedOptions::read(options_blob)
+            && let Some(text) = ParsedFilter::text(filter, group.as_ref(), granted.exclusive)
+        {
+            self.subscriptions.restore(*number, text, granted)
+        } else {
+            false
+        };
+        if !is_restored {
+            cx.out.send_oneway(SessionRequest::Unsubscribe(*number));
         }
     }
 
@@ -208,18 +221,16 @@ impl Connected {
         cx: &mut Context<'_>,
     ) {
         let parsed = ParsedFilter::read(&text);
-        if (parsed.is_some() || stream_subscription::is_stream(&text))
-            && self.subscriptions.len() < limits.max_subscriptions
-            && self.subscriptions.restore(number, text, granted)
-            && let Some(parsed) = parsed
-        {
-            cx.out.send_oneway(subscribe::subscribe(
-                number,
-                parsed,
-                granted,
-                false,
-                SendRetained::Never,
-            ));
+        let is_valid = parsed.is_some() || stream_subscription::is_stream(&text);
+        if !is_valid || self.subscriptions.len() >= limits.max_subscriptions {
+            return;
+        }
+
+        let is_restored = self.subscriptions.restore(number, text, granted);
+        // A stream subscription has no parsed filter. `poll_streams` requests its messages.
+        if is_restored && let Some(parsed) = parsed {
+            let request = subscribe::subscribe(number, parsed, granted);
+            cx.out.send_oneway(SessionRequest::Subscribe(request));
         }
     }
 
@@ -261,6 +272,7 @@ impl Connected {
                 let durable = self.durable();
                 self.inbound().release(ack.packet_id, writer, durable, cx);
             }
+
             Packet::Subscribe(mut subscribe) => {
                 if writer.is_bridge {
                     subscribe::as_bridge(&mut subscribe.subscriptions);
@@ -275,6 +287,7 @@ impl Connected {
                 let pending = self.pending_subacks.get_or_insert_default();
                 pending.unsubscribe(&unsubscribe, &mut self.subscriptions, scope, cx);
             }
+
             Packet::PingReq => writer.send(&Packet::PingResp, cx), // [MQTT-3.12.4-1]
             Packet::Disconnect(disconnect) => return self.disconnect(&disconnect),
             Packet::Connect(_) => return unexpected("duplicate CONNECT"), // [MQTT-3.1.0-2]
@@ -282,6 +295,7 @@ impl Connected {
                 Some(enhanced_auth) => return enhanced_auth.packet(&auth, writer, cx),
                 None => return unexpected("AUTH without an authentication method"),
             },
+
             Packet::ConnAck(_) => return unexpected("CONNACK from a client"),
             Packet::SubAck(_) => return unexpected("SUBACK from a client"),
             Packet::UnsubAck(_) => return unexpected("UNSUBACK from a client"),
@@ -361,24 +375,29 @@ impl Connected {
         if kind == RequestKind::Reread {
             return self.on_reread(reply, cx);
         }
+
         if let Reply::TailBatch(batch) = reply {
-            match kind == RequestKind::Item {
-                true => self.on_tail_started(number, batch, limits, cx),
-                false => self.on_tail_batch(batch, limits, cx)?,
+            // The first request of a stream subscription is an item of its SUBSCRIBE.
+            if kind == RequestKind::Item {
+                self.on_tail_started(number, batch, limits, cx);
+                return Ok(());
             }
-            return Ok(());
+            return self.on_tail_batch(batch, limits, cx);
         }
+
         let reply = &reply;
+        // Only the requests for QoS 2 state rows have a packet identifier as their number.
         let id = PacketId::new((number & 0xFFFF) as u16);
         match (kind, id) {
             (RequestKind::Publish, _) => return self.inbound().on_reply(number, reply, writer, cx),
             (RequestKind::Tail, _) => {
                 if let Reply::Error(_) = reply {
-                    self.remove_stream_subscription((number & u64::from(u32::MAX)) as u32, cx);
+                    let subscription = (number & u64::from(u32::MAX)) as u32;
+                    self.remove_stream_subscription(subscription, cx);
                 }
             }
             (RequestKind::Item | RequestKind::Rows, _) => {
-                self.on_subscribe_reply(number, kind == RequestKind::Item, reply, cx);
+                self.on_subscribe_reply(number, kind, reply, cx);
             }
             // PUBCOMP frees the identifier. If the receipt were still stored, the next message with
             // this identifier would be mistaken for a duplicate after a restart. The client resends
@@ -388,16 +407,7 @@ impl Connected {
             }
             (RequestKind::Released, Some(id)) => self.inbound().released(id, writer, cx),
             (RequestKind::Sending | RequestKind::Received, Some(id)) => {
-                let Reply::Error(error) = reply else {
-                    self.outbound().on_row_written(id, writer, cx);
-                    return Ok(());
-                };
-                // Without its row, a crash would repeat the message or lose the next one with
-                // the same identifier.
-                if *error != RequestError::ResourceExhausted || !self.outbound().retry_row(id, cx) {
-                    let code = ReasonCode::ServerBusy;
-                    return Err(DisconnectCause::Rejected(code, STATE_WRITE_FAILED));
-                }
+                return self.on_outbound_row_reply(id, reply, cx);
             }
             (RequestKind::Released | RequestKind::Sending | RequestKind::Received, None)
             | (RequestKind::Attach | RequestKind::Auth | RequestKind::Reread, _) => {
@@ -407,16 +417,41 @@ impl Connected {
         Ok(())
     }
 
+    /// Handles the result of writing the state row of an outbound QoS 2 message.
+    fn on_outbound_row_reply(
+        &mut self,
+        id: PacketId,
+        reply: &Reply,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let Reply::Error(error) = reply else {
+            let writer = self.writer;
+            self.outbound().on_row_written(id, writer, cx);
+            return Ok(());
+        };
+
+        if *error == RequestError::ResourceExhausted {
+            let can_continue = self.outbound().retry_row(id, cx);
+            if can_continue {
+                return Ok(());
+            }
+        }
+
+        // Without its row, a crash would repeat the message or lose the next one with the same
+        // identifier.
+        Err(DisconnectCause::Rejected(ReasonCode::ServerBusy, STATE_WRITE_FAILED))
+    }
+
     /// Handles the reply for one part of a SUBSCRIBE or UNSUBSCRIBE.
     fn on_subscribe_reply(
         &mut self,
         number: u64,
-        is_item: bool,
+        kind: RequestKind,
         reply: &Reply,
         cx: &mut Context<'_>,
     ) {
         let Some(pending) = &mut self.pending_subacks else { return };
-        pending.on_reply(number, is_item, reply, &mut self.subscriptions, self.writer, cx);
+        pending.on_reply(number, kind, reply, &mut self.subscriptions, self.writer, cx);
         if pending.is_empty() {
             self.pending_subacks = None;
         }
@@ -448,6 +483,7 @@ impl Connected {
                 {
                     self.streams.push(stream);
                 }
+
                 if self.durable() {
                     // The reply to this write completes the filter's entry in the SUBACK.
                     cx.out.send_request(
@@ -460,7 +496,8 @@ impl Connected {
             }
             None => Reply::Done, // The client has unsubscribed already.
         };
-        self.on_subscribe_reply(item, true, &reply, cx);
+
+        self.on_subscribe_reply(item, RequestKind::Item, &reply, cx);
     }
 
     /// Delivers a batch of messages for a stream subscription.
@@ -472,8 +509,10 @@ impl Connected {
     ) -> Result<(), DisconnectCause> {
         let TailBatch { number, messages, next_offsets: offsets } = batch;
         let mut streams = self.streams.as_mut_slice().iter_mut();
+        // The client can have unsubscribed while the request was in flight.
         let Some(stream) = streams.find(|stream| stream.number == number) else { return Ok(()) };
         let is_row_due = stream.on_batch(messages.len(), offsets);
+
         for (offset, message) in messages {
             let delivery = Delivery::live(message, Matched::One(number));
             let stream_offset = Some((number, offset));
@@ -484,6 +523,7 @@ impl Connected {
             let writer = self.writer;
             self.outbound().deliver(&delivery, options, limits, writer, cx)?;
         }
+
         if is_row_due && self.durable() {
             self.save_offsets(cx);
         }
@@ -568,9 +608,11 @@ impl Connected {
     ) -> Result<(), DisconnectCause> {
         let writer = self.writer;
         for delivery in deliveries {
+            // A subscription still gets its messages until its UNSUBACK is sent.
             let ending = |number| self.pending_subacks.as_ref()?.ending(number);
             let options = self.subscriptions.delivery_options_with(delivery, ending);
             match options {
+                // A client that only receives QoS 0 messages needs no sending state.
                 Some(options) if self.outbound.is_none() && options.is_unacknowledged() => {
                     outbound::send_once(delivery, &options, None, writer, cx);
                 }
@@ -616,12 +658,14 @@ impl Connected {
         if self.keep_alive.deadline().is_none_or(|deadline| cx.now.instant < deadline) {
             return Ok(());
         }
+
         if self.inbound.as_ref().is_some_and(|inbound| inbound.has_pending_acks()) {
             // The client is waiting for the server, and its socket may not have been read
             // meanwhile.
             self.keep_alive.renew(cx.now.instant);
             return Ok(());
         }
+
         self.writer.send_disconnect(ReasonCode::KeepAliveTimeout, "keep alive timed out", cx);
         Err(DisconnectCause::Close(Close::Timeout))
     }
@@ -637,16 +681,15 @@ impl Connected {
         if let Some(outbound) = &self.outbound {
             outbound.forget_unsent(cx);
         }
-        let keep = self.outbound.as_ref().map(|inner| inner.inflight_tags()).unwrap_or_default();
-        let handover = self.durable().then(|| {
+
+        let keep = self.outbound.as_deref().map(Outbound::inflight_tags).unwrap_or_default();
+        let handover = if self.durable() {
             self.save_offsets(cx);
-            let offset = |stream: &StreamSubscription| (stream.number, stream.offsets.clone());
-            let streams = self.streams.as_slice().iter().map(offset).collect();
-            let takeover =
-                self.outbound.as_mut().map(|inner| inner.take_state()).unwrap_or_default();
-            TakeoverState { streams, ..takeover }
-        });
-        let handover = handover.and_then(|state| state.encode());
+            self.take_state().encode()
+        } else {
+            None
+        };
+
         let expiry = Some(self.expiry);
         let discard_will = self.has_discarded_will();
         let detach = Request::Session(SessionRequest::Detach(DetachSession {
@@ -660,6 +703,14 @@ impl Connected {
         } else {
             cx.out.send_oneway(detach);
         }
+    }
+
+    /// Takes the state that the session's next connection needs.
+    fn take_state(&mut self) -> TakeoverState {
+        let streams = self.streams.as_slice().iter();
+        let streams = streams.map(|stream| (stream.number, stream.offsets.clone())).collect();
+        let takeover = self.outbound.as_deref_mut().map(Outbound::take_state).unwrap_or_default();
+        TakeoverState { streams, ..takeover }
     }
 }
 

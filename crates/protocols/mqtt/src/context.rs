@@ -41,6 +41,7 @@ impl RequestKind {
         RequestId((self as u64) << 56 | number & 0x00FF_FFFF_FFFF_FFFF)
     }
 
+    /// Splits the result of [`Self::request_id`] into the kind and the number.
     pub(crate) const fn of(token: RequestId) -> Option<(Self, u64)> {
         let kind = match token.0 >> 56 {
             1 => Self::Attach,
@@ -133,15 +134,16 @@ impl PacketWriter {
         packet: impl Fn(Option<Box<Properties>>) -> Packet,
         cx: &mut Context<'_>,
     ) {
-        let reason_string = MqttString::try_from(reason).ok().filter(|_| self.version.is_v5());
-        let explained = reason_string.is_some()
-            && self.try_send(
-                &packet(Some(Box::new(Properties { reason_string, ..Properties::default() }))),
-                cx,
-            );
-        if !explained {
-            self.send(&packet(None), cx);
+        if self.version.is_v5()
+            && let Ok(reason) = MqttString::try_from(reason)
+        {
+            let properties = Properties { reason_string: Some(reason), ..Properties::default() };
+            let is_sent = self.try_send(&packet(Some(Box::new(properties))), cx);
+            if is_sent {
+                return;
+            }
         }
+        self.send(&packet(None), cx);
     }
 
     /// Sends a DISCONNECT to an MQTT 5 client. Older versions have no DISCONNECT from the server.
@@ -161,9 +163,11 @@ impl PacketWriter {
         payload: Option<&Bytes>,
         cx: &mut Context<'_>,
     ) -> bool {
-        if parts.size(self.version) as u64 > u64::from(self.packet_bytes_max)
-            || parts.encode_without_payload(self.version, cx.out.buffer()).is_err()
-        {
+        if parts.size(self.version) as u64 > u64::from(self.packet_bytes_max) {
+            return false;
+        }
+
+        if parts.encode_without_payload(self.version, cx.out.buffer()).is_err() {
             return false;
         }
         if let Some(payload) = payload {
@@ -197,10 +201,14 @@ pub(crate) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(crate) fn new(now: Now, out: &'a mut Outbox) -> Self {
-        let settled = Vec::new();
-        let unsubscribed = Vec::new();
-        let deleted_rows = Vec::new();
-        Self { now, out, send_failed: false, settled, unsubscribed, deleted_rows }
+        Self {
+            now,
+            out,
+            send_failed: false,
+            settled: Vec::new(),
+            unsubscribed: Vec::new(),
+            deleted_rows: Vec::new(),
+        }
     }
 
     /// Acknowledges a delivery to the broker.
@@ -223,6 +231,7 @@ impl<'a> Context<'a> {
     pub(crate) fn finish(self) {
         let Self { out, settled, unsubscribed, deleted_rows, .. } = self;
         let settled_with_rows = if deleted_rows.is_empty() { Vec::new() } else { settled.clone() };
+
         if !settled.is_empty() {
             out.send_oneway(SessionRequest::Settle(Settle {
                 tags: settled,
@@ -235,6 +244,7 @@ impl<'a> Context<'a> {
                 outcome: Settlement::Unsubscribed,
             }));
         }
+
         if !deleted_rows.is_empty() {
             out.send_oneway(SessionRequest::PutState(PutSessionState {
                 settled: settled_with_rows,

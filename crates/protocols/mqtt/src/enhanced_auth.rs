@@ -58,7 +58,11 @@ impl EnhancedAuth {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
-        let Some(data) = data else { return self.challenge(Bytes::new(), writer, cx) };
+        let Some(data) = data else {
+            self.challenge(Bytes::new(), writer, cx);
+            return;
+        };
+
         self.state = AuthStep::Verifying;
         let message = Secret(Bytes::copy_from_slice(data.as_bytes()));
         let credentials = Credentials::Sasl { mechanism: self.method.into(), message };
@@ -92,11 +96,9 @@ impl EnhancedAuth {
                 "unexpected AUTH reason code or authentication method",
             ));
         }
-        self.authenticate(
-            properties.and_then(|properties| properties.authentication_data.as_ref()),
-            writer,
-            cx,
-        );
+
+        let data = properties.and_then(|properties| properties.authentication_data.as_ref());
+        self.authenticate(data, writer, cx);
         Ok(())
     }
 
@@ -121,8 +123,10 @@ impl EnhancedAuth {
             let wrong = (ReasonCode::NotAuthorized, "authentication failed: invalid credentials");
             return Err(auth_failure(&reply, wrong));
         };
+
         self.state = AuthStep::Idle;
-        if self.user.replace(identity.user.clone()).is_some_and(|before| before != identity.user) {
+        let previous_user = self.user.replace(identity.user.clone());
+        if previous_user.is_some_and(|previous| previous != identity.user) {
             return Err((
                 ReasonCode::NotAuthorized,
                 "re-authentication as a different user is not allowed",

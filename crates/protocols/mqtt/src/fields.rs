@@ -89,14 +89,18 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
         text: from.payload_is_utf8 == Some(true),
         ..Properties::default()
     };
+
+    // The conversion is lossy if the neutral fields cannot reproduce the original properties.
     let mut lossy = from.payload_is_utf8 == Some(false);
     if let Some(topic) = from.response_topic.clone() {
         neutral.reply_to = address(topic.into_bytes()).ok();
         lossy |= neutral.reply_to.is_none();
     }
+
     record.headers.reserve_exact(from.user_properties.len());
     for (name, value) in &from.user_properties {
-        if take_field(name, value, &mut neutral, record) {
+        let is_field = take_field(name, value, &mut neutral, record);
+        if is_field {
             lossy = true;
         } else {
             let name = name.clone().into_bytes();
@@ -104,8 +108,10 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
             record.headers.push(Header { name, value: Some(value) });
         }
     }
+
     if lossy {
         let mut block = BytesMut::new();
+        // Each delivery computes the remaining expiry from the neutral field.
         MessageProperties { message_expiry_secs: None, ..from.clone() }.encode(&mut block);
         neutral.raw = Some(RawProperties { protocol: SourceProtocol::Mqtt, block: block.freeze() });
     }
@@ -142,9 +148,9 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageP
     if record.has_only_payload() {
         return None;
     }
+
     let mut to = Box::<MessageProperties>::default();
     let neutral = record.properties.as_deref();
-    let raw = neutral.and_then(|neutral| neutral.raw.as_ref()).and_then(decode_raw);
     if let Some(neutral) = neutral {
         to.content_type = neutral.content_type.clone().and_then(text);
         to.response_topic = reply_topic(message, neutral);
@@ -152,6 +158,9 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageP
         to.message_expiry_secs = neutral.expires_at_ms.map(|at| seconds_left(at, unix_ms));
         to.payload_is_utf8 = neutral.text.then_some(true);
     }
+
+    // The original encoding is stored only if the neutral fields have lost information.
+    let raw = neutral.and_then(|neutral| neutral.raw.as_ref()).and_then(decode_raw);
     if let Some(raw) = raw {
         to.payload_is_utf8 = raw.payload_is_utf8;
         to.user_properties = raw.user_properties;
@@ -159,23 +168,26 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageP
             to.response_topic = raw.response_topic;
         }
     } else {
-        for header in &record.headers {
-            push_user_property(&mut to, &header.name, header.value.as_ref());
-        }
-        push_user_property(
-            &mut to,
-            &Bytes::from_static(name_of(Field::Key).as_bytes()),
-            record.key.as_ref(),
-        );
-        if let Some(neutral) = neutral {
-            let name = Bytes::from_static(name_of(Field::MessageId).as_bytes());
-            push_user_property(&mut to, &name, neutral.message_id.as_ref());
-            let name = Bytes::from_static(name_of(Field::Priority).as_bytes());
-            let priority = neutral.priority.map(|priority| Bytes::from(priority.to_string()));
-            push_user_property(&mut to, &name, priority.as_ref());
-        }
+        push_user_properties(&mut to, record);
     }
+
     (!to.is_empty()).then_some(to)
+}
+
+/// Appends the headers of a record, and the neutral fields that have no MQTT property.
+#[inline]
+fn push_user_properties(to: &mut MessageProperties, record: &Record) {
+    for header in &record.headers {
+        push_user_property(to, &header.name, header.value.as_ref());
+    }
+
+    let name = |field| Bytes::from_static(name_of(field).as_bytes());
+    push_user_property(to, &name(Field::Key), record.key.as_ref());
+    if let Some(neutral) = &record.properties {
+        push_user_property(to, &name(Field::MessageId), neutral.message_id.as_ref());
+        let priority = neutral.priority.map(|priority| Bytes::from(priority.to_string()));
+        push_user_property(to, &name(Field::Priority), priority.as_ref());
+    }
 }
 
 fn text(bytes: Bytes) -> Option<MqttString> {
@@ -192,9 +204,11 @@ fn push_user_property(to: &mut MessageProperties, name: &Bytes, value: Option<&B
 }
 
 fn decode_raw(raw: &RawProperties) -> Option<MessageProperties> {
+    if raw.protocol != SourceProtocol::Mqtt {
+        return None;
+    }
     let limits = Limits { user_properties_max: u16::MAX, ..Limits::default() };
-    let block = (raw.protocol == SourceProtocol::Mqtt).then(|| raw.block.clone())?;
-    MessageProperties::decode(block, &limits).ok()
+    MessageProperties::decode(raw.block.clone(), &limits).ok()
 }
 
 /// Returns the response topic: the reply address if MQTT can express it, and its reply alias
@@ -209,8 +223,8 @@ fn reply_topic(message: &Message, neutral: &Properties) -> Option<MqttString> {
 
 /// Returns the seconds until `at`, rounded up. The caller drops expired messages [MQTT-3.3.2-6].
 fn seconds_left(at: i64, unix_ms: i64) -> u32 {
-    let left = at.saturating_sub(unix_ms).max(0);
-    u32::try_from((left / 1000).saturating_add(i64::from(left % 1000 != 0))).unwrap_or(u32::MAX)
+    let remaining_ms = at.saturating_sub(unix_ms).max(0).cast_unsigned();
+    u32::try_from(remaining_ms.div_ceil(1000)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

@@ -102,18 +102,12 @@ impl Inbound {
         limits: &Limits,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        if !publish.subscription_ids.is_empty() {
-            let reason = "PUBLISH from a client contains a subscription identifier"; // [MQTT-3.3.4-6]
-            return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
-        }
-        if publish.payload.len() > limits.max_message_bytes {
-            cx.out.oversized = Some(limits.message_limit());
-            let reason = format!("payload exceeds the limit of {} bytes", limits.max_message_bytes);
-            return Err(DisconnectCause::Violation(ReasonCode::PacketTooLarge, reason));
-        }
+        check_publish(&publish, limits, cx)?;
         let well_formed = publish.payload_is_as_indicated();
         let Publish { qos: publish_qos, retain, topic, topic_alias, properties, payload, .. } =
             publish;
+
+        // The alias comes first, so that even a rejected message defines it.
         let mut topic = topic.into_bytes();
         if let Some(alias) = topic_alias {
             self.apply_alias(alias, &mut topic)?;
@@ -130,12 +124,14 @@ impl Inbound {
         if will::is_reserved(&to) {
             return self.deny(publish_qos, writer, cx);
         }
-        let at_ms = cx.now.unix_ms.saturating_add_unsigned(delay_ms);
+
         let qos = publish_qos.level();
         let mut extras = BoxedExtras::default();
         if delay_ms > 0 {
             extras.to_mut().delay_ms = delay_ms;
         }
+
+        // A QoS 1 or 2 message needs a slot in the receive window.
         let id = match publish_qos {
             PublishQos::AtMostOnce => None,
             PublishQos::AtLeastOnce(id) => {
@@ -155,16 +151,22 @@ impl Inbound {
                         return Ok(());
                     }
                 }
+                // The receipt is written atomically with the message.
                 if durable {
                     extras.to_mut().session_state = Some(resume::inbound_row(id, content));
                 }
                 Some(id)
             }
         };
-        let request_id =
-            id.map(|id| RequestKind::Publish.request_id(self.queue_ack(id, qos, None)));
+
+        // The acknowledgement takes its place in the queue now, and gets its code from the reply.
+        let request_id = id.map(|id| {
+            let number = self.queue_ack(id, qos, None);
+            RequestKind::Publish.request_id(number)
+        });
+        let published_at_ms = cx.now.unix_ms.saturating_add_unsigned(delay_ms);
         let request = broker_api::Publish {
-            record: fields::record(payload, qos, retain, properties.as_deref(), at_ms),
+            record: fields::record(payload, qos, retain, properties.as_deref(), published_at_ms),
             to,
             ack_level: if id.is_some() { AckLevel::Stored } else { AckLevel::Routed },
             // Before MQTT 5 a publish cannot be rejected, so it blocks until there is capacity.
@@ -189,6 +191,7 @@ impl Inbound {
             let reason = format!("topic alias exceeds the maximum of {TOPIC_ALIAS_MAXIMUM}"); // [MQTT-3.3.2-9]
             return Err(DisconnectCause::Violation(ReasonCode::TopicAliasInvalid, reason));
         };
+
         if topic.is_empty() {
             let unknown =
                 || DisconnectCause::violation(ReasonCode::ProtocolError, "unknown topic alias");
@@ -229,6 +232,8 @@ impl Inbound {
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
         if let Some(id) = publish_qos.packet_id() {
+            // Such a client sees no error and continues with PUBREL, so the identifier stays in
+            // use.
             if publish_qos.level() == Qos::ExactlyOnce && !writer.version.is_v5() {
                 match self.qos2.publish(id, 0, self.at_least_once).map_err(exceeded)? {
                     PublishAction::Append => self.qos2.confirm(id),
@@ -242,11 +247,14 @@ impl Inbound {
         Ok(())
     }
 
+    /// Queues an acknowledgement and returns its sequence number.
     #[inline(always)]
     fn queue_ack(&mut self, id: PacketId, qos: Qos, code: Option<ReasonCode>) -> u64 {
         let number = self.first + self.pending.len() as u64;
         self.pending.push_back(PendingAck { id, qos, code, error: None });
-        self.at_least_once += usize::from(qos == Qos::AtLeastOnce);
+        if qos == Qos::AtLeastOnce {
+            self.at_least_once += 1;
+        }
         number
     }
 
@@ -279,12 +287,15 @@ impl Inbound {
     ) {
         let index = usize::try_from(number.wrapping_sub(self.first)).ok();
         let Some(pending) = index.and_then(|index| self.pending.get_mut(index)) else {
-            return debug_assert!(false, "reply to the unknown publish {number}");
+            debug_assert!(false, "reply to the unknown publish {number}");
+            return;
         };
         pending.code = Some(code);
-        pending.error = error.filter(|_| writer.wants_reasons).cloned().map(Box::new);
+        pending.error = if writer.wants_reasons { error.cloned().map(Box::new) } else { None };
+
         let id = pending.id;
         if pending.qos == Qos::ExactlyOnce {
+            // Before MQTT 5, PUBREC cannot report a failure, so the client continues with PUBREL.
             if code.is_failure() && writer.version.is_v5() {
                 self.qos2.reject(id);
             } else {
@@ -299,7 +310,10 @@ impl Inbound {
             self.pending.pop_front_if(|pending| pending.code.is_some())
         {
             self.first += 1;
-            self.at_least_once -= usize::from(qos == Qos::AtLeastOnce);
+            if qos == Qos::AtLeastOnce {
+                self.at_least_once -= 1;
+            }
+
             let packet = |properties| {
                 let ack = Ack { packet_id: id, code, properties };
                 if qos == Qos::AtLeastOnce { Packet::PubAck(ack) } else { Packet::PubRec(ack) }
@@ -309,6 +323,7 @@ impl Inbound {
                 None => writer.send(&packet(None), cx),
             }
         }
+
         if self.pending.is_empty() && self.pending.capacity() > MIN_ACK_CAPACITY {
             self.pending.shrink_to(MIN_ACK_CAPACITY);
         }
@@ -323,10 +338,13 @@ impl Inbound {
         durable: bool,
         cx: &mut Context<'_>,
     ) {
-        if !self.qos2.release(id) {
+        let was_stored = self.qos2.release(id);
+        if !was_stored {
             let unknown = Ack::new(id, ReasonCode::PacketIdentifierNotFound);
-            return writer.send(&Packet::PubComp(unknown), cx);
+            writer.send(&Packet::PubComp(unknown), cx);
+            return;
         }
+
         if durable {
             let rows = vec![(resume::inbound_key(id), None)];
             let token = RequestKind::Released.request_id(u64::from(id.get()));
@@ -340,6 +358,25 @@ impl Inbound {
     pub(crate) fn released(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
         writer.send(&Packet::PubComp(Ack::new(id, ReasonCode::Success)), cx);
     }
+}
+
+/// Checks that a PUBLISH has no subscription identifier, and that its payload is within the limit.
+#[inline(always)]
+fn check_publish(
+    publish: &Publish,
+    limits: &Limits,
+    cx: &mut Context<'_>,
+) -> Result<(), DisconnectCause> {
+    if !publish.subscription_ids.is_empty() {
+        let reason = "PUBLISH from a client contains a subscription identifier"; // [MQTT-3.3.4-6]
+        return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
+    }
+    if publish.payload.len() > limits.max_message_bytes {
+        cx.out.oversized = Some(limits.message_limit());
+        let reason = format!("payload exceeds the limit of {} bytes", limits.max_message_bytes);
+        return Err(DisconnectCause::Violation(ReasonCode::PacketTooLarge, reason));
+    }
+    Ok(())
 }
 
 /// Removes EMQX's prefix `$delayed/SECONDS/` from a topic, and returns the delay in milliseconds.
@@ -380,6 +417,7 @@ fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
     if let Reply::Published(published) = reply {
         return ReplyAction::Ack(success_code(*published));
     }
+
     let cause = ErrorClass::of(reply.error());
     let (code, reason) = match cause {
         ErrorClass::Permission => return ReplyAction::Ack(ReasonCode::NotAuthorized),
@@ -393,6 +431,7 @@ fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
         ErrorClass::Name => (ReasonCode::TopicNameInvalid, "publish rejected: invalid topic name"),
         ErrorClass::Other => (ReasonCode::ImplementationSpecific, "refused"),
     };
+
     if version.is_v5() {
         ReplyAction::Ack(code)
     } else {

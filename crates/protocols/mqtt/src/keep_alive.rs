@@ -60,6 +60,7 @@ impl KeepAlive {
         self.bound_step(now);
     }
 
+    /// Limits the deadline to [`STEP_TIMEOUT`] from now, if a packet is partly received.
     fn bound_step(&mut self, now: Instant) {
         if self.steps > 0 {
             let latest = now + STEP_TIMEOUT;

@@ -72,10 +72,12 @@ pub struct Mqtt {
 impl Mqtt {
     fn rules(&self, node: &Node) -> RewriteRules {
         let texts = &node.clients.rewrites;
-        let known = self.rules.load();
-        if known.0 == *texts {
-            return known.1.clone();
+        let cache = self.rules.load();
+        let (cached_texts, cached_rules) = &**cache;
+        if cached_texts == texts {
+            return cached_rules.clone();
         }
+
         let rules = RewriteRules::of(node);
         self.rules.store(Arc::new((texts.clone(), rules.clone())));
         rules

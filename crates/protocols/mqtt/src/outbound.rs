@@ -17,6 +17,7 @@
 //! A row that is refused for lack of capacity is written again from the reserve of the storage
 //! engine, because deliveries are the way to free capacity. Rows can therefore complete in any order.
 
+mod encode;
 mod send_queue;
 mod takeover;
 
@@ -27,18 +28,16 @@ use broker_api::{
     Delivery, DeliveryTag, Message, PartitionOffset, PutSessionState, ReadRequest, Scope,
     SessionRequest, detached,
 };
-use bytes::Bytes;
-use model::fields::SourceProtocol;
 use model::limits::Limits;
 use mqtt_codec::publish::PublishQos;
-use mqtt_codec::{Ack, Packet, PacketId, PublishParts, Qos, ReasonCode};
+use mqtt_codec::{Ack, Packet, PacketId, Qos, ReasonCode};
 
 use crate::aliases::OutboundAliases;
 use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
-use crate::fields;
 use crate::resume;
-use crate::stream_subscription;
 use crate::subscriptions::DeliveryOptions;
+pub(crate) use encode::send_once;
+use encode::{Transmission, drop_unsendable, write};
 pub(crate) use send_queue::SendQueue;
 pub(crate) use takeover::TakeoverState;
 
@@ -55,17 +54,11 @@ const IN_FLIGHT_MAX: usize = 4 * WINDOW_MAX as usize;
 /// Capacity that an empty queue keeps.
 const MIN_CAPACITY: usize = 4;
 
-/// Maximum payload size that is copied into a frame shared by all subscribers. Larger payloads are
-/// shared by reference anyway.
-const SHARED_MAX: usize = 1024;
-
-/// The frame cache key of an MQTT 5 packet without per-subscriber fields. The lowest bit is RETAIN.
-const FORM: u32 = (SourceProtocol::Mqtt as u32) << 24 | 5 << 8;
-
 /// A message to be sent to the client.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     message: Arc<Message>,
+    /// Present if the broker redelivers the message until it is settled.
     tag: Option<DeliveryTag>,
     options: DeliveryOptions,
     dup: bool,
@@ -82,6 +75,7 @@ pub(crate) struct InFlight {
     state: SendState,
     row: RowState,
     qos: Qos,
+    /// See [`Outgoing::tag`].
     tag: Option<DeliveryTag>,
     /// Whether a previous connection started this exchange.
     inherited: bool,
@@ -93,6 +87,15 @@ pub(crate) struct InFlight {
     bytes: usize,
     /// The message, kept while it may have to be sent and the broker will not redeliver it.
     outgoing: Option<Box<Outgoing>>,
+}
+
+/// The state row of an outbound QoS 2 message.
+#[derive(Debug)]
+pub(crate) struct OutboundRow {
+    pub(crate) id: PacketId,
+    pub(crate) tag: Option<DeliveryTag>,
+    /// Whether the message is recorded as received, so that PUBREL is the next packet.
+    pub(crate) released: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,144 +162,6 @@ pub(crate) struct Outbound {
     aliases: Option<Box<OutboundAliases>>,
 }
 
-/// Writes a PUBLISH. If the client cannot receive it, counts it as dropped and returns `false`.
-fn write(
-    outgoing: &Outgoing,
-    publish_qos: PublishQos,
-    dup: bool,
-    aliases: Option<&mut OutboundAliases>,
-    writer: PacketWriter,
-    cx: &mut Context<'_>,
-) -> bool {
-    let Outgoing { message, options, .. } = outgoing;
-    let sent = send(message, options, publish_qos, dup, aliases, writer, cx);
-    if !sent {
-        drop_unsendable(message, cx);
-    }
-    sent
-}
-
-/// Drops a message that has expired or that [`send`] has refused.
-#[cold]
-fn drop_unsendable(message: &Arc<Message>, cx: &mut Context<'_>) {
-    let cause = if message.record.is_expired(cx.now.unix_ms) {
-        "it has expired"
-    } else if message.subject().is_none_or(model::subject::Subject::is_none) {
-        "it has no topic"
-    } else {
-        "it exceeds the client's Maximum Packet Size"
-    };
-    cx.out.dropped.push((Arc::clone(message), cause));
-}
-
-/// Encodes a message as a PUBLISH. Returns `false` if MQTT cannot express it or it is too large for
-/// the client.
-#[inline(always)]
-fn send(
-    message: &Message,
-    options: &DeliveryOptions,
-    publish_qos: PublishQos,
-    dup: bool,
-    aliases: Option<&mut OutboundAliases>,
-    writer: PacketWriter,
-    cx: &mut Context<'_>,
-) -> bool {
-    let Some(subject) = message.subject().filter(|subject| !subject.is_none()) else {
-        return false;
-    };
-    let payload = message.record.value.as_ref();
-    let bare = || PublishParts {
-        dup,
-        qos: publish_qos,
-        retain: options.retain,
-        ..PublishParts::new(subject.as_bytes(), payload.map_or(0, Bytes::len))
-    };
-    let has_properties = writer.version.is_v5()
-        && (aliases.is_some()
-            || !options.ids.is_empty()
-            || options.stream_offset.is_some()
-            || !message.record.has_only_payload());
-    match has_properties {
-        true => send_with_properties(message, options, &bare(), aliases, writer, cx),
-        false => writer.publish(&bare(), payload, cx),
-    }
-}
-
-/// Adds the properties of MQTT 5 to the packet `bare`, and sends it.
-fn send_with_properties(
-    message: &Message,
-    options: &DeliveryOptions,
-    bare: &PublishParts<'_>,
-    aliases: Option<&mut OutboundAliases>,
-    writer: PacketWriter,
-    cx: &mut Context<'_>,
-) -> bool {
-    let payload = message.record.value.as_ref();
-    if aliases.is_none() && bare.qos == PublishQos::AtMostOnce && is_shared(message, options) {
-        let form = FORM | u32::from(options.retain);
-        let frame = message.frames.get(form, || {
-            let properties = fields::properties(message, cx.now.unix_ms);
-            let parts = PublishParts { properties: properties.as_deref(), ..*bare };
-            let shared =
-                parts.encode_shared(writer.version, payload.map_or(&[], |inner| &inner[..]));
-            shared.unwrap_or_default()
-        });
-        return !frame.is_empty() && writer.publish_shared(&frame, cx);
-    }
-    let mut properties = fields::properties(message, cx.now.unix_ms);
-    if let Some((_, index)) = options.stream_offset {
-        properties
-            .get_or_insert_default()
-            .user_properties
-            .extend(stream_subscription::offset_property(index));
-    }
-    let plain =
-        PublishParts { subscription_ids: &options.ids, properties: properties.as_deref(), ..*bare };
-    if let Some(aliases) = aliases
-        && let Some(alias) = aliases.lookup(plain.topic)
-    {
-        let topic = if alias.is_known { &[] } else { plain.topic };
-        let parts = PublishParts { topic, topic_alias: Some(alias.number), ..plain };
-        if writer.publish(&parts, payload, cx) {
-            if !alias.is_known {
-                aliases.record(alias, plain.topic);
-            }
-            return true;
-        }
-    }
-    writer.publish(&plain, payload, cx)
-}
-
-/// Sends a delivery with QoS 0, unless it has expired.
-#[inline(always)]
-pub(crate) fn send_once(
-    delivery: &Delivery,
-    options: &DeliveryOptions,
-    aliases: Option<&mut OutboundAliases>,
-    writer: PacketWriter,
-    cx: &mut Context<'_>,
-) {
-    let Delivery { message, tag, .. } = delivery;
-    if message.record.is_expired(cx.now.unix_ms)
-        || !send(message, options, PublishQos::AtMostOnce, false, aliases, writer, cx)
-    {
-        drop_unsendable(message, cx);
-    }
-    tag.iter().for_each(|tag| cx.settle(*tag));
-}
-
-/// Returns `true` if all MQTT 5 subscribers get identical bytes and caching the frame pays off. For
-/// a small packet, converting the properties is the dominant cost.
-fn is_shared(message: &Message, options: &DeliveryOptions) -> bool {
-    let record = &message.record;
-    let inner = record.properties.as_deref();
-    let payload = record.value.as_ref();
-    options.ids.is_empty()
-        && options.stream_offset.is_none()
-        && inner.is_none_or(|inner| inner.expires_at_ms.is_none() && inner.reply_to.is_none())
-        && payload.is_none_or(|payload| payload.len() <= SHARED_MAX)
-}
-
 impl Outgoing {
     pub(crate) fn new(delivery: &Delivery, options: DeliveryOptions) -> Self {
         let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
@@ -325,29 +190,41 @@ impl Outbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        let tag = delivery.tag;
-        if self.take_completed_early(tag) {
+        if let Some(tag) = self.take_completed_early(delivery.tag) {
             // Settle again: after a restart, the queue did not know the delivery when it was first
             // settled.
-            tag.into_iter().for_each(|tag| cx.settle(tag));
-        } else if !self.match_inherited(delivery, options.as_ref()) {
-            match options {
-                None => tag.into_iter().for_each(|tag| cx.return_delivery(tag)),
-                Some(options) if options.is_unacknowledged() && !self.has_unsent() => {
-                    send_once(delivery, &options, self.aliases.as_deref_mut(), writer, cx);
-                    return Ok(());
-                }
-                Some(options)
-                    if self.has_window()
-                        && !self.has_unsent()
-                        && !delivery.message.record.is_expired(cx.now.unix_ms) =>
-                {
-                    self.start(Outgoing::new(delivery, options), writer, cx);
-                    return Ok(());
-                }
-                Some(options) => self.enqueue(delivery, options, limits, cx)?,
+            cx.settle(tag);
+            self.pump(writer, cx);
+            return Ok(());
+        }
+
+        let is_inherited = self.match_inherited(delivery, options.as_ref());
+        if is_inherited {
+            self.pump(writer, cx);
+            return Ok(());
+        }
+
+        let Some(options) = options else {
+            if let Some(tag) = delivery.tag {
+                cx.return_delivery(tag);
+            }
+            self.pump(writer, cx);
+            return Ok(());
+        };
+
+        // The message can skip the queue if it overtakes no other.
+        if !self.has_unsent() {
+            if options.is_unacknowledged() {
+                send_once(delivery, &options, self.aliases.as_deref_mut(), writer, cx);
+                return Ok(());
+            }
+            if self.has_window() && !delivery.message.record.is_expired(cx.now.unix_ms) {
+                self.start(Outgoing::new(delivery, options), writer, cx);
+                return Ok(());
             }
         }
+
+        self.enqueue(delivery, options, limits, cx)?;
         self.pump(writer, cx);
         Ok(())
     }
@@ -386,8 +263,11 @@ impl Outbound {
             self.pending.push(outgoing);
             return Ok(());
         }
+
+        // A persistent session passes its queue to the next connection, which takes no offsets.
         let can_reread = delivery.settled && !is_qos0 && !self.durable;
-        let is_queued = match delivery.message.position.get().filter(|_| can_reread) {
+        let stored_position = if can_reread { delivery.message.position.get() } else { None };
+        let is_queued = match stored_position {
             Some(position) if !self.pending.has_capacity(&outgoing, limits) => {
                 self.pending.push_offset(*position, limits)
             }
@@ -400,6 +280,7 @@ impl Outbound {
                 let fits = self.pending.has_transient_capacity(&outgoing, limits);
                 if fits {
                     if is_qos0 {
+                        // The copy does not keep the publisher's read buffer alive.
                         outgoing.message = detached(&delivery.message);
                     }
                     self.pending.push(outgoing);
@@ -410,6 +291,7 @@ impl Outbound {
         if is_queued {
             return Ok(());
         }
+
         cx.out.dropped.push((Arc::clone(&delivery.message), "its send queue is full"));
         let reason = "slow consumer: the send queue exceeds limits.max_pending_bytes";
         if is_qos0 {
@@ -439,22 +321,21 @@ impl Outbound {
         if delivery.tag.is_none() || self.inherited == 0 {
             return false;
         }
-        let known = self.in_flight.iter_mut().find(|known| known.tag == delivery.tag);
-        let Some(known) = known else { return false };
-        known.delivery_seen = true;
-        if known.state == SendState::Expected {
-            known.state = SendState::Resend;
-            let qos = known.qos;
-            let shared = known.shared;
-            let none = || DeliveryOptions {
-                qos,
+        let sent = self.in_flight.iter_mut().find(|sent| sent.tag == delivery.tag);
+        let Some(sent) = sent else { return false };
+
+        sent.delivery_seen = true;
+        if sent.state == SendState::Expected {
+            sent.state = SendState::Resend;
+            // If the subscription is gone, only the options of the exchange remain.
+            let options = options.cloned().unwrap_or_else(|| DeliveryOptions {
+                qos: sent.qos,
                 retain: false,
                 ids: Vec::new(),
                 stream_offset: None,
-                shared,
-            };
-            let options = options.cloned().unwrap_or_else(none);
-            known.outgoing =
+                shared: sent.shared,
+            });
+            sent.outgoing =
                 Some(Box::new(Outgoing { dup: true, ..Outgoing::new(delivery, options) }));
         }
         true
@@ -464,9 +345,13 @@ impl Outbound {
     /// queue.
     pub(crate) fn memory(&self) -> usize {
         // Only a persistent session keeps messages after it has sent them.
-        let sent = self.in_flight.iter().take_while(|_| self.durable);
-        let kept = sent.filter_map(|sent| sent.outgoing.as_deref());
-        kept.map(|outgoing| size_of::<Outgoing>() + outgoing.message.record.size()).sum::<usize>()
+        let kept_bytes: usize = if self.durable {
+            let kept = self.in_flight.iter().filter_map(|sent| sent.outgoing.as_deref());
+            kept.map(|outgoing| size_of::<Outgoing>() + outgoing.message.record.size()).sum()
+        } else {
+            0
+        };
+        kept_bytes
             + self.in_flight.capacity() * size_of::<InFlight>()
             + self.aliases.as_ref().map_or(0, |aliases| aliases.memory())
     }
@@ -485,11 +370,12 @@ impl Outbound {
     ) -> Vec<PartitionOffset> {
         let sent = self.in_flight.iter().filter_map(|sent| sent.outgoing.as_deref());
         for outgoing in sent.chain(self.pending.iter()) {
-            let Some((stream, found)) = outgoing.options.stream_offset else { continue };
-            let mut in_partition =
-                offsets.iter_mut().filter(|index| index.partition == found.partition);
-            if let Some(index) = in_partition.next().filter(|_| stream == number) {
-                index.offset = index.offset.min(found.offset);
+            if let Some((subscription, unacked)) = outgoing.options.stream_offset
+                && subscription == number
+                && let Some(next) =
+                    offsets.iter_mut().find(|next| next.partition == unacked.partition)
+            {
+                next.offset = next.offset.min(unacked.offset);
             }
         }
         offsets
@@ -503,10 +389,10 @@ impl Outbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
-        let out =
-            |message: &Message| !message.subject().is_none_or(|subject| scope.contains(subject));
+        let is_denied =
+            |message: &Message| message.subject().is_some_and(|subject| !scope.contains(subject));
         self.pending.retain(|waiting| {
-            let drops = out(&waiting.message);
+            let drops = is_denied(&waiting.message);
             match waiting.tag {
                 Some(tag) if drops && waiting.options.shared => cx.return_delivery(tag),
                 Some(tag) if drops => cx.settle(tag),
@@ -517,12 +403,13 @@ impl Outbound {
 
         // The client has already seen a message that is being resent, but not one whose row is
         // still being written.
-        let storing = |sent: &InFlight| {
-            let message = sent.outgoing.as_ref().map(|outgoing| &outgoing.message);
-            sent.state == SendState::Storing && message.is_some_and(|message| out(message))
+        let is_unsent_and_denied = |sent: &InFlight| {
+            sent.state == SendState::Storing
+                && sent.outgoing.as_ref().is_some_and(|outgoing| is_denied(&outgoing.message))
         };
-        while let Some(index) = self.in_flight.iter().position(storing) {
+        while let Some(index) = self.in_flight.iter().position(is_unsent_and_denied) {
             let sent = &mut self.in_flight[index];
+            // The tag is taken so that `finish` does not settle it.
             if sent.shared
                 && let Some(tag) = sent.tag.take()
             {
@@ -530,6 +417,8 @@ impl Outbound {
             }
             self.finish(index, cx);
         }
+
+        // Later messages can have waited for the rows of the dropped ones.
         self.publish_stored(writer, cx);
     }
 
@@ -537,13 +426,21 @@ impl Outbound {
     /// broker may no longer know that they are here, and can give them to another member.
     pub(crate) fn return_unsent_shared(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         self.pending.retain(|waiting| {
-            let returned = waiting.tag.filter(|_| waiting.options.shared);
-            returned.into_iter().for_each(|tag| cx.return_delivery(tag));
-            returned.is_none()
+            if waiting.options.shared
+                && let Some(tag) = waiting.tag
+            {
+                cx.return_delivery(tag);
+                return false;
+            }
+            true
         });
+
         let is_unsent = |sent: &InFlight| sent.state == SendState::Storing && sent.shared;
         while let Some(index) = self.in_flight.iter().position(is_unsent) {
-            self.in_flight[index].tag.take().into_iter().for_each(|tag| cx.return_delivery(tag));
+            // The tag is taken so that `finish` does not settle it.
+            if let Some(tag) = self.in_flight[index].tag.take() {
+                cx.return_delivery(tag);
+            }
             self.finish(index, cx);
         }
         self.publish_stored(writer, cx);
@@ -557,22 +454,27 @@ impl Outbound {
                 return;
             }
             self.window_used += 1;
-            self.publish(index, true, writer, cx); // [MQTT-3.3.1-1]
+            self.publish(index, writer, cx);
         }
+
         while let Some(outgoing) = self.take_sendable() {
-            let tag = outgoing.tag;
             if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
                 // The message may have expired while it was queued [MQTT-3.3.2-5].
                 drop_unsendable(&outgoing.message, cx);
-                tag.into_iter().for_each(|tag| cx.settle(tag));
             } else if outgoing.options.is_unacknowledged() {
                 let aliases = self.aliases.as_deref_mut();
-                write(&outgoing, PublishQos::AtMostOnce, false, aliases, writer, cx);
-                tag.into_iter().for_each(|tag| cx.settle(tag));
+                write(&outgoing, Transmission::AT_MOST_ONCE, aliases, writer, cx);
             } else {
                 self.start(outgoing, writer, cx);
+                continue;
+            }
+
+            // The client acknowledges neither a dropped message nor one with QoS 0.
+            if let Some(tag) = outgoing.tag {
+                cx.settle(tag);
             }
         }
+
         if let Some(reread) = self.pending.next_reread() {
             cx.out.send_request(RequestKind::Reread.request_id(0), ReadRequest::Reread(reread));
         }
@@ -595,14 +497,20 @@ impl Outbound {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             self.forget_expected(cx);
         }
+
         loop {
             self.last_id = self.last_id.wrapping_add(1);
             if self.unused_ids == 0 {
+                // All identifiers up to the nearest one in flight are unused.
                 let distance = |sent: &InFlight| sent.id.get().wrapping_sub(self.last_id);
                 self.unused_ids = self.in_flight.iter().map(distance).min().unwrap_or(u16::MAX);
             }
-            let Some(rest) = self.unused_ids.checked_sub(1) else { continue };
-            self.unused_ids = rest;
+            if self.unused_ids == 0 {
+                continue; // This identifier itself is in flight.
+            }
+
+            self.unused_ids -= 1;
+            // Zero is not a valid identifier.
             if let Some(id) = PacketId::new(self.last_id) {
                 return id;
             }
@@ -636,35 +544,34 @@ impl Outbound {
         }
     }
 
+    /// Starts a QoS 1 or 2 exchange: sends the PUBLISH, or first writes its state row.
     #[inline(always)]
     fn start(&mut self, outgoing: Outgoing, writer: PacketWriter, cx: &mut Context<'_>) {
         let id = self.free_id(cx);
         let tag = outgoing.tag;
         let DeliveryOptions { qos, shared, .. } = outgoing.options;
-        let state = if qos == Qos::ExactlyOnce && self.durable {
-            SendState::Storing
-        } else if write(
-            &outgoing,
-            Self::publish_qos(id, qos),
-            outgoing.dup,
-            self.aliases.as_deref_mut(),
-            writer,
-            cx,
-        ) {
-            SendState::Published
-        } else {
-            // Treat the message as delivered [MQTT-3.1.2-25].
-            tag.into_iter().for_each(|tag| cx.settle(tag));
-            return;
-        };
+
+        let needs_row = qos == Qos::ExactlyOnce && self.durable;
+        if !needs_row {
+            let transmission = Transmission { qos: Self::publish_qos(id, qos), dup: outgoing.dup };
+            let is_sent = write(&outgoing, transmission, self.aliases.as_deref_mut(), writer, cx);
+            if !is_sent {
+                // Treat the message as delivered [MQTT-3.1.2-25].
+                if let Some(tag) = tag {
+                    cx.settle(tag);
+                }
+                return;
+            }
+        }
+
+        // The broker neither limits nor redelivers the messages without a tag. They count against
+        // the window's size, and a persistent session keeps them for its next connection.
         let bytes = if tag.is_none() { outgoing.message.record.size() } else { 0 };
-        self.window_bytes += bytes;
-        self.storing += u16::from(state == SendState::Storing);
-        let kept = state == SendState::Storing || (self.durable && tag.is_none());
-        let outgoing = kept.then(|| Box::new(outgoing));
+        let keeps_message = needs_row || (self.durable && tag.is_none());
+        let outgoing = keeps_message.then(|| Box::new(outgoing));
         let mut sent = InFlight {
             id,
-            state,
+            state: if needs_row { SendState::Storing } else { SendState::Published },
             row: RowState::Idle,
             qos,
             tag,
@@ -674,29 +581,42 @@ impl Outbound {
             bytes,
             outgoing,
         };
-        if state == SendState::Storing {
+
+        if needs_row {
+            self.storing += 1;
             sent.write_row(RowState::Writing, cx);
         }
         self.in_flight.push_back(sent);
         self.window_used += 1;
+        self.window_bytes += bytes;
     }
 
     /// Sends a message that already has a packet identifier and a slot in the window.
-    fn publish(&mut self, index: usize, dup: bool, writer: PacketWriter, cx: &mut Context<'_>) {
-        let Some(sent) = self.in_flight.get_mut(index) else { return };
-        self.storing -= u16::from(sent.state == SendState::Storing);
+    fn publish(&mut self, index: usize, writer: PacketWriter, cx: &mut Context<'_>) {
+        let Some(sent) = self.in_flight.get_mut(index) else {
+            debug_assert!(false, "the caller has found the message at this index");
+            return;
+        };
+        let dup = sent.state == SendState::Resend; // [MQTT-3.3.1-1]
+        if sent.state == SendState::Storing {
+            self.storing -= 1;
+        }
         sent.state = SendState::Published;
-        let publish_qos = Self::publish_qos(sent.id, sent.qos);
-        let done = match &sent.outgoing {
+
+        let transmission = Transmission { qos: Self::publish_qos(sent.id, sent.qos), dup };
+        let is_sent = match &sent.outgoing {
             Some(outgoing) => {
-                write(outgoing, publish_qos, dup, self.aliases.as_deref_mut(), writer, cx)
+                write(outgoing, transmission, self.aliases.as_deref_mut(), writer, cx)
             }
             None => false,
         };
+
+        // The broker redelivers a message with a tag if it is needed again.
         if sent.tag.is_some() {
             sent.outgoing = None;
         }
-        if !done {
+        // A message that cannot be sent is treated as delivered [MQTT-3.1.2-25].
+        if !is_sent {
             self.finish(index, cx);
         }
     }
@@ -708,12 +628,14 @@ impl Outbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
+        // The message can have been dropped or returned while its row was being written.
         let Some(sent) = self.in_flight.iter_mut().find(|sent| sent.id == id) else { return };
         sent.row = RowState::Idle;
         if sent.state == SendState::Releasing {
-            return self.release(writer, cx);
+            self.release(writer, cx);
+        } else {
+            self.publish_stored(writer, cx);
         }
-        self.publish_stored(writer, cx);
     }
 
     /// Sends the messages whose state rows are written, up to the first one that lacks its row.
@@ -722,7 +644,7 @@ impl Outbound {
         while let Some(index) = self.in_flight.iter().position(is_storing)
             && self.in_flight[index].row == RowState::Idle
         {
-            self.publish(index, false, writer, cx);
+            self.publish(index, writer, cx);
         }
         self.pump(writer, cx);
     }
@@ -757,6 +679,7 @@ impl Outbound {
         if self.in_flight[index].qos != Qos::AtLeastOnce {
             return self.check_ack(id, Qos::AtLeastOnce);
         }
+
         self.finish(index, cx);
         if self.has_unsent() {
             self.pump(writer, cx);
@@ -767,12 +690,13 @@ impl Outbound {
     /// Handles a PUBREC.
     pub(crate) fn on_pubrec(&mut self, ack: &Ack, writer: PacketWriter, cx: &mut Context<'_>) {
         let id = ack.packet_id;
-        let index = self.find(id);
-        let sent = index.and_then(|index| self.in_flight.get_mut(index));
-        let Some((index, sent)) = index.zip(sent) else {
+        let Some(index) = self.find(id) else {
             let unknown = Ack::new(id, ReasonCode::PacketIdentifierNotFound);
-            return writer.send(&Packet::PubRel(unknown), cx);
+            writer.send(&Packet::PubRel(unknown), cx);
+            return;
         };
+
+        let sent = &mut self.in_flight[index];
         match sent.state {
             SendState::Published | SendState::Expected | SendState::Resend
                 if ack.code.is_failure() =>
@@ -781,9 +705,14 @@ impl Outbound {
                 self.pump(writer, cx);
             }
             SendState::Published | SendState::Expected | SendState::Resend => {
-                self.window_used += u16::from(!sent.state.occupies_window());
+                // The client can acknowledge an inherited message before it is resent.
+                if !sent.state.occupies_window() {
+                    self.window_used += 1;
+                }
                 sent.outgoing = None;
                 sent.state = SendState::Releasing;
+
+                // The row of a message without a tag has recorded the receipt from the start.
                 match self.durable && sent.tag.is_some() {
                     true => sent.write_row(RowState::Writing, cx),
                     false => self.release(writer, cx),
@@ -815,28 +744,43 @@ impl Outbound {
         }
     }
 
-    /// Returns `true`, and forgets the tag, if this delivery's exchange has already completed.
-    fn take_completed_early(&mut self, tag: Option<DeliveryTag>) -> bool {
-        let index = self.completed_early.iter().position(|passed| Some(*passed) == tag);
-        index.map(|index| self.completed_early.swap_remove(index)).is_some()
+    /// Removes and returns the tag, if this delivery's exchange has already completed.
+    fn take_completed_early(&mut self, tag: Option<DeliveryTag>) -> Option<DeliveryTag> {
+        let index = self.completed_early.iter().position(|completed| Some(*completed) == tag)?;
+        Some(self.completed_early.swap_remove(index))
     }
 
     /// Completes an exchange: settles the message and frees its packet identifier.
     fn finish(&mut self, index: usize, cx: &mut Context<'_>) {
         let sent =
             if index == 0 { self.in_flight.pop_front() } else { self.in_flight.remove(index) };
-        let Some(sent) = sent else { return };
-        self.window_used -= u16::from(sent.state.occupies_window());
+        let Some(sent) = sent else {
+            debug_assert!(false, "the caller has found the message at this index");
+            return;
+        };
+
         self.window_bytes -= sent.bytes;
-        self.storing -= u16::from(sent.state == SendState::Storing);
-        self.inherited -= usize::from(sent.inherited);
-        self.completed_early.extend(sent.tag.filter(|_| !sent.delivery_seen));
+        if sent.state.occupies_window() {
+            self.window_used -= 1;
+        }
+        if sent.state == SendState::Storing {
+            self.storing -= 1;
+        }
+        if sent.inherited {
+            self.inherited -= 1;
+        }
+
         if let Some(tag) = sent.tag {
+            // A redelivery that is still on its way must not be sent as a new message.
+            if !sent.delivery_seen {
+                self.completed_early.push(tag);
+            }
             cx.settle(tag);
         }
         if self.durable && sent.qos == Qos::ExactlyOnce {
             cx.delete_row(resume::outbound_key(sent.id));
         }
+
         if self.in_flight.is_empty() && self.in_flight.capacity() > MIN_CAPACITY {
             self.in_flight.shrink_to(MIN_CAPACITY);
         }
@@ -871,6 +815,7 @@ impl Outbound {
         // A QoS 0 message would overtake the messages that the broker redelivers.
         let is_kept = |next: &Outgoing| !(next.is_live() && next.options.is_unacknowledged());
         pending.retain(|pending| pending.tag.is_none() && is_kept(pending));
+
         self.window_used = 0;
         self.window_bytes = 0;
         self.storing = 0;
@@ -883,7 +828,7 @@ impl Outbound {
     pub(crate) fn resume(
         &mut self,
         takeover: TakeoverState,
-        mut rows: Vec<(PacketId, Option<DeliveryTag>, bool)>,
+        mut rows: Vec<OutboundRow>,
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
@@ -891,58 +836,66 @@ impl Outbound {
         self.unused_ids = 0;
         self.in_flight = takeover.in_flight.into();
         self.pending = takeover.pending;
+
         // Sort by tag: identifiers restart after a crash, so they do not reflect the message order.
-        rows.sort_unstable_by_key(|(id, tag, _)| (*tag, *id));
+        rows.sort_unstable_by_key(|row| (row.tag, row.id));
         if self.last_id == 0 {
             // After a crash, continue above the highest identifier in use. Otherwise that
             // identifier could be reused as soon as it is free, and the deletion of its old row
             // would remove the new one.
-            self.last_id = rows.iter().map(|(id, ..)| id.get()).max().unwrap_or(0);
+            self.last_id = rows.iter().map(|row| row.id.get()).max().unwrap_or(0);
         }
-        // The previous connection can have ended before it learned the outcome of a write.
-        for sent in self.in_flight.iter_mut().filter(|sent| sent.qos == Qos::ExactlyOnce) {
-            let row = rows.iter().find(|(id, ..)| *id == sent.id);
-            if sent.state == SendState::Expected && row.is_some_and(|(.., released)| *released) {
-                sent.state = SendState::Released;
-            } else if sent.state == SendState::Resend && row.is_none() && self.durable {
-                sent.state = SendState::Storing;
-                sent.write_row(RowState::Writing, cx);
-                (self.storing, self.window_used) = (self.storing + 1, self.window_used + 1);
-            }
-        }
-        for (id, tag, released) in rows {
-            if self.find(id).is_none() {
-                let state = if released { SendState::Released } else { SendState::Expected };
-                let qos = Qos::ExactlyOnce;
-                let inherited = true;
-                let delivery_seen = false;
-                let shared = false;
-                let sent = InFlight {
-                    id,
-                    state,
-                    row: RowState::Idle,
-                    qos,
-                    tag,
-                    inherited,
-                    delivery_seen,
-                    shared,
-                    bytes: 0,
-                    outgoing: None,
-                };
-                self.in_flight.push_back(sent);
+
+        self.reconcile_with_rows(&rows, cx);
+        for row in &rows {
+            if self.find(row.id).is_none() {
+                self.in_flight.push_back(InFlight::from_row(row));
             }
         }
         self.inherited = self.in_flight.len();
-        // [MQTT-4.4.0-1]
+
+        // A PUBREL without a PUBCOMP must be sent again [MQTT-4.4.0-1].
         for sent in self.in_flight.iter().filter(|sent| sent.state == SendState::Released) {
             self.window_used += 1;
             writer.send(&Packet::PubRel(Ack::new(sent.id, ReasonCode::Success)), cx);
         }
         self.pump(writer, cx);
     }
+
+    /// Makes the inherited QoS 2 exchanges agree with the stored rows. The previous connection can
+    /// have ended before it learned the outcome of a write.
+    fn reconcile_with_rows(&mut self, rows: &[OutboundRow], cx: &mut Context<'_>) {
+        for sent in self.in_flight.iter_mut().filter(|sent| sent.qos == Qos::ExactlyOnce) {
+            let row = rows.iter().find(|row| row.id == sent.id);
+            if sent.state == SendState::Expected && row.is_some_and(|row| row.released) {
+                sent.state = SendState::Released;
+            } else if sent.state == SendState::Resend && row.is_none() && self.durable {
+                sent.state = SendState::Storing;
+                sent.write_row(RowState::Writing, cx);
+                self.storing += 1;
+                self.window_used += 1;
+            }
+        }
+    }
 }
 
 impl InFlight {
+    /// Restores an exchange that is known only from its state row.
+    fn from_row(row: &OutboundRow) -> Self {
+        Self {
+            id: row.id,
+            state: if row.released { SendState::Released } else { SendState::Expected },
+            row: RowState::Idle,
+            qos: Qos::ExactlyOnce,
+            tag: row.tag,
+            inherited: true,
+            delivery_seen: false,
+            shared: false,
+            bytes: 0,
+            outgoing: None,
+        }
+    }
+
     /// Requests the write of the row for the state `Storing` or `Releasing`.
     fn write_row(&mut self, attempt: RowState, cx: &mut Context<'_>) {
         self.row = attempt;
@@ -962,11 +915,12 @@ impl InFlight {
     /// Converts the entry to the state in which the next connection inherits it, or drops it.
     fn into_inherited(mut self) -> Option<Self> {
         self.state = match self.state {
-            // See `forget_unsent`.
+            // The client has not seen the message, and `forget_unsent` deletes its row.
             SendState::Storing if self.tag.is_some() => return None,
             // The next connection sends PUBREL only if the row records the receipt.
             SendState::Releasing if self.row != RowState::Idle => SendState::Expected,
             SendState::Releasing | SendState::Released => SendState::Released,
+            // The broker redelivers a message with a tag.
             SendState::Expected | SendState::Resend | SendState::Published
                 if self.tag.is_some() =>
             {
@@ -976,10 +930,12 @@ impl InFlight {
                 self.outgoing = None;
                 SendState::Expected
             }
+            // Any other message is resent from the copy in this entry.
             SendState::Storing | SendState::Expected | SendState::Resend | SendState::Published => {
                 SendState::Resend
             }
         };
+
         self.inherited = true;
         self.delivery_seen = false;
         self.bytes = 0;

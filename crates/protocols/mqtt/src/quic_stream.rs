@@ -88,6 +88,8 @@ fn derive_connect(first: Bytes) -> Result<(BytesMut, Version), Close> {
     };
     let connect = decode_connect(&mut BytesMut::from(first), &Limits::default());
     let mut connect = connect.ok().flatten().ok_or_else(violation)?;
+
+    // The session ends with its stream. The keep-alive and the will belong to the first stream.
     connect.clean_start = true;
     connect.keep_alive_secs = 0;
     connect.will = None;
@@ -100,6 +102,7 @@ fn derive_connect(first: Bytes) -> Result<(BytesMut, Version), Close> {
         }
         properties.session_expiry_secs = None;
     }
+
     let mut bytes = BytesMut::new();
     connect.encode(&mut bytes).map_err(|_| violation())?;
     Ok((bytes, connect.version))
@@ -114,6 +117,7 @@ impl broker_api::Session for DataStreamSession {
                     self.is_client = true;
                     return self.session.handle(now, Input::Bytes(bytes), out);
                 }
+
                 let (mut connect, version) = derive_connect(std::mem::take(&mut origin.first))?;
                 // Automatic subscriptions and client events apply only to the first stream.
                 Arc::make_mut(&mut origin.peer.node).auto_subscribe.clear();
@@ -124,6 +128,7 @@ impl broker_api::Session for DataStreamSession {
             }
             (_, input) => self.session.handle(now, input, out),
         };
+
         if let State::Attaching(version) = self.state {
             self.join(version, out);
         }
@@ -143,11 +148,11 @@ impl broker_api::Session for DataStreamSession {
     }
 
     fn client(&self) -> Option<broker_api::ClientDescription> {
-        self.session.client().filter(|_| self.is_client)
+        if self.is_client { self.session.client() } else { None }
     }
 
     fn stats(&self) -> Option<broker_api::SessionStats> {
-        self.session.stats().filter(|_| self.is_client)
+        if self.is_client { self.session.stats() } else { None }
     }
 
     fn on_read_delayed(&mut self, now: Now) {

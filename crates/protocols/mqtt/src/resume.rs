@@ -101,18 +101,19 @@ impl StateRow {
     pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Self> {
         let (kind, key) = key.split_first()?;
         let id = || PacketId::new(u16::from_be_bytes(key.try_into().ok()?));
+
         match kind {
             b'i' => Some(Self::Inbound {
                 id: id()?,
                 content: u32::from_be_bytes(value.try_into().ok()?),
             }),
             b'o' => {
-                let (released, tag) = value.split_last()?;
-                let tag = match tag.as_chunks() {
+                let (released, tag_bytes) = value.split_last()?;
+                let tag = match tag_bytes.as_chunks::<8>() {
                     ([], []) => None,
-                    (&[source, place], []) => Some(DeliveryTag {
+                    (&[source, offset], []) => Some(DeliveryTag {
                         source: u64::from_be_bytes(source),
-                        offset: u64::from_be_bytes(place),
+                        offset: u64::from_be_bytes(offset),
                     }),
                     _ => return None,
                 };

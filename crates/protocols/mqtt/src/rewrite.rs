@@ -110,11 +110,13 @@ impl RewriteRules {
 }
 
 impl Rule {
+    /// Parses and validates one rule.
     fn read(text: &str) -> Result<Self, String> {
         let words: Vec<&str> = text.split_ascii_whitespace().collect();
         let [action, source, regex, destination] = words[..] else {
             return Err("expected four words: ACTION SOURCE REGEX DESTINATION".to_owned());
         };
+
         let only = match action {
             "publish" => Some(TopicAction::Publish),
             "subscribe" => Some(TopicAction::Subscribe),
@@ -125,6 +127,7 @@ impl Rule {
             .map_err(|error| format!("{source:?} is not a valid topic filter: {error}"))?;
         let regex = RegexBuilder::new(regex).size_limit(REGEX_BYTES).build();
         let regex = regex.map_err(|error| format!("invalid regular expression: {error}"))?;
+
         let groups = regex.captures_len();
         let destination = parts(destination);
         for part in &destination {
@@ -150,6 +153,7 @@ impl Rule {
         Ok(Self { only, source: source.to_owned(), regex, destination })
     }
 
+    /// Builds the destination topic from the captured groups and the client's names.
     fn fill(&self, found: &Captures<'_>, names: ClientNames<'_>) -> Result<String, RewriteError> {
         let level = |name: &'_ str| {
             let is_one_level = !name.is_empty() && !name.contains(['/', '+', '#']);
@@ -173,31 +177,41 @@ fn parts(text: &str) -> Vec<TemplatePart> {
     let mut plain = String::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
-        let digits = rest
-            .strip_prefix('$')
-            .map_or(0, |after| after.bytes().take_while(u8::is_ascii_digit).count());
-        let (part, length) = match rest {
-            _ if rest.starts_with("%c") => (TemplatePart::Client, 2),
-            _ if rest.starts_with("%u") => (TemplatePart::User, 2),
-            _ if digits > 0 => {
-                (TemplatePart::Group(rest[1..=digits].parse().unwrap_or(usize::MAX)), 1 + digits)
-            }
-            _ => {
-                plain.push(first);
-                rest = &rest[first.len_utf8()..];
-                continue;
-            }
+        let Some((part, length)) = placeholder(rest) else {
+            plain.push(first);
+            rest = &rest[first.len_utf8()..];
+            continue;
         };
+
         if !plain.is_empty() {
             parts.push(TemplatePart::Text(std::mem::take(&mut plain)));
         }
         parts.push(part);
         rest = &rest[length..];
     }
+
     if !plain.is_empty() {
         parts.push(TemplatePart::Text(plain));
     }
     parts
+}
+
+/// Returns the placeholder at the start of `text`, and its length.
+fn placeholder(text: &str) -> Option<(TemplatePart, usize)> {
+    if text.starts_with("%c") {
+        return Some((TemplatePart::Client, 2));
+    }
+    if text.starts_with("%u") {
+        return Some((TemplatePart::User, 2));
+    }
+
+    let digits = text.strip_prefix('$')?.bytes().take_while(u8::is_ascii_digit).count();
+    if digits == 0 {
+        return None;
+    }
+    // A number that overflows is rejected later, like any other group that does not exist.
+    let group = text[1..=digits].parse().unwrap_or(usize::MAX);
+    Some((TemplatePart::Group(group), 1 + digits))
 }
 
 /// Returns `true` if `filter` matches a topic name, or every topic that another filter matches.

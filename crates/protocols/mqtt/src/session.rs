@@ -163,6 +163,7 @@ impl Session {
         match input {
             Input::Opened => Ok(()),
             Input::Bytes(buffer) => self.bytes(buffer, cx),
+
             // The client keeps an unacknowledged packet and sends it again when it reconnects.
             Input::Reply(_, Reply::Error(RequestError::UnknownOutcome)) => {
                 let reason = "the outcome of a request is unknown";
@@ -179,6 +180,7 @@ impl Session {
                 }
                 State::AwaitingConnect(_) | State::Detaching(_) | State::Ended => Ok(()),
             },
+
             Input::Deliveries(deliveries) => {
                 if let State::Connected(connected) = &mut self.state {
                     connected.deliver(deliveries, &self.node.limits, cx)?;
@@ -205,14 +207,19 @@ impl Session {
             let reason = "response exceeds the client's Maximum Packet Size";
             result = Err(Close::Rejected(reason.to_owned()));
         }
+
         if let State::Connected(connected) = &mut self.state {
             connected.poll_streams(&mut cx);
         }
+
+        // The close is postponed until the removal of the will is durable.
         if matches!(&self.state, State::Connected(connected) if connected.has_discarded_will()) {
             self.end(&mut cx);
             self.state = State::Detaching(Box::new(cx.now.instant + DETACH_TIMEOUT));
             result = Ok(());
         }
+
+        // Packets that follow the CONNECT stay unread while the broker works on the handshake.
         if matches!(&self.state, State::Attaching(attaching) if !attaching.waits_for_client()) {
             cx.out.pause();
         }
@@ -223,6 +230,7 @@ impl Session {
         result
     }
 
+    /// Handles the received packets that the current state accepts.
     fn bytes(
         &mut self,
         buffer: &mut BytesMut,
@@ -232,6 +240,7 @@ impl Session {
         if let State::Detaching(_) = self.state {
             buffer.clear();
         }
+
         if let State::AwaitingConnect(awaiting) = &self.state {
             let awaiting = **awaiting;
             let level = level_of(buffer);
@@ -246,45 +255,60 @@ impl Session {
                 Err(error) => return Err(reject_malformed(error, level, cx)),
             }
         }
+
         if let State::Attaching(attaching) = &mut self.state {
             let packet_bytes_max = UNAUTHENTICATED_FRAME_BYTES_MAX as u32;
             return attaching.bytes(buffer, &Limits { packet_bytes_max, ..wire }, cx);
         }
-        if let State::Connected(connected) = &mut self.state {
-            let version = connected.writer().version;
-            let mut packets = 0;
-            let limits = &self.node.limits;
-            // Only a PUBLISH can have the full packet size.
-            let packet_bytes_max = wire.packet_bytes_max.min(CONTROL_PACKET_BYTES_MAX);
-            let control = Limits { packet_bytes_max, ..wire };
-            while let Some(first) = buffer.first() {
-                if first >> 4 == PacketType::Publish as u8 {
-                    let mut publish = match decode_publish(buffer, version, &wire) {
-                        Ok(Some(publish)) => publish,
-                        Ok(None) => break,
-                        Err(error) => {
-                            let is_too_large = matches!(error, DecodeError::TooLarge { .. });
-                            cx.out.oversized = is_too_large.then(|| limits.message_limit());
-                            return Err(error.into());
-                        }
-                    };
-                    if let Some(rewriter) = &self.rewriter {
-                        rewriter.rewrite_topic(&mut publish.topic);
+
+        self.read_packets(buffer, &wire, cx)
+    }
+
+    /// Handles all complete packets in the buffer, if the connection is established.
+    #[inline(always)]
+    fn read_packets(
+        &mut self,
+        buffer: &mut BytesMut,
+        wire: &Limits,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let State::Connected(connected) = &mut self.state else { return Ok(()) };
+        let version = connected.writer().version;
+        let limits = &self.node.limits;
+        // Only a PUBLISH can have the full packet size.
+        let packet_bytes_max = wire.packet_bytes_max.min(CONTROL_PACKET_BYTES_MAX);
+        let control = Limits { packet_bytes_max, ..*wire };
+
+        // PUBLISH and PUBACK are the frequent packets, and have faster decoders of their own.
+        let mut packets = 0;
+        while let Some(first_byte) = buffer.first() {
+            if first_byte >> 4 == PacketType::Publish as u8 {
+                let mut publish = match decode_publish(buffer, version, wire) {
+                    Ok(Some(publish)) => publish,
+                    Ok(None) => break,
+                    Err(error) => {
+                        let is_too_large = matches!(error, DecodeError::TooLarge { .. });
+                        cx.out.oversized = is_too_large.then(|| limits.message_limit());
+                        return Err(error.into());
                     }
-                    connected.publish(publish, limits, cx)?;
-                } else if let Some(id) = decode_puback(buffer, &control) {
-                    connected.on_puback(id, cx)?;
-                } else {
-                    let Some(mut packet) = decode(buffer, version, &control)? else { break };
-                    if let Some(rewriter) = &self.rewriter {
-                        rewriter.rewrite_packet(&mut packet);
-                    }
-                    connected.packet(packet, limits, cx)?;
+                };
+                if let Some(rewriter) = &self.rewriter {
+                    rewriter.rewrite_topic(&mut publish.topic);
                 }
-                packets += 1;
+                connected.publish(publish, limits, cx)?;
+            } else if let Some(id) = decode_puback(buffer, &control) {
+                connected.on_puback(id, cx)?;
+            } else {
+                let Some(mut packet) = decode(buffer, version, &control)? else { break };
+                if let Some(rewriter) = &self.rewriter {
+                    rewriter.rewrite_packet(&mut packet);
+                }
+                connected.packet(packet, limits, cx)?;
             }
-            connected.keep_alive.received(packets, buffer.len(), cx.now.instant);
+            packets += 1;
         }
+
+        connected.keep_alive.received(packets, buffer.len(), cx.now.instant);
         Ok(())
     }
 
@@ -295,14 +319,15 @@ impl Session {
         AwaitingConnect { deadline, seed, login }: AwaitingConnect,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        let none = Properties::default();
-        let props = connect.properties.as_deref().unwrap_or(&none);
+        let no_properties = Properties::default();
+        let props = connect.properties.as_deref().unwrap_or(&no_properties);
         let version = connect.version;
         let mut writer = PacketWriter::new(version, props);
         writer.is_bridge = connect.is_bridge;
         if let Some(other) = &self.node.server_reference {
             return Err(redirect(writer, other, cx));
         }
+
         let requires_id = match version {
             Version::V31 => true,
             Version::V311 => !connect.clean_start, // [MQTT311-3.1.3-8]
@@ -312,10 +337,13 @@ impl Session {
             let reason = "client identifier is required";
             return Err(reject(writer, ReasonCode::ClientIdentifierNotValid, reason, cx));
         }
-        let will = match connect.will.as_deref().map(will::convert).transpose() {
-            Ok(will) => will.flatten().map(Box::new),
-            Err((code, reason)) => return Err(reject(writer, code, reason, cx)),
+
+        let will = match connect.will.as_deref().map(will::convert) {
+            None => None,
+            Some(Ok(will)) => will.map(Box::new),
+            Some(Err((code, reason))) => return Err(reject(writer, code, reason, cx)),
         };
+
         let assigned = connect.client_id.is_empty().then(|| assigned_id(seed));
         let name = assigned.clone().unwrap_or_else(|| connect.client_id.detached()).into_bytes();
         let enhanced_auth = match &props.authentication_method {
@@ -328,18 +356,18 @@ impl Session {
                 }
             },
         };
+
         let keep_alive_secs = self.keep_alive_secs(connect);
         let connack_properties = version.is_v5().then(|| {
             let server_keep_alive_secs =
                 (keep_alive_secs != connect.keep_alive_secs).then_some(keep_alive_secs);
-            let props = Properties {
+            Box::new(Properties {
                 assigned_client_id: assigned,
                 server_keep_alive_secs,
                 session_expiry_secs: self.reduced_expiry_secs(props),
                 response_information: response_information(props, seed),
                 ..self.connack_properties()
-            };
-            Box::new(props)
+            })
         });
         let negotiated = Negotiated {
             writer,
@@ -350,12 +378,12 @@ impl Session {
             topic_alias_maximum: props.topic_alias_maximum.unwrap_or(0),
             enhanced_auth,
         };
-        let clean = connect.clean_start;
+
         let mut attaching = Box::new(Attaching {
             deadline,
             negotiated,
             will,
-            clean,
+            clean: connect.clean_start,
             name,
             user: Bytes::new(),
             connack_properties,
@@ -370,7 +398,10 @@ impl Session {
     /// announce it.
     fn keep_alive_secs(&self, connect: &Connect) -> u16 {
         let requested = connect.keep_alive_secs;
-        match self.node.limits.max_keep_alive_secs.filter(|_| connect.version.is_v5()) {
+        if !connect.version.is_v5() {
+            return requested;
+        }
+        match self.node.limits.max_keep_alive_secs {
             Some(max) if requested == 0 || requested > max => max,
             Some(_) | None => requested,
         }
@@ -393,6 +424,8 @@ impl Session {
         if let Reply::Authenticated(identity) = &reply {
             attaching.user = identity.user.clone();
         }
+
+        // Each step returns on success, so only a failure produces a value.
         let (code, reason) = match attaching.step {
             HandshakeStep::Attach => return self.on_attached(reply, cx),
             HandshakeStep::EnhancedAuth => match attaching.on_auth_reply(reply, cx) {
@@ -417,11 +450,13 @@ impl Session {
 
     /// Handles the reply to the attach request and sends CONNACK.
     fn on_attached(&mut self, reply: Reply, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
+        // The state remains `Ended` if the request has failed.
         let State::Attaching(attaching) = std::mem::replace(&mut self.state, State::Ended) else {
             return Ok(());
         };
         let Attaching { negotiated, clean, name, user, connack_properties, .. } = *attaching;
         let writer = negotiated.writer;
+
         let Reply::SessionAttached(attached) = reply else {
             let cause = ErrorClass::of(reply.error());
             let reason = format!("failed to attach the session: {}", reply.error());
@@ -435,10 +470,12 @@ impl Session {
             };
             return Err(reject(writer, code, &reason, cx));
         };
+
         let present = attached.present && !clean;
         let code = ReasonCode::Success;
         let connack = ConnAck { session_present: present, code, properties: connack_properties };
         writer.send(&Packet::ConnAck(connack), cx);
+
         if let Some(rewriter) = &mut self.rewriter {
             rewriter.set_name(&name);
         }
@@ -449,7 +486,9 @@ impl Session {
         }
         let automatic = subscribe::auto_subscriptions(&self.node.auto_subscribe, &name, &user);
         connected.auto_subscribe(&automatic, &self.node.limits, cx);
-        self.name = self.node.topology.get().map(|_| Box::new(Bytes::copy_from_slice(&name)));
+
+        let is_in_cluster = self.node.topology.get().is_some();
+        self.name = is_in_cluster.then(|| Box::new(Bytes::copy_from_slice(&name)));
         self.state = State::Connected(connected);
         Ok(())
     }
@@ -464,6 +503,7 @@ impl Session {
         }
     }
 
+    /// Handles a notice. If it ends the connection, the client is told the reason first.
     fn notice(&mut self, notice: &Notice, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
         let (code, reason, close) = match notice {
             Notice::SessionTakenOver => (
@@ -504,6 +544,7 @@ impl Session {
             | Notice::Shard(_)
             | Notice::PublishDenied(_) => return Ok(()),
         };
+
         match &self.state {
             State::Connected(connected) => connected.writer().send_disconnect(code, reason, cx),
             State::Attaching(attaching) => {
@@ -556,6 +597,7 @@ impl Session {
             }
             State::AwaitingConnect(_) | State::Detaching(_) | State::Ended => {}
         };
+
         match cause {
             DisconnectCause::Close(close) => close,
             DisconnectCause::Violation(code, reason) => {
@@ -576,10 +618,10 @@ impl Attaching {
         &mut self,
         credentials: Credentials,
         props: &Properties,
-        login: bool,
+        requires_login: bool,
         cx: &mut Context<'_>,
     ) {
-        let password = !credentials.is_none();
+        let has_credentials = !credentials.is_none();
         if let Some(enhanced_auth) = &mut self.negotiated.enhanced_auth {
             self.step = HandshakeStep::EnhancedAuth;
             enhanced_auth.authenticate(
@@ -587,8 +629,8 @@ impl Attaching {
                 self.negotiated.writer,
                 cx,
             );
-        } else if password || login {
-            self.step = HandshakeStep::Login { password };
+        } else if has_credentials || requires_login {
+            self.step = HandshakeStep::Login { password: has_credentials };
             let request = Authenticate::new(credentials, self.name.clone());
             cx.out.send_request(
                 RequestKind::Attach.request_id(0),
@@ -616,11 +658,11 @@ impl Attaching {
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
         let writer = self.negotiated.writer;
-        let Some(enhanced_auth) =
-            self.negotiated.enhanced_auth.as_mut().filter(|one| one.is_challenged())
-        else {
+        let Some(enhanced_auth) = &mut self.negotiated.enhanced_auth else { return Ok(()) };
+        if !enhanced_auth.is_challenged() {
             return Ok(());
-        };
+        }
+
         let Some(packet) = decode(buffer, writer.version, wire)? else { return Ok(()) };
         if let Packet::Auth(auth) = packet {
             enhanced_auth.packet(&auth, writer, cx)
@@ -764,7 +806,8 @@ fn reject(
 
 /// Redirects the client to another server (MQTT 5.0 §4.11).
 fn redirect(writer: PacketWriter, other: &str, cx: &mut Context<'_>) -> DisconnectCause {
-    let server_reference = MqttString::try_from(other).ok().filter(|_| writer.version.is_v5());
+    let server_reference =
+        if writer.version.is_v5() { MqttString::try_from(other).ok() } else { None };
     let properties = Some(Box::new(Properties { server_reference, ..Properties::default() }));
     let code = ReasonCode::UseAnotherServer;
     writer.send(&Packet::ConnAck(ConnAck { session_present: false, code, properties }), cx);
@@ -778,9 +821,9 @@ fn reject_malformed(
     level: Option<u8>,
     cx: &mut Context<'_>,
 ) -> DisconnectCause {
-    let code = error.reason();
-    let version = match error {
-        // A level with the top bit set comes from a bridge, and such bridges do not use MQTT 5.
+    let connack_version = match error {
+        // A client of a later version gets the newest format. A level with the top bit set comes
+        // from a bridge, and such bridges do not use MQTT 5.
         DecodeError::UnsupportedVersion { level: 6..0x80 } => Some(Version::V5),
         DecodeError::UnsupportedVersion { .. } => Some(Version::V311),
         DecodeError::Packet(_)
@@ -790,7 +833,11 @@ fn reject_malformed(
         | DecodeError::TopicAlias
         | DecodeError::TooMany(_) => (level == Some(5)).then_some(Version::V5),
     };
-    if let Some(version) = version.filter(|_| code.is_valid_in(PacketType::ConnAck)) {
+
+    let code = error.reason();
+    if let Some(version) = connack_version
+        && code.is_valid_in(PacketType::ConnAck)
+    {
         let writer = PacketWriter::new(version, &Properties::default());
         reject(writer, code, &error.to_string(), cx);
     }

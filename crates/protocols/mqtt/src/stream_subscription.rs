@@ -53,15 +53,18 @@ impl StreamFilter {
     /// Returns a reason string if the stream name, start position or filter is invalid.
     pub(crate) fn read(text: &[u8], properties: Option<&Properties>) -> Result<Self, &'static str> {
         let text = text.strip_prefix(STREAM).unwrap_or(text);
-        let at = text.iter().position(|byte| *byte == b'/');
-        let (name, filter) = at.map_or((text, &b"#"[..]), |at| (&text[..at], &text[at + 1..]));
-        let mut parts = name.splitn(2, |byte| *byte == b'@');
+        let (name_and_start, filter) = match text.iter().position(|byte| *byte == b'/') {
+            Some(slash) => (&text[..slash], &text[slash + 1..]),
+            None => (text, &b"#"[..]),
+        };
+        let mut parts = name_and_start.splitn(2, |byte| *byte == b'@');
         let name = parts.next().unwrap_or_default();
-        let value = parts.next().and_then(|start| std::str::from_utf8(start).ok()).or_else(|| {
-            let pairs = &properties?.user_properties;
-            pairs.iter().find(|(name, _)| *name == OFFSET).map(|(_, start)| start.as_str())
-        });
-        let from = value.map_or(Some(StartPosition::Next), parse_start).ok_or(INVALID_START)?;
+        let start_in_filter = parts.next().and_then(|start| std::str::from_utf8(start).ok());
+
+        let from = match start_in_filter.or_else(|| start_property(properties?)) {
+            Some(start) => parse_start(start).ok_or(INVALID_START)?,
+            None => StartPosition::Next,
+        };
         let filter = Filter::mqtt(&Bytes::copy_from_slice(filter))
             .map_err(|_| "invalid topic filter after the stream name")?;
         if name.is_empty() {
@@ -86,6 +89,12 @@ impl StreamFilter {
             known_partitions,
         }))
     }
+}
+
+/// Returns the start position in the user properties of a SUBSCRIBE.
+fn start_property(properties: &Properties) -> Option<&str> {
+    let (_, start) = properties.user_properties.iter().find(|(name, _)| *name == OFFSET)?;
+    Some(start.as_str())
 }
 
 /// Parses a start position. Accepts the keywords of RabbitMQ streams, EMQX and Kafka.
@@ -140,11 +149,14 @@ impl StreamSubscription {
 
     /// Returns the next tail request, or `None` if one is already in flight.
     pub(crate) fn next_request(&mut self) -> Option<Request> {
-        let offsets = self.offsets.clone();
-        let from = StartPosition::Offsets(offsets);
-        let known = from.partitions().filter(|_| self.all_partitions);
-        (!std::mem::replace(&mut self.is_requested, true))
-            .then(|| StreamFilter { from, ..self.filter.clone() }.request(self.number, known))
+        if self.is_requested {
+            return None;
+        }
+        self.is_requested = true;
+
+        let from = StartPosition::Offsets(self.offsets.clone());
+        let known_partitions = if self.all_partitions { from.partitions() } else { None };
+        Some(StreamFilter { from, ..self.filter.clone() }.request(self.number, known_partitions))
     }
 
     /// Records a batch and the offsets after it. Returns `true` if the offsets should be stored.

@@ -23,6 +23,7 @@ struct PendingSubAck {
     number: u32,
     /// `None` for automatic subscriptions, which are not acknowledged.
     packet_id: Option<PacketId>,
+    /// `true` for a SUBACK, and `false` for an UNSUBACK.
     subscribe: bool,
     items: Vec<FilterResult>,
     /// Number of requests in flight.
@@ -68,6 +69,7 @@ pub(crate) struct SubscribeContext<'a> {
     pub(crate) limits: &'a Limits,
 }
 
+/// Changes of session state rows, by key. `None` deletes the row.
 type Rows = Vec<(Bytes, Option<Bytes>)>;
 
 /// The reason code for a rejected filter, with a reason string if the code is not specific enough.
@@ -85,6 +87,7 @@ impl PendingSubAcks {
         self.pending.iter().find_map(|suback| suback.ending.get(&number).copied())
     }
 
+    /// Combines the number of an acknowledgement and the index of a filter into a request number.
     fn token(number: u32, item: usize) -> u64 {
         // The codec's `filters_max` keeps items below 2^16.
         u64::from(number) << 16 | item as u64 & 0xFFFF
@@ -107,6 +110,7 @@ impl PendingSubAcks {
             let reason = "No Local is not allowed on a shared subscription"; // [MQTT-3.8.3-4]
             return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
         }
+
         let properties = packet.properties.as_deref();
         self.request_all(
             Some(packet.packet_id),
@@ -130,6 +134,7 @@ impl PendingSubAcks {
         self.request_all(None, None, subscriptions, table, scope, cx);
     }
 
+    /// Sends a broker request for each acceptable filter, and starts waiting for the replies.
     fn request_all(
         &mut self,
         packet_id: Option<PacketId>,
@@ -141,6 +146,7 @@ impl PendingSubAcks {
     ) {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
+
         let mut items = Vec::new();
         let mut rows = Rows::new();
         let mut outstanding = 0;
@@ -158,12 +164,15 @@ impl PendingSubAcks {
                     item
                 }
                 Err((code, detail)) => {
-                    reason = reason.or_else(|| detail.map(str::to_owned));
+                    if reason.is_none() {
+                        reason = detail.map(str::to_owned);
+                    }
                     FilterResult { code, number: None, is_new: false, has_row: false }
                 }
             };
             items.push(item);
         }
+
         let suback = PendingSubAck {
             number,
             packet_id,
@@ -186,6 +195,7 @@ impl PendingSubAcks {
     ) {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
+
         let mut items = Vec::new();
         let mut rows = Rows::new();
         let mut outstanding = 0;
@@ -194,14 +204,17 @@ impl PendingSubAcks {
             let is_stream = stream_subscription::is_stream(filter.as_bytes());
             let code = match table.remove(filter.as_bytes()) {
                 Some((subscription, grant)) => {
-                    ending
-                        .insert(subscription, (grant, subscriptions::is_shared(filter.as_bytes())));
+                    let is_shared = subscriptions::is_shared(filter.as_bytes());
+                    ending.insert(subscription, (grant, is_shared));
+
+                    // Only QoS 0 and stream subscriptions have rows. The broker stores the others.
                     if scope.durable && (grant.qos == Qos::AtMostOnce || is_stream) {
                         rows.push((resume::subscription_key(subscription), None));
                     }
                     if scope.durable && is_stream {
                         rows.push((stream_subscription::offsets_key(subscription), None));
                     }
+
                     let token = RequestKind::Item.request_id(Self::token(number, items.len()));
                     cx.out.send_request(token, SessionRequest::Unsubscribe(subscription));
                     outstanding += 1;
@@ -214,6 +227,7 @@ impl PendingSubAcks {
             };
             items.push(FilterResult { code, number: None, is_new: false, has_row: false });
         }
+
         let packet_id = Some(packet.packet_id);
         let suback = PendingSubAck {
             number,
@@ -227,6 +241,7 @@ impl PendingSubAcks {
         self.wait(suback, rows, scope.writer, cx);
     }
 
+    /// Writes the rows, and keeps the acknowledgement until no request for it is in flight.
     fn wait(
         &mut self,
         mut suback: PendingSubAck,
@@ -246,40 +261,45 @@ impl PendingSubAcks {
         }
     }
 
-    /// Handles the reply for one filter or, if `is_item` is `false`, for the state rows of the
-    /// packet.
+    /// Handles the reply for one filter (`Item`) or for the state rows of the packet (`Rows`).
     pub(crate) fn on_reply(
         &mut self,
         token: u64,
-        is_item: bool,
+        kind: RequestKind,
         reply: &Reply,
         table: &mut Subscriptions,
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
+        // This reverses `Self::token`.
         let number = token >> 16;
-        let item = (token & 0xFFFF) as usize;
-        let found = self.pending.iter().position(|suback| u64::from(suback.number) == number);
-        let Some(index) = found else {
+        let filter_index = (token & 0xFFFF) as usize;
+        let index = self.pending.iter().position(|suback| u64::from(suback.number) == number);
+        let Some(index) = index else {
             debug_assert!(false, "reply to an unknown request: {reply:?}");
             return;
         };
-        let Some(suback) = self.pending.get_mut(index) else { return };
+        let suback = &mut self.pending[index];
         suback.outstanding -= 1;
+
         if suback.subscribe
-            && is_item
+            && kind == RequestKind::Item
             && let Reply::Error(error) = reply
-            && let Some(item) = suback.items.get_mut(item)
+            && let Some(item) = suback.items.get_mut(filter_index)
         {
             item.code = reason_code(error);
             suback.reason.get_or_insert_with(|| reason_string(error));
-            if let Some(number) = item.number.take().filter(|_| item.is_new) {
-                table.remove_number(number);
+            // The subscription was added to the table before the broker rejected it.
+            if let Some(subscription) = item.number.take()
+                && item.is_new
+            {
+                table.remove_number(subscription);
                 if item.has_row {
-                    cx.delete_row(resume::subscription_key(number));
+                    cx.delete_row(resume::subscription_key(subscription));
                 }
             }
         }
+
         if suback.outstanding == 0 {
             self.pending.remove(index).send(writer, cx);
         }
@@ -292,13 +312,15 @@ impl PendingSubAck {
         let codes: Vec<_> = self.items.into_iter().map(|item| item.code).collect();
         if !self.subscribe {
             let unsuback = UnsubAck { packet_id, codes, properties: None };
-            return writer.send(&Packet::UnsubAck(unsuback), cx);
+            writer.send(&Packet::UnsubAck(unsuback), cx);
+            return;
         }
+
         let packet =
             |properties| Packet::SubAck(SubAck { packet_id, codes: codes.clone(), properties });
-        match self.reason.filter(|_| writer.wants_reasons) {
-            Some(reason) => writer.send_with_reason(&reason, packet, cx),
-            None => writer.send(&packet(None), cx),
+        match self.reason {
+            Some(reason) if writer.wants_reasons => writer.send_with_reason(&reason, packet, cx),
+            Some(_) | None => writer.send(&packet(None), cx),
         }
     }
 }
@@ -346,7 +368,8 @@ pub(crate) fn auto_subscriptions(
         retain_as_published: false,
         retain_handling: RetainHandling::SendIfNew,
     };
-    let properties = |filter: &String| {
+
+    let expand = |filter: &String| {
         let mut text = filter.clone();
         for (variable, name) in [("${client}", client), ("${user}", user)] {
             if text.contains(variable) {
@@ -360,7 +383,7 @@ pub(crate) fn auto_subscriptions(
         let filter = MqttString::new(Bytes::from(text)).ok()?;
         Some(Subscription { filter, options })
     };
-    filters.iter().filter_map(properties).collect()
+    filters.iter().filter_map(expand).collect()
 }
 
 /// Adds a subscription to the table. Returns the broker request and the result to report if it
@@ -379,6 +402,7 @@ fn request(
         model::reached_limits::report("subscriptions per connection");
         return Err((ReasonCode::QuotaExceeded, None));
     }
+
     let grant = GrantedOptions {
         qos: options.qos,
         retain_as_published: options.retain_as_published,
@@ -387,24 +411,33 @@ fn request(
         all_partitions: false,
         id: properties.and_then(|properties| properties.subscription_id),
     };
-    let (number, new) = table.insert(text, grant);
+    let (number, is_new) = table.insert(text, grant);
+
     // The broker stores the subscriptions that stay in effect while the client is offline.
+    // A persistent session keeps the others in state rows.
     let durable = scope.durable && (grant.qos != Qos::AtMostOnce || grant.exclusive);
     let has_row = scope.durable && !durable;
     if has_row {
         rows.push(resume::subscription_row(number, grant, text));
-    } else if scope.durable && !new {
+    } else if scope.durable && !is_new {
+        // The subscription that is replaced can have had a row.
         rows.push((resume::subscription_key(number), None));
     }
-    let start = match options.retain_handling {
+
+    let send_retained = match options.retain_handling {
+        // Shared subscriptions get no retained messages (MQTT 5.0 §4.8.2).
         _ if parsed.group.is_some() => SendRetained::Never,
         RetainHandling::Send => SendRetained::Always,
         RetainHandling::SendIfNew => SendRetained::IfNew,
         RetainHandling::DoNotSend => SendRetained::Never,
     };
-    let request = subscribe(number, parsed, grant, durable, start);
+    let request = Request::Session(SessionRequest::Subscribe(broker_api::Subscribe {
+        durable,
+        send_retained,
+        ..subscribe(number, parsed, grant)
+    }));
     let code = granted(grant.qos);
-    Ok((request, FilterResult { code, number: Some(number), is_new: new, has_row }))
+    Ok((request, FilterResult { code, number: Some(number), is_new, has_row }))
 }
 
 /// Like [`request`], for a stream subscription.
@@ -424,6 +457,7 @@ fn stream_request(
     let text = filter.as_bytes();
     let stream_filter = StreamFilter::read(text, properties)
         .map_err(|reason| (ReasonCode::TopicFilterInvalid, Some(reason)))?;
+
     if let Some((old, _)) = table.remove(text) {
         cx.out.send_oneway(SessionRequest::Unsubscribe(old));
         if scope.durable {
@@ -433,10 +467,12 @@ fn stream_request(
             ]);
         }
     }
+
     if table.len() >= scope.limits.max_subscriptions {
         model::reached_limits::report("subscriptions per connection");
         return Err((ReasonCode::QuotaExceeded, None));
     }
+
     let grant = GrantedOptions {
         qos: options.qos.min(Qos::AtLeastOnce),
         retain_as_published: options.retain_as_published,
@@ -451,28 +487,26 @@ fn stream_request(
     Ok((stream_filter.request(number, None), item))
 }
 
-/// Builds the broker request for a subscription.
+/// Builds the broker request for a subscription that is not durable and gets no retained messages.
 pub(crate) fn subscribe(
     number: u32,
     parsed: ParsedFilter,
     grant: GrantedOptions,
-    durable: bool,
-    send_retained: SendRetained,
-) -> Request {
+) -> broker_api::Subscribe {
     let mut options_blob = BytesMut::new();
     grant.write(&mut options_blob);
-    Request::Session(SessionRequest::Subscribe(broker_api::Subscribe {
+    broker_api::Subscribe {
         number,
         exchange: parsed.exchange,
         filter: parsed.filter,
         group: parsed.group,
         manual_ack: grant.qos != Qos::AtMostOnce,
-        durable,
+        durable: false,
         no_local: grant.no_local,
         exclusive: grant.exclusive,
-        send_retained,
+        send_retained: SendRetained::Never,
         options_blob: options_blob.freeze(),
-    }))
+    }
 }
 
 /// Returns the reason string for a rejected filter.

@@ -110,12 +110,13 @@ impl ParsedFilter {
         } else {
             (None, text)
         };
-        let stripped = filter.strip_prefix(EXCLUSIVE_PREFIX).filter(|_| group.is_none());
-        let exclusive = stripped.is_some();
-        let filter = stripped.unwrap_or(filter);
+
+        let exclusive = group.is_none() && filter.starts_with(EXCLUSIVE_PREFIX);
+        let filter = if exclusive { &filter[EXCLUSIVE_PREFIX.len()..] } else { filter };
         if stream_subscription::is_stream(filter) {
             return None; // A stream subscription cannot be shared or exclusive.
         }
+
         let private = filter.first() == Some(&b'$');
         let exchange = if private { fields::PRIVATE.clone() } else { Exchange::SHARED };
         let filter = Filter::mqtt(&Bytes::copy_from_slice(filter)).ok()?;
@@ -269,10 +270,10 @@ impl Subscriptions {
     }
 
     fn find(&self, text: &[u8]) -> Option<u32> {
-        let is = |slot: u32| self.at(slot).is_some_and(|found| *found.text == *text);
+        let has_filter = |slot: u32| self.at(slot).is_some_and(|taken| *taken.text == *text);
         match &self.index {
-            Some(index) => index.by_filter.find(hash(text), |&slot| is(slot)).copied(),
-            None => (0..self.slots.len() as u32).find(|&slot| is(slot)),
+            Some(index) => index.by_filter.find(hash(text), |&slot| has_filter(slot)).copied(),
+            None => (0..self.slots.len() as u32).find(|&slot| has_filter(slot)),
         }
     }
 
@@ -308,6 +309,7 @@ impl Subscriptions {
         true
     }
 
+    /// Returns a free slot and its generation. The table grows if it has none.
     fn free_slot(&mut self) -> (u32, u32) {
         let free = |slot: u32| match self.slots.get(slot as usize)? {
             Slot::Free { generation } => Some((slot, *generation)),
@@ -324,11 +326,13 @@ impl Subscriptions {
         (self.slots.len() as u32 - 1, 0)
     }
 
+    /// Stores a subscription in a free slot, and updates the index, or builds it once it is needed.
     fn put(&mut self, slot: u32, subscription: Subscription) {
         let hashed = hash(&subscription.text);
         if let Some(target) = self.slots.get_mut(slot as usize) {
             *target = Slot::Taken(subscription);
         }
+
         let slots = &self.slots;
         let rehash = |&slot: &u32| match slots.get(slot as usize) {
             Some(Slot::Taken(found)) => hash(&found.text),
@@ -341,12 +345,12 @@ impl Subscriptions {
             None if slots.len() > SCAN_MAX => {
                 let mut by_filter = HashTable::with_capacity(slots.len());
                 let mut free = Vec::new();
-                for (number, slot) in (0..).zip(slots.iter()) {
-                    match slot {
+                for (slot, content) in (0..).zip(slots.iter()) {
+                    match content {
                         Slot::Taken(_) => {
-                            by_filter.insert_unique(rehash(&number), number, rehash);
+                            by_filter.insert_unique(rehash(&slot), slot, rehash);
                         }
-                        Slot::Free { .. } => free.push(number),
+                        Slot::Free { .. } => free.push(slot),
                     }
                 }
                 self.index = Some(Box::new(Index { by_filter, free }));
@@ -368,17 +372,21 @@ impl Subscriptions {
         }
     }
 
+    /// Frees a slot for its next generation, and returns the number and options of its
+    /// subscription.
     fn take(&mut self, slot: u32) -> Option<(u32, GrantedOptions)> {
         let found = self.at(slot)?;
         let number = found.number;
         let grant = found.grant;
         let hashed = hash(&found.text);
+
         if let Some(index) = &mut self.index {
             if let Ok(entry) = index.by_filter.find_entry(hashed, |&other| other == slot) {
                 entry.remove();
             }
             index.free.push(slot);
         }
+
         let generation = (number >> SLOT_BITS).wrapping_add(1) & (u32::MAX >> SLOT_BITS);
         if let Some(target) = self.slots.get_mut(slot as usize) {
             *target = Slot::Free { generation };
@@ -411,24 +419,28 @@ impl Subscriptions {
         ending: impl Fn(u32) -> Option<(GrantedOptions, bool)>,
     ) -> Option<DeliveryOptions> {
         let record: &Record = &delivery.message.record;
-        let mut granted = None;
+        let mut highest_qos = None;
         let mut retain = delivery.retained;
         let mut ids = Vec::new();
         let mut shared = false;
+
         for &number in delivery.matched.as_slice() {
+            // Only a delivery with a tag can be returned to its group.
             let is_tagged = delivery.tag.is_some();
-            let found = self.get(number).map(|subscription| {
+            let active = self.get(number).map(|subscription| {
                 (subscription.grant, is_tagged && is_shared(&subscription.text))
             });
-            let Some((grant, is_member)) = found.or_else(|| ending(number)) else { continue };
+            let Some((grant, is_member)) = active.or_else(|| ending(number)) else { continue };
+
             shared |= is_tagged && is_member;
-            granted = granted.max(Some(grant.qos));
+            highest_qos = highest_qos.max(Some(grant.qos));
             retain |= grant.retain_as_published && record.retain;
             if let Some(id) = grant.id {
                 ids.push(id);
             }
         }
-        let qos = granted?.min(fields::qos(record.guarantee));
+
+        let qos = highest_qos?.min(fields::qos(record.guarantee));
         Some(DeliveryOptions { qos, retain, ids, stream_offset: None, shared })
     }
 }

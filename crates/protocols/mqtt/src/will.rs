@@ -20,6 +20,7 @@ pub(crate) fn convert(will: &mqtt_codec::Will) -> Result<Option<Will>, (ReasonCo
     let mut topic = will.topic.detached().into_bytes();
     let postponed_ms = take_delay(&mut topic).ok_or(invalid)?;
     let to = fields::address(topic).map_err(|_| invalid)?;
+
     if !will.payload_is_as_indicated() {
         let reason = "will payload does not match its payload format indicator";
         return Err((ReasonCode::PayloadFormatInvalid, reason));
@@ -27,6 +28,7 @@ pub(crate) fn convert(will: &mqtt_codec::Will) -> Result<Option<Will>, (ReasonCo
     if is_reserved(&to) {
         return Ok(None);
     }
+
     let properties = will.properties.as_ref().map(|properties| properties.detached());
     let payload = will.payload.detached().into_bytes();
     // The message expiry starts after any `$delayed/` delay.

@@ -53,12 +53,14 @@ impl ClientDecoder {
         Ok(Some(ClientOp::Publish(Publish { subject, reply, headers: None, payload })))
     }
 
+    /// Finds a PUB for the fast path, unless an earlier operation is partly read.
     #[inline(always)]
     fn usual_line(&self, buffer: &[u8], limits: &Limits) -> Option<UsualPublish> {
         let is_at_start = self.pending.is_none() && self.lines.is_at_start();
         if is_at_start { UsualPublish::parse(buffer, limits) } else { None }
     }
 
+    /// Decodes any operation, or continues the one that an earlier call has left incomplete.
     fn decode_any(
         &mut self,
         buffer: &mut BytesMut,
@@ -67,50 +69,44 @@ impl ClientDecoder {
         if let Some((head, sizes)) = self.pending.take() {
             return self.body(head, sizes, buffer);
         }
+
         let Some(line) = self.lines.find(buffer, limits)? else {
             return unfinished(buffer, CLIENT_VERBS).map(|()| None);
         };
         let text = buffer.get(..line.end).unwrap_or_default();
         let (verb, start) = split_verb(text);
         check_length(line, start, limits)?;
+
         match verb_of(verb)? {
+            // PUB subject [reply] size
             Verb::Pub => {
                 let tokens = Tokens::split(text, start)?;
-                let reply = match tokens.count() {
-                    2 => false,
-                    3 => true,
-                    _ => return Err(DecodeError::BadArguments),
-                };
+                let has_reply = has_optional_argument(&tokens, 2)?;
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(None, total, limits)?;
-                self.publish(&tokens, line, reply, sizes, buffer)
+                self.publish(&tokens, line, has_reply, sizes, buffer)
             }
+            // HPUB subject [reply] header_size total_size
             Verb::Hpub => {
                 let tokens = Tokens::split(text, start)?;
-                let reply = match tokens.count() {
-                    3 => false,
-                    4 => true,
-                    _ => return Err(DecodeError::BadArguments),
-                };
+                let has_reply = has_optional_argument(&tokens, 3)?;
                 let headers = tokens.get(text, tokens.count() - 2);
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(Some(headers), total, limits)?;
-                self.publish(&tokens, line, reply, sizes, buffer)
+                self.publish(&tokens, line, has_reply, sizes, buffer)
             }
+            // SUB subject [queue] sid
             Verb::Sub => {
                 let tokens = Tokens::split(text, start)?;
-                let queue = match tokens.count() {
-                    2 => false,
-                    3 => true,
-                    _ => return Err(DecodeError::BadArguments),
-                };
+                let has_queue = has_optional_argument(&tokens, 2)?;
                 let mut args = tokens.take(buffer);
                 let subject = args.token();
-                let queue = queue.then(|| args.token());
+                let queue = has_queue.then(|| args.token());
                 let sid = args.token();
                 args.finish(line);
                 Ok(Some(ClientOp::Subscribe(Subscribe { subject, queue, sid })))
             }
+            // UNSUB sid [max]
             Verb::Unsub => {
                 let tokens = Tokens::split(text, start)?;
                 // As in nats-server, an invalid count unsubscribes immediately.
@@ -137,27 +133,31 @@ impl ClientDecoder {
         }
     }
 
+    /// Removes a PUB or HPUB whose control line is complete.
     fn publish(
         &mut self,
         tokens: &Tokens,
         line: Line,
-        reply: bool,
+        has_reply: bool,
         sizes: Sizes,
         buffer: &mut BytesMut,
     ) -> Result<Option<ClientOp>, DecodeError> {
         if let Some(raw) = sizes.take_message(line, buffer)? {
             let subject = raw.token(tokens, 0);
-            let reply = reply.then(|| raw.token(tokens, 1));
+            let reply = has_reply.then(|| raw.token(tokens, 1));
             let (headers, payload) = raw.into_body();
             return Ok(Some(ClientOp::Publish(Publish { subject, reply, headers, payload })));
         }
+
+        // The payload is incomplete. The line is removed now, so that it is not parsed again.
         let mut args = tokens.take(buffer);
         let subject = args.token();
-        let reply = reply.then(|| args.token());
+        let reply = has_reply.then(|| args.token());
         args.finish(line);
         self.body(PublishHead { subject, reply }, sizes, buffer)
     }
 
+    /// Completes a message with its body, or keeps `head` until that has arrived.
     fn body(
         &mut self,
         head: PublishHead,
@@ -186,21 +186,27 @@ impl UsualPublish {
     fn parse(buffer: &[u8], limits: &Limits) -> Option<Self> {
         const VERB: &[u8] = b"PUB ";
         let (subject, rest) = split_token(buffer.strip_prefix(VERB)?)?;
-        let (mut size, mut rest) = split_token(rest.strip_prefix(b" ")?)?;
+        let (second, rest) = split_token(rest.strip_prefix(b" ")?)?;
         let subject = VERB.len()..VERB.len() + subject.len();
+
+        // The size is the last argument. If there are three, the second is the reply subject.
         let mut reply = None;
-        if let [b' ', third @ ..] = rest {
-            reply = Some(subject.end + 1..subject.end + 1 + size.len());
-            (size, rest) = split_token(third)?;
-        }
+        let (size, rest) = if let [b' ', third @ ..] = rest {
+            let reply_start = subject.end + 1;
+            reply = Some(reply_start..reply_start + second.len());
+            split_token(third)?
+        } else {
+            (second, rest)
+        };
         let size = usize::try_from(number(size)?).ok()?;
+
         let body = rest.strip_prefix(b"\r\n")?;
-        let line = buffer.len() - body.len();
-        let is_within_limits = line <= limits.control_line_max && size <= limits.payload_max;
+        let line_bytes = buffer.len() - body.len();
+        let is_within_limits = line_bytes <= limits.control_line_max && size <= limits.payload_max;
         if !is_within_limits || !body.get(size..)?.starts_with(b"\r\n") {
             return None;
         }
-        Some(Self { subject, reply, payload: line..line + size })
+        Some(Self { subject, reply, payload: line_bytes..line_bytes + size })
     }
 
     /// Removes the operation from the buffer, and returns it without its last CRLF.
@@ -240,35 +246,31 @@ impl ServerDecoder {
         if let Some((head, sizes)) = self.pending.take() {
             return self.body(head, sizes, buffer);
         }
+
         let Some(line) = self.lines.find(buffer, limits)? else {
             return unfinished(buffer, SERVER_VERBS).map(|()| None);
         };
         let text = buffer.get(..line.end).unwrap_or_default();
         let (verb, start) = split_verb(text);
         check_length(line, start, limits)?;
+
         match verb_of(verb)? {
+            // MSG subject sid [reply] size
             Verb::Msg => {
                 let tokens = Tokens::split(text, start)?;
-                let reply = match tokens.count() {
-                    3 => false,
-                    4 => true,
-                    _ => return Err(DecodeError::BadArguments),
-                };
+                let has_reply = has_optional_argument(&tokens, 3)?;
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(None, total, limits)?;
-                self.message(&tokens, line, reply, sizes, buffer)
+                self.message(&tokens, line, has_reply, sizes, buffer)
             }
+            // HMSG subject sid [reply] header_size total_size
             Verb::Hmsg => {
                 let tokens = Tokens::split(text, start)?;
-                let reply = match tokens.count() {
-                    4 => false,
-                    5 => true,
-                    _ => return Err(DecodeError::BadArguments),
-                };
+                let has_reply = has_optional_argument(&tokens, 4)?;
                 let headers = tokens.get(text, tokens.count() - 2);
                 let total = tokens.get(text, tokens.count() - 1);
                 let sizes = Sizes::parse(Some(headers), total, limits)?;
-                self.message(&tokens, line, reply, sizes, buffer)
+                self.message(&tokens, line, has_reply, sizes, buffer)
             }
             Verb::Info => {
                 let info = Info::parse(text.get(start..).unwrap_or_default())?;
@@ -285,30 +287,34 @@ impl ServerDecoder {
         }
     }
 
+    /// Removes a MSG or HMSG whose control line is complete.
     fn message(
         &mut self,
         tokens: &Tokens,
         line: Line,
-        reply: bool,
+        has_reply: bool,
         sizes: Sizes,
         buffer: &mut BytesMut,
     ) -> Result<Option<ServerOp>, DecodeError> {
         if let Some(raw) = sizes.take_message(line, buffer)? {
             let subject = raw.token(tokens, 0);
             let sid = raw.token(tokens, 1);
-            let reply = reply.then(|| raw.token(tokens, 2));
+            let reply = has_reply.then(|| raw.token(tokens, 2));
             let (headers, payload) = raw.into_body();
             let message = Message { subject, sid, reply, headers, payload };
             return Ok(Some(ServerOp::Message(message)));
         }
+
+        // The payload is incomplete. The line is removed now, so that it is not parsed again.
         let mut args = tokens.take(buffer);
         let subject = args.token();
         let sid = args.token();
-        let reply = reply.then(|| args.token());
+        let reply = has_reply.then(|| args.token());
         args.finish(line);
         self.body(MessageHead { subject, sid, reply }, sizes, buffer)
     }
 
+    /// Completes a message with its body, or keeps `head` until that has arrived.
     fn body(
         &mut self,
         head: MessageHead,
@@ -321,6 +327,17 @@ impl ServerDecoder {
         };
         let MessageHead { subject, sid, reply } = head;
         Ok(Some(ServerOp::Message(Message { subject, sid, reply, headers, payload })))
+    }
+}
+
+/// Returns whether a line has one argument more than the `required` ones. Fails if it has too few
+/// or too many.
+#[inline]
+fn has_optional_argument(tokens: &Tokens, required: usize) -> Result<bool, DecodeError> {
+    match tokens.count().checked_sub(required) {
+        Some(0) => Ok(false),
+        Some(1) => Ok(true),
+        Some(_) | None => Err(DecodeError::BadArguments),
     }
 }
 

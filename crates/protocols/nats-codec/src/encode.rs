@@ -34,6 +34,7 @@ pub fn message(
 ) {
     let body = headers.len() + payload.len();
     reserve_head(out, subject, sid, reply, body + 2);
+
     let write_reply = |out: &mut BytesMut| {
         if let Some(reply) = reply {
             out.extend_from_slice(reply);
@@ -42,6 +43,7 @@ pub fn message(
     };
     let write_subject = |out: &mut BytesMut| out.extend_from_slice(subject);
     message_head(out, write_subject, sid, write_reply, headers.len(), body);
+
     out.extend_from_slice(headers);
     out.extend_from_slice(payload);
     out.extend_from_slice(b"\r\n");
@@ -66,6 +68,7 @@ pub fn message_head(
     }
     out.extend_from_slice(b"MSG ");
     subject(out);
+
     // Clients number their subscriptions, so most sids need no call of `memcpy`.
     match *sid {
         [digit] => out.extend_from_slice(&[b' ', digit, b' ']),
@@ -76,6 +79,7 @@ pub fn message_head(
             out.extend_from_slice(b" ");
         }
     }
+
     reply(out);
     put_sizes(out, headers, body);
 }
@@ -90,6 +94,7 @@ pub fn publish(
 ) {
     let body = headers.len() + payload.len();
     reserve_head(out, subject, &[], reply, body + 2);
+
     out.extend_from_slice(if headers.is_empty() { b"PUB " } else { b"HPUB " });
     out.extend_from_slice(subject);
     out.extend_from_slice(b" ");
@@ -98,6 +103,7 @@ pub fn publish(
         out.extend_from_slice(b" ");
     }
     put_sizes(out, headers.len(), body);
+
     out.extend_from_slice(headers);
     out.extend_from_slice(payload);
     out.extend_from_slice(b"\r\n");
@@ -171,52 +177,64 @@ fn reserve_head(out: &mut BytesMut, subject: &[u8], sid: &[u8], reply: Option<&[
     out.reserve(message_len_max(subject, sid, reply, body));
 }
 
+/// Writes the end of a control line: the header size unless it is 0, the total size and CRLF.
 #[inline(always)]
 pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
     if headers != 0 {
         put_number(out, headers as u64);
         out.extend_from_slice(b" ");
     }
+
     if body > 999_999 {
         put_number(out, body as u64);
-        return out.extend_from_slice(b"\r\n");
+        out.extend_from_slice(b"\r\n");
+        return;
     }
+
     // Six digits and CRLF fit in a word, which is written without a call of `memcpy`.
+    // The lowest byte is written first, so each step puts a digit in front of the others.
     let mut word = u64::from(u16::from_le_bytes(*b"\r\n"));
     let mut rest = body as u64;
     let mut end = out.len() + 2;
     loop {
         word = word << 8 | (u64::from(b'0') + rest % 10);
-        rest = rest / 10;
+        rest /= 10;
         end += 1;
         if rest == 0 {
             break;
         }
     }
+
     out.extend_from_slice(&word.to_le_bytes());
     out.truncate(end);
 }
 
 /// Writes a number in decimal.
 pub fn put_number(out: &mut BytesMut, value: u64) {
-    // Eight digits fit in a word, which is written without a call of `memcpy`.
-    let high = value / 100_000_000;
+    let leading = value / 100_000_000;
     let mut rest = value % 100_000_000;
+
+    // The last eight digits fit in a word, which is written without a call of `memcpy`. The lowest
+    // byte is written first, so each step puts a digit in front of the others.
     let mut word = 0_u64;
     let mut digits = 0_usize;
     while rest != 0 {
         word = word << 8 | (rest % 10);
-        rest = rest / 10;
+        rest /= 10;
         digits += 1;
     }
     digits = digits.max(1);
-    if high != 0 {
-        put_number(out, high);
-        word = word << (8 * (8 - digits));
+
+    // After leading digits, the last eight must be padded with zeros.
+    if leading != 0 {
+        put_number(out, leading);
+        word <<= 8 * (8 - digits);
         digits = 8;
     }
+
+    let ascii = word | u64::from_le_bytes([b'0'; 8]);
     let end = out.len() + digits;
-    out.extend_from_slice(&(word | u64::from_le_bytes([b'0'; 8])).to_le_bytes());
+    out.extend_from_slice(&ascii.to_le_bytes());
     out.truncate(end);
 }
 

@@ -41,14 +41,15 @@ impl Lines {
         buffer: &[u8],
         limits: &Limits,
     ) -> Result<Option<Line>, DecodeError> {
-        let fresh = buffer.get(self.scanned..).unwrap_or_default();
-        let Some(offset) = find_newline(fresh) else {
+        let unscanned = buffer.get(self.scanned..).unwrap_or_default();
+        let Some(offset) = find_newline(unscanned) else {
             self.scanned = buffer.len();
             if buffer.len() > limits.control_line_max.saturating_add(VERB_MAX) {
                 return Err(DecodeError::ControlLineTooLong);
             }
             return Ok(None);
         };
+
         let newline = self.scanned + offset;
         self.scanned = 0;
         let end = match newline.checked_sub(1).and_then(|last| buffer.get(last)) {
@@ -185,6 +186,7 @@ impl Sizes {
         };
         let headers = headers.map(size).transpose()?;
         let total = size(total)?;
+
         if headers.is_some_and(|headers| headers > total) {
             return Err(DecodeError::BadArguments);
         }
@@ -221,10 +223,12 @@ impl Sizes {
             Some(b"\r\n") => {}
             Some(_) => return Err(DecodeError::UnterminatedPayload),
             None => {
+                // A wrong first byte of the terminator is reported without waiting for the second.
                 let wrong = buffer.get(self.total).is_some_and(|byte| *byte != b'\r');
                 return if wrong { Err(DecodeError::UnterminatedPayload) } else { Ok(None) };
             }
         }
+
         let headers = self.headers.map(|length| take(buffer, length));
         let payload = take(buffer, self.total - self.headers.unwrap_or(0));
         buffer.advance(2);

@@ -54,20 +54,21 @@ impl Headers {
     /// See [`Self::parse`].
     pub fn parse_first(block: &Bytes, fields_max: usize) -> Result<Self, MalformedHeaders> {
         let mut lines = Lines::new(block);
-        let first = lines.next().ok_or(MalformedHeaders)?;
-        let rest = first.strip_prefix(VERSION).ok_or(MalformedHeaders)?;
-        let mut headers = Self::default();
-        let rest = match rest.first() {
-            None => rest,
-            Some(b' ' | b'\t') => rest.trim_ascii(),
+        let first_line = lines.next().ok_or(MalformedHeaders)?;
+        let after_version = first_line.strip_prefix(VERSION).ok_or(MalformedHeaders)?;
+        let status_text = match after_version.first() {
+            None | Some(b' ' | b'\t') => after_version.trim_ascii(),
             Some(_) => return Err(MalformedHeaders),
         };
-        if !rest.is_empty() {
-            let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-            let (status, description) = rest.split_at(end);
+
+        let mut headers = Self::default();
+        if !status_text.is_empty() {
+            let blank = status_text.iter().position(u8::is_ascii_whitespace);
+            let (status, description) = status_text.split_at(blank.unwrap_or(status_text.len()));
             headers.status = Some(parse_status(status).ok_or(MalformedHeaders)?);
             headers.description = block.slice_ref(description.trim_ascii());
         }
+
         loop {
             let line = lines.next().ok_or(MalformedHeaders)?;
             if line.is_empty() {
@@ -83,6 +84,8 @@ impl Headers {
                 headers.fields.push((block.slice_ref(key), block.slice_ref(value.trim_ascii())));
             }
         }
+
+        // Nothing may follow the blank line.
         if lines.rest.is_empty() { Ok(headers) } else { Err(MalformedHeaders) }
     }
 
@@ -173,6 +176,7 @@ impl HeaderBuilder {
         if value.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
             return Err(InvalidHeader);
         }
+
         self.block.reserve(key.len() + value.len() + 4);
         self.block.put_slice(key);
         self.block.put_slice(b": ");

@@ -209,16 +209,19 @@ impl LeafDecoder {
         if let Some(head) = self.pending.take() {
             return self.body(*head, buffer);
         }
+
         let Some(line) = self.lines.find(buffer, limits)? else {
             return unfinished(buffer, VERBS).map(|()| None);
         };
         let (verb, start) = split_verb(buffer.get(..line.end).unwrap_or_default());
         check_length(line, start, limits)?;
+
         let mut known = VERBS.iter().map(|known| known.trim_end());
         let op = match known.find(|known| known.as_bytes().eq_ignore_ascii_case(verb)) {
             Some(verb @ ("LMSG" | "HMSG")) => {
                 let arguments = take_arguments(buffer, line, start)?;
-                return self.body(message_head(&arguments, verb == "HMSG", limits)?, buffer);
+                let has_headers = verb == "HMSG";
+                return self.body(message_head(&arguments, has_headers, limits)?, buffer);
             }
             Some("LS+") => match &take_arguments(buffer, line, start)?[..] {
                 [subject] => LeafOp::Subscribe(interest(subject, None), 1),
@@ -289,6 +292,7 @@ fn take_json<T: DeserializeOwned>(
     Ok(value)
 }
 
+/// Parses the arguments of an LMSG or HMSG.
 fn message_head(
     arguments: &[Bytes],
     has_headers: bool,
@@ -303,8 +307,11 @@ fn message_head(
         }
         _ => return Err(DecodeError::BadArguments),
     };
+
+    // Queue groups follow a mark, which says whether a reply subject precedes them.
     let (reply, queues) = match middle {
-        [] | [_] => (middle.first(), &[][..]),
+        [] => (None, &[][..]),
+        [reply] => (Some(reply), &[][..]),
         [mark, reply, queues @ ..] if mark == "+" => (Some(reply), queues),
         [mark, queues @ ..] if mark == "|" => (None, queues),
         _ => return Err(DecodeError::BadArguments),
@@ -312,10 +319,13 @@ fn message_head(
     if queues.len() > QUEUES_MAX {
         return Err(DecodeError::BadArguments);
     }
-    let subject = subject.clone();
-    let reply = reply.cloned();
-    let queues = queues.to_vec();
-    Ok(MessageHead { subject, reply, queues, sizes })
+
+    Ok(MessageHead {
+        subject: subject.clone(),
+        reply: reply.cloned(),
+        queues: queues.to_vec(),
+        sizes,
+    })
 }
 
 /// Writes `INFO {json}`.
@@ -348,6 +358,7 @@ pub fn message(out: &mut BytesMut, message: &Publish, queues: &[Bytes]) {
     let headers = message.headers.as_deref().unwrap_or_default();
     let body = headers.len() + message.payload.len();
     out.reserve(message.subject.len() + body + 256);
+
     out.put_slice(if headers.is_empty() { b"LMSG " } else { b"HMSG " });
     out.put_slice(&message.subject);
     out.put_u8(b' ');
@@ -359,6 +370,7 @@ pub fn message(out: &mut BytesMut, message: &Publish, queues: &[Bytes]) {
         out.put_u8(b' ');
     }
     put_sizes(out, headers.len(), body);
+
     out.put_slice(headers);
     out.put_slice(&message.payload);
     out.put_slice(b"\r\n");

@@ -12,6 +12,11 @@
 //! 000lll01 0x00 [length: 0 to 3 bytes]    copy with the previous offset, which S2 adds to Snappy
 //! ```
 
+/// The types of elements. The fourth one is a copy with an offset of 32 bits.
+const LITERAL: usize = 0b00;
+const COPY_11_BITS: usize = 0b01;
+const COPY_16_BITS: usize = 0b10;
+
 /// Removes the decoded size from the start of a block.
 pub fn take_size(block: &mut &[u8]) -> Option<usize> {
     let last = block.iter().take(5).position(|byte| *byte < 0x80)?;
@@ -23,31 +28,50 @@ pub fn take_size(block: &mut &[u8]) -> Option<usize> {
 pub fn decode(mut elements: &[u8], out: &mut [u8]) -> Option<()> {
     let input = &mut elements;
     let mut written = 0;
-    let mut offset = 0;
+    let mut previous_offset = 0;
     while let Some(tag) = take_number(input, 1) {
-        let kind = tag & 3;
-        let bits = tag >> 2;
-        if kind == 0 {
-            let last = if bits < 60 { bits } else { take_number(input, bits - 59)? };
-            let literal = input.split_off(..last.checked_add(1)?)?;
+        if tag & 0b11 == LITERAL {
+            let literal = take_literal(input, tag)?;
             out[written..].get_mut(..literal.len())?.copy_from_slice(literal);
             written += literal.len();
             continue;
         }
-        let length;
-        (offset, length) = match kind {
-            1 => match (bits >> 3) << 8 | take_number(input, 1)? {
-                0 => (offset, take_repeat_length(input, bits)?),
-                near => (near, (bits & 7) + 4),
-            },
-            2 => (take_number(input, 2)?, bits + 1),
-            _ => (take_number(input, 4)?, bits + 1),
-        };
-        let start = written.checked_sub(offset).filter(|_| offset > 0)?;
+
+        // A copy starts `offset` bytes back, and can overlap the bytes that it writes.
+        let (offset, length) = take_copy(input, tag, previous_offset)?;
+        if offset == 0 {
+            return None;
+        }
+        let start = written.checked_sub(offset)?;
         repeat_prefix(out.get_mut(start..written + length)?, offset);
         written += length;
+        previous_offset = offset;
     }
+
     (written == out.len()).then_some(())
+}
+
+/// Removes the literal that follows `tag`, and returns its bytes.
+#[inline]
+fn take_literal<'a>(input: &mut &'a [u8], tag: usize) -> Option<&'a [u8]> {
+    let bits = tag >> 2;
+    // The values 60 to 63 mean that the length follows in 1 to 4 bytes.
+    let length_minus_one = if bits < 60 { bits } else { take_number(input, bits - 59)? };
+    input.split_off(..length_minus_one.checked_add(1)?)
+}
+
+/// Removes the copy that follows `tag`, and returns its offset and length.
+#[inline]
+fn take_copy(input: &mut &[u8], tag: usize, previous_offset: usize) -> Option<(usize, usize)> {
+    let bits = tag >> 2;
+    Some(match tag & 0b11 {
+        COPY_11_BITS => match (bits >> 3) << 8 | take_number(input, 1)? {
+            0 => (previous_offset, take_repeat_length(input, bits)?),
+            offset => (offset, (bits & 0b111) + 4),
+        },
+        COPY_16_BITS => (take_number(input, 2)?, bits + 1),
+        _ => (take_number(input, 4)?, bits + 1),
+    })
 }
 
 fn take_number(input: &mut &[u8], bytes: usize) -> Option<usize> {

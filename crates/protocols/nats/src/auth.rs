@@ -25,6 +25,7 @@ pub(crate) fn credentials(
     let decode = |sig: String| {
         URL_SAFE_NO_PAD.decode(sig.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
     };
+
     Some(if let Some(jwt) = given(&text.jwt).filter(|jwt| is_nats_jwt(jwt)) {
         let signature = decode(given(&text.sig).unwrap_or_default())?.into();
         let jwt = secret(jwt);
@@ -38,6 +39,7 @@ pub(crate) fn credentials(
             signature: signature.into(),
         }
     } else if let Some(token) = given(&text.jwt).or_else(|| given(&text.auth_token)) {
+        // A JWT of another issuer is an ordinary token.
         Credentials::Token(secret(token))
     } else if let Some(user) = given(&text.user) {
         let password = secret(text.pass.clone().unwrap_or_default());

@@ -27,6 +27,13 @@ pub(crate) fn admit(is_first: bool, name_bytes: usize, bytes: usize, out: &mut O
     (is_first && name_bytes <= USUAL_NAME_BYTES) || out.admit_copy(name_bytes + bytes)
 }
 
+/// Like [`admit`], for a message that is written to only one subscription.
+#[inline]
+pub(crate) fn admit_single(name_bytes: usize, bytes: usize, out: &mut Outbox) -> bool {
+    let is_first = true;
+    admit(is_first, name_bytes, bytes, out)
+}
+
 /// The settings of the receiving connection.
 #[derive(Debug)]
 pub(crate) struct Receiver<'a> {
@@ -46,35 +53,42 @@ impl Receiver<'_> {
         subscriptions: &mut Subscriptions,
         out: &mut Outbox,
     ) {
-        let mut last = SubjectCache::default();
-        // Each queue group has its own delivery of a message.
-        let mut written = None;
+        let mut subjects = SubjectCache::default();
+        let is_batch = deliveries.len() > 1;
+        // Each queue group has its own delivery of a message, so its copies can span deliveries.
+        let mut last_written: Option<&Message> = None;
         for delivery in deliveries {
             let message = &*delivery.message;
             if message.record.is_expired(now.unix_ms) {
                 continue;
             }
+
             let block =
                 (self.headers && may_have_headers(message)).then(|| header_block(message, now));
             let block = block.as_deref().unwrap_or_default();
             let original = original_subject(message);
-            let name = original.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
+            let name = original.as_deref().or_else(|| subjects.name(message, is_batch));
+
             for number in delivery.matched.as_slice() {
+                // The subscription can have ended while the delivery was in flight.
                 let Some(subscription) = subscriptions.get_mut(*number) else { continue };
-                let is_first = written.replace(message).is_none_or(|it| !ptr::eq(it, message));
+                let is_first = last_written.is_none_or(|last| !ptr::eq(last, message));
+                last_written = Some(message);
                 let bytes = block.len() + message.record.value.as_ref().map_or(0, Bytes::len);
                 if !admit(is_first, subscription.sid().len(), bytes, out) {
                     return;
                 }
-                let is_last = subscription.count();
+
+                let has_reached_max = subscription.count();
                 self.write(message, name, subscription.sid(), block, out);
-                if is_last && let Some(ids) = subscriptions.remove(*number) {
+                if has_reached_max && let Some(ids) = subscriptions.remove(*number) {
                     unsubscribe(ids, out);
                 }
             }
         }
     }
 
+    /// Writes one MSG or HMSG. `name` is the subject, if it is already formatted.
     fn write(
         &self,
         message: &Message,
@@ -89,13 +103,16 @@ impl Receiver<'_> {
         };
         let write_reply = |out: &mut BytesMut| {
             let may_have_reply = message.record.properties.is_some() || message.envelope.is_some();
-            if may_have_reply && self.write_reply_subject(message, out) {
+            let wrote_reply = may_have_reply && self.write_reply_subject(message, out);
+            if wrote_reply {
                 out.extend_from_slice(b" ");
             }
         };
+
         let payload = message.record.value.as_ref();
         let body = block.len() + payload.map_or(0, Bytes::len);
         encode::message_head(out.buffer(), write_subject, sid, write_reply, block.len(), body);
+
         if !block.is_empty() {
             out.buffer().extend_from_slice(block);
         }
@@ -173,7 +190,10 @@ fn original_subject(message: &Message) -> Option<Vec<u8>> {
     if let Some((_, stored)) = leaf_link::remote_record(&message.record) {
         return Some(stored.into());
     }
-    let subject = message.subject().filter(|_| properties.unescaped_wildcards)?;
+    if !properties.unescaped_wildcards {
+        return None;
+    }
+    let subject = message.subject()?;
     Some(publish::unescape_wildcards(&render::nats::to_bytes(subject)))
 }
 
@@ -195,8 +215,10 @@ fn write_subject(message: &Message, out: &mut BytesMut) {
     if let Some(ConsumerOutput::Record(record)) =
         message.envelope.as_ref().map(|envelope| &envelope.output)
     {
-        return render::nats::write(&record.subject, out);
+        render::nats::write(&record.subject, out);
+        return;
     }
+
     match &message.address {
         Address::Subject(_, subject) => render::nats::write(subject, out),
         // Subscriptions only match subjects. Sanitize the name anyway, so that the line is always

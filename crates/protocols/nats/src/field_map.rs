@@ -30,6 +30,7 @@ pub(crate) fn without_request_info(block: &Bytes) -> Bytes {
     if !block.contains(&b'q') && !block.contains(&b'Q') {
         return block.clone();
     }
+
     let is_forged = |line: &[u8]| {
         let fields = line.split(|byte| *byte == b'\r');
         let mut names = fields.filter_map(|field| field.split(|byte| *byte == b':').next());
@@ -57,7 +58,8 @@ pub fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_ms: i64
     let block = without_request_info(block);
     if let Ok(parsed) = Headers::parse_first(&block, headers_max + MAPPED_FIELDS) {
         for (key, value) in parsed.fields {
-            if !read_field(record, &key, &value, unix_ms) && record.headers.len() < headers_max {
+            let is_field = read_field(record, &key, &value, unix_ms);
+            if !is_field && record.headers.len() < headers_max {
                 record.headers.push(Header { name: key, value: Some(value) });
             }
         }
@@ -84,6 +86,7 @@ fn read_field(record: &mut Record, key: &Bytes, value: &Bytes, unix_ms: i64) -> 
     if is(Field::MessageId) {
         return fill(&mut record.properties_mut().message_id, value.clone());
     }
+
     if is(Field::Priority) {
         let Some(priority) = text(value).and_then(|text| text.parse().ok()) else { return false };
         return fill(&mut record.properties_mut().priority, priority);
@@ -95,6 +98,7 @@ fn read_field(record: &mut Record, key: &Bytes, value: &Bytes, unix_ms: i64) -> 
     false
 }
 
+/// Stores a value and returns `true`, unless the slot already has one.
 fn fill<T>(slot: &mut Option<T>, value: T) -> bool {
     let free = slot.is_none();
     if free {
@@ -113,15 +117,17 @@ fn ttl_ms(text: &str) -> Option<i64> {
     if let Ok(seconds) = text.parse::<u32>() {
         return (seconds > 0).then(|| i64::from(seconds) * 1000);
     }
+
     let mut rest = text;
     let mut total: i64 = 0;
     while !rest.is_empty() {
         let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-        let digits = rest.find(|c| !is_numeric(c)).filter(|digits| *digits > 0)?;
-        let (number, tail) = rest.split_at_checked(digits)?;
-        let unit = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at_checked(unit)?;
-        let factor = match unit {
+        let number_end = rest.find(|c| !is_numeric(c)).filter(|end| *end > 0)?;
+        let (number, tail) = rest.split_at_checked(number_end)?;
+        let unit_end = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at_checked(unit_end)?;
+
+        let unit_ms = match unit {
             "h" => 3_600_000,
             "m" => 60_000,
             "s" => 1000,
@@ -129,8 +135,10 @@ fn ttl_ms(text: &str) -> Option<i64> {
             _ => return None,
         };
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        // The format pads or cuts the fraction to three digits.
         let thousandths: i64 = format!("{fraction:0<3.3}").parse().ok()?;
-        let ms = i64::from(whole.parse::<u32>().ok()?) * factor + thousandths * factor / 1000;
+        let ms = i64::from(whole.parse::<u32>().ok()?) * unit_ms + thousandths * unit_ms / 1000;
+
         total = total.checked_add(ms)?;
         rest = tail;
     }
@@ -186,6 +194,7 @@ fn is_bare(record: &Record) -> bool {
         && record.properties.as_deref().is_none_or(bare)
 }
 
+/// Builds the header block of a record that has none from a NATS publisher.
 fn build(record: &Record, unix_ms: i64) -> Bytes {
     let mut builder = HeaderBuilder::new();
     // Values that are not valid in a header block are omitted, as the field map specifies.
@@ -193,6 +202,7 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
     if let Some(key) = &record.key {
         put(name(Field::Key), key);
     }
+
     if let Some(properties) = record.properties.as_deref() {
         let texts = [
             (Field::ContentType, &properties.content_type),
@@ -204,21 +214,25 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
                 put(name(field), value);
             }
         }
+
         // The messages that the server generates state their TTL as it was configured.
         let states_ttl = record.headers.iter().any(|header| header.name == name(Field::Expiry));
-        if let Some(expires) = properties.expires_at_ms.filter(|_| !states_ttl) {
-            let left_ms = expires.saturating_sub(unix_ms).max(1);
-            put(name(Field::Expiry), (left_ms.saturating_add(999) / 1000).to_string().as_bytes());
+        if !states_ttl && let Some(expires_at_ms) = properties.expires_at_ms {
+            let remaining_ms = expires_at_ms.saturating_sub(unix_ms).max(1);
+            let rounded_up_secs = remaining_ms.saturating_add(999) / 1000;
+            put(name(Field::Expiry), rounded_up_secs.to_string().as_bytes());
         }
         if let Some(priority) = properties.priority {
             put(name(Field::Priority), priority.to_string().as_bytes());
         }
     }
+
     for header in record.headers.iter().filter(|header| !is_request_info(&header.name)) {
         if let Some(value) = header.value.as_ref().filter(|value| text(value).is_some()) {
             put(&header.name, value);
         }
     }
+
     if builder.is_empty() { Bytes::new() } else { builder.finish() }
 }
 

@@ -58,9 +58,12 @@ impl Converter {
         let is_plain = properties.correlation.is_none() || field_map::is_from_nats(&message.record);
         let is_inbox = matches!(reply_to, Address::Subject(exchange, subject)
             if exchange.is_shared() && subject.as_bytes().starts_with(INBOX));
-        let alias = message.reply_alias.get().filter(|_| !(is_inbox && is_plain));
-        let alias = alias.map(|alias| Address::Subject(Exchange::SHARED, alias.clone()));
-        Some(detached_address(alias.as_ref().unwrap_or(reply_to)))
+
+        let needs_alias = !is_inbox || !is_plain;
+        if needs_alias && let Some(alias) = message.reply_alias.get() {
+            return Some(detached_address(&Address::Subject(Exchange::SHARED, alias.clone())));
+        }
+        Some(detached_address(reply_to))
     }
 
     /// Returns the copy of a message of a stream. As in nats-server, it keeps its reply subject.
@@ -87,10 +90,14 @@ impl Converter {
     ) -> (Publish, Option<&'static ErrorCode>) {
         let block = self.with_request_info(&field_map::block(message, now.unix_ms));
         let mut publish = self.copy(message, &block, subject.clone(), now);
-        let expires_at_ms = publish.record.properties.as_ref().and_then(|it| it.expires_at_ms);
+
+        let properties = publish.record.properties.as_ref();
+        let expires_at_ms = properties.and_then(|properties| properties.expires_at_ms);
         let ttl_ms = expires_at_ms.map(|at| at.saturating_sub(now.unix_ms));
         let PublishHeaders { write, invalid, .. } = PublishHeaders::parse(&block, &subject, ttl_ms);
         publish.extras = broker_api::BoxedExtras::of_write(write);
+
+        // The copy has lost `REQUEST_INFO`, like the block of any publisher.
         field_map::set_trusted_block(&mut publish.record, block);
         (publish, invalid)
     }

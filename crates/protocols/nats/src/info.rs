@@ -17,12 +17,15 @@ pub fn account_name(tenant: &str) -> &str {
 /// Returns the addresses of all brokers for the transport that a client uses. A client of a listener
 /// that the node does not announce gets none.
 fn connect_urls(peer: &Peer, topology: &Topology) -> Vec<String> {
-    let is_own = |protocol: &&str| {
-        let own =
-            topology.node(peer.node.id()).and_then(|own| own.endpoint(protocol, peer.encrypted));
-        own.is_some_and(|own| own.port == peer.local.port())
+    let serves_client = |protocol: &&str| {
+        let this_node = topology.node(peer.node.id());
+        let endpoint = this_node.and_then(|node| node.endpoint(protocol, peer.encrypted));
+        endpoint.is_some_and(|endpoint| endpoint.port == peer.local.port())
     };
-    let Some(protocol) = ["nats", "nats+ws"].into_iter().find(is_own) else { return Vec::new() };
+    let Some(protocol) = ["nats", "nats+ws"].into_iter().find(serves_client) else {
+        return Vec::new();
+    };
+
     let endpoints =
         topology.brokers().filter_map(|broker| broker.endpoint(protocol, peer.encrypted));
     endpoints.map(ToString::to_string).collect()
@@ -36,7 +39,9 @@ pub(crate) fn client_id(peer: &Peer) -> u64 {
 /// Builds the first INFO of a connection.
 pub(crate) fn initial(peer: &Peer) -> Info {
     let node = &peer.node;
+    // Only a node of a cluster has a topology.
     let topology = node.topology.get();
+
     Info {
         server_id: match topology {
             Some(_) => format!("{}-{}", node.cluster_id, node.id()),
@@ -54,7 +59,7 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         #[cfg(feature = "jetstream")]
         jetstream: node.stream_api,
         #[cfg(feature = "jetstream")]
-        domain: node.domain.clone().filter(|_| node.stream_api),
+        domain: if node.stream_api { node.domain.clone() } else { None },
         #[cfg(feature = "jetstream")]
         api_lvl: node.stream_api.then_some(jetstream::API_LEVEL.into()),
         auth_required: peer.auth_required,

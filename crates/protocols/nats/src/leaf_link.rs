@@ -33,15 +33,18 @@ pub fn to_publish(
     limits: &Limits,
     now: Now,
 ) -> Option<Publish> {
+    // In a published subject, `*` and `>` are ordinary tokens, which parse only when escaped.
     let plain = render::nats::parse(&message.subject).ok();
     let is_escaped = plain.is_none();
     let escaped = || render::nats::parse(&publish::escape_wildcards(&message.subject)).ok();
     let subject = plain.or_else(escaped)?;
+
     let reply = message.reply.as_ref().and_then(|name| publish::reply_address(name, private));
     let headers = message.headers.as_ref();
     let payload = message.payload.clone();
     let mut record = publish::record(headers, payload, reply, limits, now);
     record.properties_mut().unescaped_wildcards = is_escaped;
+
     let exchange = publish::exchange_of(&subject, private);
     Some(Publish::new(Address::Subject(exchange, subject), record))
 }
@@ -49,14 +52,11 @@ pub fn to_publish(
 /// Returns the NATS name of `subject`, which is the subject of the message.
 pub fn subject_name(message: &Message, subject: &Subject) -> Bytes {
     let name = render::nats::to_bytes(subject);
-    match message
-        .record
-        .properties
-        .as_ref()
-        .is_some_and(|properties| properties.unescaped_wildcards)
-    {
-        true => publish::unescape_wildcards(&name).into(),
-        false => name,
+    let properties = message.record.properties.as_deref();
+    if properties.is_some_and(|properties| properties.unescaped_wildcards) {
+        publish::unescape_wildcards(&name).into()
+    } else {
+        name
     }
 }
 
@@ -85,7 +85,10 @@ pub fn remote_record(record: &Record) -> Option<(Bytes, Bytes)> {
 
 /// Splits a reply subject of a link into an acknowledgement subject and a stored subject.
 pub fn split_ack_subject(name: &Bytes) -> Option<(Bytes, Bytes)> {
-    name.starts_with(b"$JS.ACK.").then_some(())?;
+    if !name.starts_with(b"$JS.ACK.") {
+        return None;
+    }
+
     // The names of streams and consumers can contain `@` too.
     let mut dots = name.iter().enumerate().filter(|(_, byte)| **byte == b'.');
     let (from, _) = dots.nth(ACK_TOKENS - 1)?;

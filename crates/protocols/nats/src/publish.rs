@@ -48,8 +48,8 @@ pub(crate) fn unescape_wildcards(name: &[u8]) -> Vec<u8> {
 
 fn replace_tokens(name: &[u8], pairs: [(&[u8], &[u8]); 2]) -> Vec<u8> {
     let tokens = name.split(|byte| *byte == b'.');
-    let tokens =
-        tokens.map(|token| pairs.iter().find(|pair| pair.0 == token).map_or(token, |pair| pair.1));
+    let tokens = tokens
+        .map(|token| pairs.iter().find(|(from, _)| *from == token).map_or(token, |&(_, to)| to));
     tokens.collect::<Vec<_>>().join(&b'.')
 }
 

@@ -13,6 +13,7 @@
 mod jetstream;
 #[cfg(feature = "mq9")]
 mod mq9;
+mod publishing;
 #[cfg(feature = "jetstream")]
 mod system;
 
@@ -22,8 +23,8 @@ use std::time::{Duration, Instant};
 #[cfg(feature = "jetstream")]
 use ::jetstream::{HeldAcks, JetStream};
 use broker_api::{
-    AccessRequest, Authenticate, Close, ConnectionType, Credentials, Input, Notice, Now, Outbox,
-    Peer, Reply, Request, RequestError, RequestId, Session, SessionRequest, SessionStats,
+    AccessRequest, Authenticate, Close, ConnectionType, Credentials, Delivery, Input, Notice, Now,
+    Outbox, Peer, Reply, Request, RequestError, RequestId, Session, SessionRequest, SessionStats,
     Subscribe, SubscriptionGroup,
 };
 use bytes::{Bytes, BytesMut};
@@ -34,10 +35,10 @@ use nats_codec::{ClientDecoder, ClientOp, Connect, DecodeError, Limits, encode, 
 
 use crate::activity::Activity;
 use crate::auth;
-use crate::deliver::{Receiver, admit, unsubscribe};
+use crate::deliver::{Receiver, admit_single, unsubscribe};
 use crate::info;
-use crate::publish::{self, SubjectReader};
-use crate::subscriptions::{SubscriptionIds, Subscriptions};
+use crate::publish::SubjectReader;
+use crate::subscriptions::{Exchanges, SubscriptionIds, Subscriptions};
 use crate::user_limits::UserLimits;
 
 /// The time within which a client must authenticate, if that is required. Otherwise a silent client
@@ -190,17 +191,20 @@ impl NatsSession {
         }
     }
 
+    /// Handles the complete operations in the buffer, until one of them pauses reading.
     #[inline(never)]
     fn bytes(&mut self, now: Now, buffer: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
         let size_limit = self.peer.node.limits.payload_limit();
         // Only CONNECT is valid before authentication, so no payload is buffered until then.
         let awaits_login = self.awaits_login();
         let payload_max = if awaits_login { 0 } else { size_limit.bytes };
+
         while !self.is_blocked() {
             let mut limits = Limits { payload_max, ..Limits::default() };
             if self.stage == Stage::Initial && self.peer.node.accepts_user_jwts {
                 limits.control_line_max = JWT_LINE_BYTES_MAX;
             }
+
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => self.operation(now, op, out)?,
                 Ok(None) => break,
@@ -232,6 +236,7 @@ impl NatsSession {
             self.stage = Stage::Anonymous;
             self.deadline = now.instant + PING_INTERVAL;
         }
+
         match op {
             ClientOp::Publish(op) => {
                 self.activity.on_publish(now);
@@ -247,6 +252,7 @@ impl NatsSession {
                 if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
                     self.unsubscribe(ids, out);
                 } else if let Some((ids, remaining)) = self.subscriptions.group_limit(&op.sid) {
+                    // The broker chooses the member of a queue group, so it must know the limit.
                     for number in ids.iter() {
                         out.send_oneway(SessionRequest::LimitSubscription { number, remaining });
                     }
@@ -284,28 +290,29 @@ impl NatsSession {
         if connect.no_responders && !headers {
             return Err(close_with_error("no responders requires headers support", out));
         }
+
         // A second CONNECT removes the existing subscriptions.
         for ids in self.subscriptions.clear() {
             unsubscribe(ids, out);
         }
         self.options = Options { headers, ..Options::from(connect) };
         self.activity.on_connect(connect);
+
         let connection = ConnectionType { is_leaf_node: false, is_websocket: self.is_websocket };
         let credentials = auth::credentials(&connect.text, &self.peer, connection)
             .ok_or_else(|| close_with_error("Authorization Violation", out))?;
-        // A call is admitted by its subject, so its later steps must not run as another user.
+        // A call is admitted by its subject, so its later steps must not run as another user. A
+        // connection therefore cannot give up a user JWT, or switch to one after using JetStream.
         let has_jwt = matches!(credentials, Credentials::UserJwt(_));
         if self.user_limits.is_some() || (has_jwt && self.has_used_jetstream()) {
             return Err(close_with_error("Authorization Violation", out));
         }
+
         if !credentials.is_none() || self.peer.auth_required {
             let client = connect.text.name.clone().unwrap_or_default().into();
             self.authenticating = true;
-            let request = Request::Access(AccessRequest::Authenticate(Authenticate::new(
-                credentials,
-                client,
-            )));
-            self.submit(PendingReply::Authenticate, request, out);
+            let request = AccessRequest::Authenticate(Authenticate::new(credentials, client));
+            self.submit(PendingReply::Authenticate, Request::Access(request), out);
             return Ok(());
         }
         self.connected(out);
@@ -339,105 +346,7 @@ impl NatsSession {
         self.pong_due || self.authenticating || self.system_calls > 0
     }
 
-    #[inline(always)]
-    fn publish(
-        &mut self,
-        now: Now,
-        op: nats_codec::Publish,
-        out: &mut Outbox,
-    ) -> Result<(), Close> {
-        if op.headers.is_some() && !self.options.headers {
-            return Err(close_with_error("message headers not supported", out));
-        }
-        // As in nats-server, a request must not give its responder the right to acknowledge.
-        if self.user_limits.is_some()
-            && let Some(reply) = op.reply.as_ref().filter(|to| to.starts_with(b"$JS.ACK."))
-        {
-            let reply = String::from_utf8_lossy(reply);
-            let text = format!("Permissions Violation for Publish with Reply of \"{reply}\"");
-            encode::err(out.buffer(), &text);
-            return Ok(());
-        }
-        #[cfg(feature = "jetstream")]
-        let mut op = op;
-        #[cfg(feature = "jetstream")]
-        self.remove_domain(&mut op.subject);
-        #[cfg(feature = "jetstream")]
-        if (op.reply.is_some() || op.headers.is_some()) && self.call_system(now, &op, out) {
-            self.ok(out);
-            return Ok(());
-        }
-        #[cfg(feature = "jetstream")]
-        if JetStream::handles_subject(&op.subject, &self.peer.node) {
-            if let Some(limits) = &mut self.user_limits
-                && limits.forbids_acknowledgement(now, &op.subject)
-            {
-                publish_violation(&op.subject, out);
-                return Ok(());
-            }
-            self.ok(out);
-            self.echo_acknowledgement(now, &op, out);
-            self.with_jetstream(now, out, |api, connection| api.on_request(connection, &op));
-            return Ok(());
-        }
-        #[cfg(feature = "mq9")]
-        if mq9::handles_request(&op.subject) {
-            self.ok(out);
-            self.call_mq9(op, out);
-            return Ok(());
-        }
-        let mut subject = self.subjects.read(&op.subject);
-        // As in nats-server, `*` and `>` are ordinary tokens unless the publisher is pedantic.
-        let unescaped_wildcards = subject.is_none() && !self.options.pedantic;
-        if unescaped_wildcards {
-            subject = render::nats::parse(&publish::escape_wildcards(&op.subject)).ok();
-        }
-        let Some(subject) = subject else {
-            if self.options.pedantic {
-                encode::err(out.buffer(), "Invalid Publish Subject");
-            } else {
-                self.ok(out);
-                self.no_responders(&op.subject, op.reply.as_ref(), out);
-            }
-            return Ok(());
-        };
-        self.ok(out);
-        let reply = op.reply.as_ref().and_then(|name| publish::reply_address(name, &self.private));
-        let limits = &self.peer.node.limits;
-        let mut record = publish::record(op.headers.as_ref(), op.payload, reply, limits, now);
-        if unescaped_wildcards {
-            record.properties_mut().unescaped_wildcards = true;
-        }
-        if let Some(properties) = &mut record.properties {
-            properties.wants_no_responders = self.options.no_responders && op.reply.is_some();
-        }
-        let exchange = publish::exchange_of(&subject, &self.private);
-        let limits = self.user_limits.as_mut();
-        let is_response = limits.is_some_and(|limits| limits.take_response(now, &op.subject));
-        let to = Address::Subject(exchange, subject);
-        // Each branch builds the request, so that it is not copied.
-        #[cfg(feature = "jetstream")]
-        if op.reply.is_some() || op.headers.is_some() {
-            let publish = publish::request(to, record, is_response);
-            self.publish_capturable(now, publish, op.subject, op.reply, op.headers.as_ref(), out);
-            return Ok(());
-        }
-        match op.reply {
-            Some(reply) if self.options.no_responders => {
-                let pending = PendingReply::Request { subject: op.subject, reply };
-                self.submit(
-                    pending,
-                    Request::Publish(publish::request(to, record, is_response)),
-                    out,
-                );
-            }
-            Some(_) | None => {
-                out.send_oneway(Request::Publish(publish::request(to, record, is_response)));
-            }
-        }
-        Ok(())
-    }
-
+    /// Handles SUB. A rejected subscription gets -ERR, and the connection stays open.
     fn subscribe(&mut self, op: &nats_codec::Subscribe, out: &mut Outbox) -> Result<(), Close> {
         let Ok(filter) = Filter::nats(&op.subject) else {
             encode::err(out.buffer(), "Invalid Subject");
@@ -448,42 +357,48 @@ impl NatsSession {
             encode::err(out.buffer(), "maximum subscriptions exceeded");
             return Ok(());
         }
+
         #[cfg(feature = "mq9")]
         if mq9::handles_subscription(&op.subject) {
             self.subscribe_mailbox(op, filter, out);
             return Ok(());
         }
-        let is_private = op.subject.first() == Some(&b'$');
+
         // A leading wildcard also matches private subjects, which are on a separate exchange.
-        let both = filter.scope() != WildcardScope::All;
-        let Some(ids) = self.subscriptions.add(&op.sid, filter.clone(), op.queue.is_some(), both)
+        let has_leading_wildcard = filter.scope() != WildcardScope::All;
+        let exchanges = if has_leading_wildcard { Exchanges::Both } else { Exchanges::One };
+        let is_grouped = op.queue.is_some();
+        let Some(ids) = self.subscriptions.add(&op.sid, filter.clone(), is_grouped, exchanges)
         else {
+            // As in nats-server, a sid that is in use is not an error.
             self.ok(out);
             return Ok(());
         };
+
         let group =
             op.queue.as_ref().map(|name| SubscriptionGroup::Named(Bytes::copy_from_slice(name)));
-        let exchange = if is_private { self.private.clone() } else { Exchange::SHARED };
-        let make = |number, exchange, filter| {
+        let no_local = !self.options.echo;
+        let request = |number, exchange, filter| {
             Request::Session(SessionRequest::Subscribe(Subscribe {
                 group: group.clone(),
-                no_local: !self.options.echo,
+                no_local,
                 ..Subscribe::live(number, exchange, filter)
             }))
         };
-        let first = make(ids.first(), exchange, filter.clone());
-        let second = ids.second().map(|number| {
-            make(number, self.private.clone(), filter.with_scope(WildcardScope::All))
-        });
+
         let number = ids.first();
-        let subject = op.subject.clone();
-        self.submit(
-            PendingReply::Subscribe { number, subject, queue: op.queue.clone() },
-            first,
-            out,
-        );
-        if let Some(second) = second {
-            out.send_oneway(second);
+        let is_private = op.subject.first() == Some(&b'$');
+        let exchange = if is_private { self.private.clone() } else { Exchange::SHARED };
+        let pending = PendingReply::Subscribe {
+            number,
+            subject: op.subject.clone(),
+            queue: op.queue.clone(),
+        };
+        self.submit(pending, request(number, exchange, filter.clone()), out);
+
+        if let Some(private_number) = ids.second() {
+            let filter = filter.with_scope(WildcardScope::All);
+            out.send_oneway(request(private_number, self.private.clone(), filter));
         }
         self.ok(out);
         Ok(())
@@ -503,7 +418,10 @@ impl NatsSession {
     fn ping(&mut self, out: &mut Outbox) {
         // JetStream and mq9 calls can wait for long, so a PONG does not wait for them.
         let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_api_call));
-        if let Some((token @ None, request)) = last {
+        // A one-way request has no reply to wait for, so the last one gets an id after all.
+        if let Some((token, request)) = last
+            && token.is_none()
+        {
             let barrier = RequestId(self.next_token);
             self.next_token += 1;
             *token = Some(barrier);
@@ -516,10 +434,12 @@ impl NatsSession {
             };
             self.pending.push_back((barrier, PendingReply::Barrier(subject)));
         }
+
         if self.peer.node.topology.get().is_some() && !self.awaits_login() {
             // The earlier requests can be on their way to several shards.
             self.submit(PendingReply::Barrier(None), broker_api::ShardRequest::Barrier, out);
         }
+
         self.pong_due = true;
         self.send_due_pong(out);
     }
@@ -554,6 +474,7 @@ impl NatsSession {
         out.send_request(token, request.into());
     }
 
+    /// Handles the broker's reply to a request in `pending`.
     fn reply(
         &mut self,
         now: Now,
@@ -562,11 +483,12 @@ impl NatsSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         // The reply is almost always for the first entry.
-        let at = self.pending.iter().position(|(pending, _)| *pending == token);
-        let Some((_, pending)) = at.and_then(|at| self.pending.remove(at)) else {
+        let index = self.pending.iter().position(|(id, _)| *id == token);
+        let Some((_, pending)) = index.and_then(|index| self.pending.remove(index)) else {
             debug_assert!(false, "reply to unknown request {token:?}");
             return Ok(());
         };
+
         match pending {
             // Clients send a request again after a 503 status, which could repeat this one.
             PendingReply::Request { .. } if is_unknown(reply) => {}
@@ -576,25 +498,7 @@ impl NatsSession {
                 publish_violation(&subject, out);
             }
             PendingReply::Barrier(_) => {}
-            PendingReply::Authenticate => {
-                let Reply::Authenticated(login) = reply else {
-                    let full = matches!(reply, Reply::Error(RequestError::Limit(_)));
-                    let text = if full {
-                        "maximum connections exceeded"
-                    } else {
-                        "Authorization Violation"
-                    };
-                    encode::err(out.buffer(), text);
-                    return Err(Close::Rejected("authentication failed".to_owned()));
-                };
-                self.user_limits = UserLimits::of_login(login, &mut self.peer);
-                if let Some(login) = &login.login {
-                    self.tenant = login.tenant.as_str().into();
-                }
-                self.authenticating = false;
-                self.deadline = now.instant + PING_INTERVAL;
-                self.connected(out);
-            }
+            PendingReply::Authenticate => self.on_login_reply(now, reply, out)?,
             PendingReply::Request { subject, reply: to } => {
                 self.on_request_routed(&subject, &to, reply, out);
             }
@@ -619,6 +523,7 @@ impl NatsSession {
                 }
             }
         }
+
         self.send_due_pong(out);
         if self.pending.is_empty() {
             // Free the buffer so that idle connections use little memory.
@@ -627,10 +532,59 @@ impl NatsSession {
         Ok(())
     }
 
+    /// Completes CONNECT if the broker has accepted the credentials, and fails otherwise.
+    fn on_login_reply(&mut self, now: Now, reply: &Reply, out: &mut Outbox) -> Result<(), Close> {
+        let Reply::Authenticated(authenticated) = reply else {
+            let is_at_limit = matches!(reply, Reply::Error(RequestError::Limit(_)));
+            let text = if is_at_limit {
+                "maximum connections exceeded"
+            } else {
+                "Authorization Violation"
+            };
+            encode::err(out.buffer(), text);
+            return Err(Close::Rejected("authentication failed".to_owned()));
+        };
+
+        self.user_limits = UserLimits::of_login(authenticated, &mut self.peer);
+        if let Some(login) = &authenticated.login {
+            self.tenant = login.tenant.as_str().into();
+        }
+        self.authenticating = false;
+        self.deadline = now.instant + PING_INTERVAL;
+        self.connected(out);
+        Ok(())
+    }
+
+    /// Writes deliveries to the client.
+    #[inline]
+    fn on_deliveries(&mut self, now: Now, deliveries: &[Delivery], out: &mut Outbox) {
+        self.activity.on_deliveries(now, deliveries.len());
+        #[cfg(feature = "jetstream")]
+        self.held_acks.on_deliveries(deliveries, !self.pending.is_empty());
+
+        let receiver = Receiver { private: &self.private, headers: self.options.headers };
+        // A user JWT can permit responses to the reply subjects that the client has received.
+        if let Some(limits) = &mut self.user_limits
+            && limits.answers_requests()
+        {
+            let mut reply = BytesMut::new();
+            for delivery in deliveries {
+                reply.clear();
+                let has_reply = receiver.write_reply_subject(&delivery.message, &mut reply);
+                if has_reply {
+                    limits.on_request(now, &reply);
+                }
+            }
+        }
+
+        receiver.deliver(now, deliveries, &mut self.subscriptions, out);
+    }
+
     /// Handles the broker's reply to a publish that has a reply subject.
     fn on_request_routed(&self, subject: &Bytes, to: &Bytes, reply: &Reply, out: &mut Outbox) {
         if is_denied(reply) {
-            return publish_violation(subject, out);
+            publish_violation(subject, out);
+            return;
         }
         let served = matches!(reply, Reply::Published(published) if published.matched > 0);
         if !served {
@@ -638,6 +592,7 @@ impl NatsSession {
         }
     }
 
+    /// Removes a subscription that the broker has rejected or canceled, and tells the client.
     fn on_subscribe_rejected(
         &mut self,
         number: u32,
@@ -646,9 +601,12 @@ impl NatsSession {
         error: &RequestError,
         out: &mut Outbox,
     ) {
-        if let Some(second) = self.subscriptions.remove(number).and_then(SubscriptionIds::second) {
+        let ids = self.subscriptions.remove(number);
+        // Its counterpart on the private exchange can still be active in the broker.
+        if let Some(second) = ids.and_then(SubscriptionIds::second) {
             out.send_oneway(SessionRequest::Unsubscribe(second));
         }
+
         if let RequestError::PermissionDenied = error {
             let queue = queue.map_or(String::new(), |queue| {
                 format!(" using queue \"{}\"", String::from_utf8_lossy(queue))
@@ -664,11 +622,14 @@ impl NatsSession {
 
     /// Sends a 503 status to the reply subject if the client enabled `no_responders`.
     fn no_responders(&self, subject: &Bytes, reply: Option<&Bytes>, out: &mut Outbox) {
-        let Some(reply) = reply.filter(|_| self.options.no_responders) else { return };
+        if !self.options.no_responders {
+            return;
+        }
+        let Some(reply) = reply else { return };
         let Ok(inbox) = render::nats::parse(reply) else { return };
         let Some(sid) = self.subscriptions.for_reply(&inbox) else { return };
         let block = headers::no_responders(subject);
-        if admit(true, sid.len(), block.len(), out) {
+        if admit_single(sid.len(), block.len(), out) {
             encode::message(out.buffer(), reply, &sid, None, &block, b"");
         }
     }
@@ -679,6 +640,7 @@ impl NatsSession {
         }
     }
 
+    /// Handles the deadlines of JetStream, and then that of the login or of the next PING.
     fn timeout(&mut self, now: Now, out: &mut Outbox) -> Result<(), Close> {
         #[cfg(feature = "jetstream")]
         if let Some(api) = &mut self.jetstream {
@@ -688,6 +650,7 @@ impl NatsSession {
         while let Some(ack) = self.held_acks.take_due(now.instant) {
             self.respond(now, ack, out);
         }
+
         if now.instant < self.deadline {
             return Ok(());
         }
@@ -695,8 +658,10 @@ impl NatsSession {
             encode::err(out.buffer(), "Authentication Timeout");
             return Err(Close::Timeout);
         }
+
         self.deadline = now.instant + PING_INTERVAL;
-        if std::mem::take(&mut self.active) {
+        if self.active {
+            self.active = false;
             self.pings_out = 0;
         } else if self.pings_out >= PINGS_OUT_MAX {
             encode::err(out.buffer(), "Stale Connection");
@@ -754,8 +719,11 @@ impl NatsSession {
                 }
                 Ok(())
             }
+
             Notice::Kicked => {
-                let text = match self.user_limits.as_ref().is_some_and(|it| it.has_expired(now)) {
+                let has_expired =
+                    self.user_limits.as_ref().is_some_and(|limits| limits.has_expired(now));
+                let text = match has_expired {
                     true => "User Authentication Expired",
                     false => "User Authentication Revoked",
                 };
@@ -764,6 +732,7 @@ impl NatsSession {
             }
             // Like nats-server, send no -ERR, because clients do not reconnect after one.
             Notice::SlowReceiver => Err(Close::Rejected("slow consumer".to_owned())),
+
             Notice::PublishDenied(address) => {
                 if let Address::Subject(_, subject) = address {
                     publish_violation(&render::nats::to_bytes(subject), out);
@@ -772,12 +741,14 @@ impl NatsSession {
             }
             // Like nats-server after a reload, report the subscription that lost its permission.
             Notice::ConsumerCancelled(number) => {
-                if let Some(subject) = self.subscriptions.get_mut(*number).map(|s| s.subject()) {
+                if let Some(subscription) = self.subscriptions.get_mut(*number) {
+                    let subject = subscription.subject();
                     let error = RequestError::PermissionDenied;
                     self.on_subscribe_rejected(*number, &subject, None, &error, out);
                 }
                 Ok(())
             }
+
             // A NATS connection has no broker session, and its messages are transient.
             Notice::SessionTakenOver
             | Notice::Shard(_)
@@ -794,8 +765,10 @@ impl Session for NatsSession {
         match input {
             Input::Opened => encode::info(out.buffer(), &info::initial(&self.peer)),
             Input::Bytes(buffer) => self.bytes(now, buffer, out)?,
-            // No -ERR is sent, because clients do not reconnect after one. After a failover, only the
-            // response is missing, and the client's request times out.
+
+            // An unknown outcome closes the connection, without -ERR, because clients do not
+            // reconnect after one. After a failover it stays open if only the response is missing,
+            // and the client's request times out.
             Input::Reply(id, Reply::Error(error @ RequestError::UnknownOutcome))
                 if !self.was_interrupted || !self.can_abandon(id) =>
             {
@@ -810,22 +783,8 @@ impl Session for NatsSession {
                 self.on_mq9_reply(now, id, reply, out)?;
             }
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
-            Input::Deliveries(deliveries) => {
-                self.activity.on_deliveries(now, deliveries.len());
-                #[cfg(feature = "jetstream")]
-                self.held_acks.on_deliveries(deliveries, !self.pending.is_empty());
-                let receiver = Receiver { private: &self.private, headers: self.options.headers };
-                if let Some(limits) = self.user_limits.as_mut().filter(|it| it.answers_requests()) {
-                    let mut reply = BytesMut::new();
-                    for delivery in deliveries {
-                        reply.clear();
-                        if receiver.write_reply_subject(&delivery.message, &mut reply) {
-                            limits.on_request(now, &reply);
-                        }
-                    }
-                }
-                receiver.deliver(now, deliveries, &mut self.subscriptions, out);
-            }
+
+            Input::Deliveries(deliveries) => self.on_deliveries(now, deliveries, out),
             Input::Notice(notice) => {
                 #[cfg(feature = "jetstream")]
                 if matches!(notice, Notice::Draining) && self.jetstream.is_some() {
@@ -844,6 +803,7 @@ impl Session for NatsSession {
             }
             Input::End => {}
         }
+
         if self.is_blocked() {
             out.pause();
         }

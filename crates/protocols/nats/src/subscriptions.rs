@@ -45,6 +45,15 @@ pub(crate) struct Subscription {
     max: u64,
 }
 
+/// The exchanges on which a subscription receives messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exchanges {
+    /// Only the exchange of its subject.
+    One,
+    /// The shared and the private exchange.
+    Both,
+}
+
 /// The broker subscription IDs of one NATS subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SubscriptionIds {
@@ -106,16 +115,19 @@ impl Subscriptions {
         sid: &Bytes,
         filter: Filter,
         grouped: bool,
-        both: bool,
+        exchanges: Exchanges,
     ) -> Option<SubscriptionIds> {
         if self.by_sid.contains_key(sid) {
             return None;
         }
+
         let base = self.next;
         self.next = base.checked_add(2)?;
         // Copy the sid, which would otherwise keep the whole read buffer alive.
         let sid = Bytes::copy_from_slice(sid);
         self.by_sid.insert(sid.clone(), base);
+
+        let both = exchanges == Exchanges::Both;
         let filter = if both { filter.with_scope(WildcardScope::All) } else { filter };
         #[cfg(feature = "jetstream")]
         if filter.tokens().next() == Some(model::filter::FilterToken::Literal(b"$JS")) {
@@ -124,6 +136,7 @@ impl Subscriptions {
         if !grouped {
             self.by_filter.insert(&filter, base);
         }
+
         let subscription = Subscription { sid, filter, grouped, both, delivered: 0, max: 0 };
         self.sid_bytes += subscription.sid.len();
         self.by_number.insert(base, subscription);
@@ -189,8 +202,8 @@ impl Subscriptions {
         let mut numbers = Vec::new();
         // Most requesters have only an inbox or two, for which the index is slower than a comparison.
         if self.by_number.capacity() < 4 {
-            for (number, one) in &self.by_number {
-                if !one.grouped && one.filter.matches(subject) {
+            for (number, subscription) in &self.by_number {
+                if !subscription.grouped && subscription.filter.matches(subject) {
                     numbers.push(*number);
                 }
             }

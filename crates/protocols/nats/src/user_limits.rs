@@ -35,20 +35,25 @@ impl UserLimits {
     pub fn of_login(login: &Authenticated, peer: &mut Peer) -> Option<Box<Self>> {
         let identity = &login.login.as_ref()?.identity;
         let user = identity.account_user.as_ref()?;
+
         let server = peer.node.clone();
-        let lower = |own: usize, limit: Option<u64>| {
-            limit.and_then(|limit| usize::try_from(limit).ok()).map_or(own, |limit| limit.min(own))
+        let lower = |server_limit: usize, user_limit: Option<u64>| {
+            let user_limit = user_limit.and_then(|limit| usize::try_from(limit).ok());
+            server_limit.min(user_limit.unwrap_or(usize::MAX))
         };
         let mut limits = server.limits;
         limits.max_payload_bytes = lower(limits.max_payload_bytes, user.max_payload_bytes);
         limits.max_subscriptions = lower(limits.max_subscriptions, user.max_subscriptions);
-        // The broker rejects all calls of a tenant without the stream API.
-        let of_account = server.stream_limits.tenants.get(&*identity.tenant);
-        let of_account = of_account.filter(|limits| limits.disabled_tenants.is_empty());
-        if limits != server.limits || of_account.is_some() {
-            let stream_limits = of_account.unwrap_or(&server.stream_limits).clone();
+
+        // An account without the stream API needs no limits, because the broker rejects its calls.
+        let account_limits = server.stream_limits.tenants.get(&*identity.tenant);
+        let account_limits = account_limits.filter(|limits| limits.disabled_tenants.is_empty());
+        // The connection gets its own copy of the server's settings only if they differ.
+        if limits != server.limits || account_limits.is_some() {
+            let stream_limits = account_limits.unwrap_or(&server.stream_limits).clone();
             peer.node = Arc::new(Node { limits, stream_limits, ..Node::clone(&server) });
         }
+
         let identity = identity.clone();
         let requests = OpenRequests::default();
         Some(Box::new(Self { identity, permissions: None, requests }))
@@ -89,20 +94,17 @@ impl UserLimits {
 
     /// Returns `true` for an acknowledgement or a flow control reply that the JWT does not permit.
     pub fn forbids_acknowledgement(&mut self, now: Now, subject: &[u8]) -> bool {
-        if !is_acknowledgement(subject) || self.take_response(now, subject) {
+        if !is_acknowledgement(subject) {
             return false;
         }
+        let is_permitted_response = self.take_response(now, subject);
+        if is_permitted_response {
+            return false;
+        }
+
         let permissions = self.permissions();
-        let forbids = |name: &[u8]| {
-            let is_denied = |to: Subject| {
-                permissions.denies(Action::Publish, ResourceKind::Subject, to.as_bytes())
-            };
-            !render::nats::parse(name)
-                .is_ok_and(|to| !permissions.forbids_publishing(to.as_bytes()))
-                || without_partition(name)
-                    .is_some_and(|plain| render::nats::parse(&plain).is_ok_and(is_denied))
-        };
-        forbids(subject) || without_domain(subject).is_some_and(|short| forbids(&short))
+        forbids_subject(permissions, subject)
+            || without_domain(subject).is_some_and(|short| forbids_subject(permissions, &short))
     }
 
     /// Returns `true` if the JWT does not permit a leaf node's message for this server's JetStream.
@@ -123,7 +125,7 @@ impl UserLimits {
     pub fn memory(&self) -> usize {
         /// The memory of a grant, which the broker also holds in its compiled form.
         const GRANT_BYTES: usize = 768;
-        let copies = 1 + usize::from(self.permissions.is_some());
+        let copies = if self.permissions.is_some() { 2 } else { 1 };
         size_of::<Self>()
             + size_of::<Node>()
             + copies * self.identity.grants.len() * GRANT_BYTES
@@ -131,7 +133,22 @@ impl UserLimits {
     }
 }
 
-fn is_acknowledgement(subject: &[u8]) -> bool {
+/// Returns `true` if an acknowledgement subject is invalid or not permitted, or if it belongs to a
+/// partition of a stream that is denied.
+fn forbids_subject(permissions: &Permissions, name: &[u8]) -> bool {
+    let Ok(subject) = render::nats::parse(name) else { return true };
+    if permissions.forbids_publishing(subject.as_bytes()) {
+        return true;
+    }
+
+    let Some(for_stream) = without_partition(name) else { return false };
+    render::nats::parse(&for_stream).is_ok_and(|subject| {
+        permissions.denies(Action::Publish, ResourceKind::Subject, subject.as_bytes())
+    })
+}
+
+/// Returns `true` for the subject of an acknowledgement or a flow control reply.
+pub(crate) fn is_acknowledgement(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.")
 }
 
@@ -174,6 +191,7 @@ struct OpenRequest {
 }
 
 impl OpenRequests {
+    /// Adds a request, and forgets the oldest ones that have expired or exceed the memory limit.
     fn insert(&mut self, unix_ms: i64, reply: &[u8], permission: ResponsePermission) {
         self.remove(reply);
         let reply = Bytes::copy_from_slice(reply);
@@ -184,6 +202,7 @@ impl OpenRequests {
         let expires_ms = permission.ttl_ms.map_or(i64::MAX, |ttl| unix_ms.saturating_add(ttl));
         self.by_age.insert(number, reply.clone());
         self.by_reply.insert(reply, OpenRequest { number, remaining, expires_ms });
+
         while let Some(oldest) = self.by_age.values().next().cloned()
             && (self.bytes > OPEN_REQUEST_BYTES_MAX
                 || self.by_reply.get(&oldest).is_some_and(|open| open.expires_ms < unix_ms))
@@ -192,6 +211,7 @@ impl OpenRequests {
         }
     }
 
+    /// Counts a response. Returns `true` if its request was still open.
     fn answer(&mut self, unix_ms: i64, subject: &[u8]) -> bool {
         let Some(open) = self.by_reply.get_mut(subject) else { return false };
         let is_in_time = unix_ms <= open.expires_ms;

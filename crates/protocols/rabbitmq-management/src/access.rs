@@ -46,7 +46,9 @@ fn given_settings(body: &Value) -> ApiResult<TenantSettings> {
     if body["tracing"] == true {
         return Err(ApiError::invalid("a virtual host cannot be traced; set tracing to false"));
     }
+
     let mut settings = TenantSettings::default();
+    // The body's own fields come last, and so take precedence.
     for source in [&body["metadata"], body] {
         if let Some(description) = source["description"].as_str() {
             description.clone_into(&mut settings.description);
@@ -73,6 +75,7 @@ pub(crate) async fn put_vhost(admin: Admin<'_>, name: &str, body: &Value) -> Api
     if name != DEFAULT_TENANT {
         admin.0.call("PUT", GLOBAL, format!("tenants/{}", encode(name)), None).await?;
     }
+
     // A caller can have the permission to create a virtual host, but not to use it.
     let current = match admin.get(name, SETTINGS.to_owned()).await {
         Err(ApiError { status: 401 | 403, .. }) => TenantSettings::default(),
@@ -134,6 +137,7 @@ async fn role_of(admin: Admin<'_>, tag: &str) -> ApiResult<String> {
     } else if tag == "policymaker" {
         grants.push("allow all admin policies".to_owned());
     }
+
     let name = format!("{TAG_ROLE}{tag}");
     let path = format!("roles/{TAG_ROLE}{}", encode(tag));
     if found(admin.get::<Role>(GLOBAL, path.clone()).await)?.is_none() {
@@ -148,6 +152,7 @@ pub(crate) fn password_hash(body: &Value) -> ApiResult<Option<String>> {
     if hash.is_empty() {
         return Ok(None);
     }
+
     let (name, length) = match text(body, "hashing_algorithm") {
         SHA256 | "" => ("sha256", 32),
         SHA512 => ("sha512", 64),
@@ -155,6 +160,7 @@ pub(crate) fn password_hash(body: &Value) -> ApiResult<Option<String>> {
             return Err(ApiError::invalid(format!("{other} is not supported; set a new password")));
         }
     };
+
     let parts = hash.split_at_checked(SALT_BYTES).filter(|(_, hash)| hash.len() == length);
     let (salt, hash) =
         parts.ok_or_else(|| ApiError::invalid("password_hash has the wrong length"))?;
@@ -165,19 +171,26 @@ pub(crate) fn password_hash(body: &Value) -> ApiResult<Option<String>> {
 /// password. Other roles and grants are kept.
 pub(crate) async fn put_user(admin: Admin<'_>, name: &str, body: &Value) -> ApiResult<Response> {
     let hash = password_hash(body)?;
-    let path = format!("users/{}", encode(name));
     let mut roles = Vec::new();
     for tag in given_tags(body) {
         roles.push(role_of(admin, tag).await?);
     }
+
     let current = found(user(admin, name).await)?;
     let is_new = current.is_none();
-    let (own, grants, enabled) =
-        current.map_or((Vec::new(), Vec::new(), true), |it| (it.roles, it.grants, it.enabled));
-    roles.extend(own.into_iter().filter(|role| role != ADMIN && !role.starts_with(TAG_ROLE)));
+    let mut grants = Vec::new();
+    let mut enabled = true;
+    if let Some(current) = current {
+        let is_tag = |role: &str| role == ADMIN || role.starts_with(TAG_ROLE);
+        roles.extend(current.roles.into_iter().filter(|role| !is_tag(role)));
+        grants = current.grants;
+        enabled = current.enabled;
+    }
+    let path = format!("users/{}", encode(name));
     admin
         .put(GLOBAL, path.clone(), json!({ "roles": roles, "grants": grants, "enabled": enabled }))
         .await?;
+
     match (text(body, "password"), hash) {
         ("", None) if !is_new && body["password_hash"] == "" => {
             admin.put(GLOBAL, path + "/password-hash", json!({ "hash": "" })).await?
@@ -210,6 +223,7 @@ impl Owner {
     }
 }
 
+/// Lists the limits of the virtual hosts or users that have any, or those of the one named `only`.
 pub(crate) async fn limits(
     admin: Admin<'_>,
     owner: Owner,
@@ -241,8 +255,14 @@ pub(crate) async fn set_limit(
     if !matches!(limit, "max-connections" | "max-queues") {
         return Err(ApiError::invalid(format!("the limit {limit} is not supported")));
     }
-    let path = format!("quotas/{}", encode(&format!("{}{name}", owner.names().0)));
+
+    let (prefix, _) = owner.names();
+    let path = format!("quotas/{}", encode(&format!("{prefix}{name}")));
     let Quota { mut limits, .. } = admin.get(GLOBAL, path.clone()).await?;
-    *if limit == "max-queues" { &mut limits.queues } else { &mut limits.connections } = value;
+    if limit == "max-queues" {
+        limits.queues = value;
+    } else {
+        limits.connections = value;
+    }
     admin.put(GLOBAL, path, json!(limits)).await
 }

@@ -36,9 +36,11 @@ pub(crate) fn required<'a>(object: &'a Value, field: &str) -> ApiResult<&'a str>
 /// Returns a Boolean field, which `rabbitmqadmin` sends as text.
 pub(crate) fn flag(object: &Value, field: &str, default: bool) -> ApiResult<bool> {
     let value = &object[field];
+    if value.is_null() {
+        return Ok(default);
+    }
     let parsed = value.as_bool().or_else(|| value.as_str()?.to_lowercase().parse().ok());
-    let invalid = || ApiError::invalid(format!("{field} must be true or false"));
-    parsed.or(value.is_null().then_some(default)).ok_or_else(invalid)
+    parsed.ok_or_else(|| ApiError::invalid(format!("{field} must be true or false")))
 }
 
 /// Returns an integer field, which can also be text.
@@ -144,17 +146,20 @@ impl<'a> Admin<'a> {
         if let Some(vhost) = only {
             return self.check_vhost(vhost).await.map(|()| vec![vhost.to_owned()]);
         }
+
         let caller = self.whoami().await?;
         let mut names = vec![DEFAULT_TENANT.to_owned()];
         if caller.can_describe.iter().any(|area| area == "tenants") {
             let tenants: Vec<Tenant> = self.list(GLOBAL, "tenants").await?;
             names.extend(tenants.into_iter().map(|tenant| tenant.name));
         } else {
-            names
-                .extend(caller.grants.iter().filter_map(|text| text.parse::<Grant>().ok()?.tenant));
+            // The caller cannot list the tenants, so the candidates are those in its grants.
+            let grants = caller.grants.iter().filter_map(|text| text.parse::<Grant>().ok());
+            names.extend(grants.filter_map(|grant| grant.tenant));
         }
         names.sort_unstable();
         names.dedup();
+
         let mut usable = Vec::new();
         for name in names {
             match self.check_vhost(&name).await {

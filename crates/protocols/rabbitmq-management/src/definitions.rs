@@ -2,7 +2,7 @@
 //!
 //! An import continues after an object fails, and reports it. Importing a file again is harmless.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use admin_api::{DEFINITION_SECTIONS, ImportProblem, ImportReport, User};
 use amqp::rules::RABBITMQ_VERSION;
@@ -50,8 +50,12 @@ impl Problems {
         if self.unlisted > 0 {
             let reason =
                 format!("{} more; `robust-ctl definitions import` lists all", self.unlisted);
-            let (section, vhost, name) = Default::default();
-            self.listed.push(ImportProblem { section, vhost, name, reason });
+            self.listed.push(ImportProblem {
+                section: String::new(),
+                vhost: String::new(),
+                name: String::new(),
+                reason,
+            });
         }
         self.listed
     }
@@ -81,6 +85,13 @@ pub fn check_definitions(file: &Value) -> Result<(), ApiError> {
     }
 }
 
+/// Returns the known sections in the order of their import, followed by the file's other sections.
+fn section_names(file: &Value) -> Vec<&str> {
+    let sections = file.as_object().into_iter().flat_map(serde_json::Map::keys);
+    let others = sections.map(String::as_str).filter(|name| !DEFINITION_SECTIONS.contains(name));
+    DEFINITION_SECTIONS.into_iter().chain(others).collect()
+}
+
 /// Imports definitions. `into` replaces the virtual hosts of all objects.
 pub(crate) async fn import(
     admin: Admin<'_>,
@@ -90,18 +101,18 @@ pub(crate) async fn import(
     check_definitions(file)?;
     let caller = admin.whoami().await?.user;
     let mut import = Import { admin, caller, connection: None, omitted: Vec::new() };
+
     let mut report = ImportReport::default();
     let mut skipped = Problems::default();
     let mut failed = Problems::default();
-    let sections = file.as_object().into_iter().flat_map(serde_json::Map::keys);
-    let others = sections.map(String::as_str).filter(|name| !DEFINITION_SECTIONS.contains(name));
-    let names: Vec<&str> = DEFINITION_SECTIONS.into_iter().chain(others).collect();
-    // The virtual hosts whose settings a later attempt can store. A queue would keep the wrong type.
+    // The virtual hosts whose settings failed with a server error, so that a later import can store
+    // them. A queue that is declared before then would keep the wrong default type.
     let mut postponed = BTreeSet::new();
-    for section in names {
+    for section in section_names(file) {
         for item in file[section].as_array().into_iter().flatten() {
             // Other requests share this thread.
             yield_now().await;
+
             let vhost = into.or(item["vhost"].as_str());
             let target = vhost.unwrap_or(DEFAULT_TENANT);
             let outcome = if section == "queues" && postponed.contains(target) {
@@ -112,15 +123,19 @@ pub(crate) async fn import(
             if section == "vhosts" && outcome.as_ref().is_err_and(|error| error.status >= 500) {
                 postponed.insert(text(item, "name"));
             }
+
             let vhost = vhost.unwrap_or_default();
-            import.omitted.drain(..).for_each(|reason| skipped.add(section, vhost, item, &reason));
+            for reason in import.omitted.drain(..) {
+                skipped.add(section, vhost, item, &reason);
+            }
             match outcome {
                 Ok(true) => *report.imported.entry(section.to_owned()).or_default() += 1,
-                Ok(false) => {}
+                Ok(false) => {} // The object was skipped.
                 Err(error) => failed.add(section, vhost, item, &error.reason),
             }
         }
     }
+
     Ok(ImportReport { skipped: skipped.finish(), failed: failed.finish(), ..report })
 }
 
@@ -150,7 +165,8 @@ async fn with_type_argument(admin: Admin<'_>, vhost: &str, queue: &Value) -> Val
     let is_implied = kind == "classic"
         && access::vhost_definition(admin, vhost)
             .await
-            .is_ok_and(|it| it["default_queue_type"] == kind);
+            .is_ok_and(|definition| definition["default_queue_type"] == kind);
+
     if !kind.is_empty()
         && !is_implied
         && let Some(fields) = queue.as_object_mut()
@@ -170,7 +186,7 @@ fn name_of(item: &Value) -> String {
 }
 
 impl Import<'_> {
-    /// Records why an object is not imported.
+    /// Records why an object is not imported. Returns `false`, as the result of its import.
     fn skip(&mut self, reason: impl Into<String>) -> bool {
         self.omitted.push(reason.into());
         false
@@ -183,6 +199,7 @@ impl Import<'_> {
         let admin = self.admin;
         let name = text(item, "name");
         let user = text(item, "user");
+
         match (section, text(item, "component")) {
             ("vhosts", _) => drop(access::put_vhost(admin, name, item).await?),
             ("users", _) => return self.user(name, item).await,
@@ -221,11 +238,13 @@ impl Import<'_> {
         Ok(true)
     }
 
+    /// Declares an exchange, a queue or a binding. The connection is reused only after a success.
     async fn declare(&mut self, section: &str, vhost: &str, item: &Value) -> ApiResult<()> {
         let connection = match self.connection.take() {
             Some(connection) if connection.vhost == vhost => connection,
             Some(_) | None => Connection::open(self.admin, vhost).await?,
         };
+
         match section {
             "exchanges" => {
                 topology::declare_exchange(&connection, text(item, "name"), item).await?
@@ -240,10 +259,12 @@ impl Import<'_> {
                 topology::bind(&connection, required(item, "source")?, kind, name, item).await?;
             }
         }
+
         self.connection = Some(connection);
         Ok(())
     }
 
+    /// Imports a user with its limits. Returns `false` if it was skipped.
     async fn user(&mut self, name: &str, item: &Value) -> ApiResult<bool> {
         if self.caller.is_empty() {
             return Err(ApiError::invalid(
@@ -253,6 +274,7 @@ impl Import<'_> {
         if name == self.caller {
             return Ok(self.skip("the user who imports keeps the current password and roles"));
         }
+
         let mut item = item.clone();
         // An export has an empty hash for every user, which must not remove the passwords.
         if item["password_hash"] == "" {
@@ -262,17 +284,19 @@ impl Import<'_> {
             Ok(hash) => {
                 let credential = hash.and_then(|hash| Credential::imported(&hash));
                 let is_default = item["password"] == "guest"
-                    || credential.is_some_and(|it| it.is_password(b"guest"));
+                    || credential.is_some_and(|credential| credential.is_password(b"guest"));
                 // RabbitMQ accepts this user only from localhost.
                 if name == "guest" && is_default {
                     return Ok(self.skip("guest has the default password, which everybody knows"));
                 }
             }
             Err(error) => {
+                // The user is still imported, without the unusable hash.
                 item["password_hash"] = Value::Null;
                 self.omitted.push(format!("the password: {}", error.reason));
             }
         }
+
         access::put_user(self.admin, name, &item).await?;
         self.limits(Owner::User, name, &item["limits"]).await;
         Ok(true)
@@ -303,7 +327,9 @@ impl Import<'_> {
         let mut item = item.clone();
         if let Some(definition) = item.get_mut("definition").and_then(Value::as_object_mut) {
             definition.retain(|key, _| {
-                amqp::check_policy_key(key, is_operator).map_err(|it| self.omitted.push(it)).is_ok()
+                let Err(reason) = amqp::check_policy_key(key, is_operator) else { return true };
+                self.omitted.push(reason);
+                false
             });
         }
         policies::put(self.admin.at(vhost, name), is_operator, &item).await.map(|_| true)
@@ -312,54 +338,38 @@ impl Import<'_> {
 
 /// Exports one virtual host, or else everything. Users have no password hashes.
 pub(crate) async fn export(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Value> {
+    // The export of one virtual host does not name it in each object.
     let fields = |items: Vec<Value>, columns: &str| -> Vec<Value> {
         let columns = if only.is_some() { columns.to_owned() } else { format!("vhost,{columns}") };
         items.into_iter().map(|item| select_columns(item, Some(&columns))).collect()
     };
-    let mut queues = topology::queues(admin, only).await?;
-    // Exclusive queues and those of shared subscriptions cannot be declared.
-    let is_own = |queue: &Value| {
-        let name = text(queue, "name");
-        queue["exclusive"] == true || name.starts_with("$share/") || name.starts_with("$queue/")
-    };
-    let id = |item: &Value, field| (text(item, "vhost").to_owned(), text(item, field).to_owned());
-    let omitted: std::collections::HashSet<_> =
-        queues.iter().filter(|it| is_own(it)).map(|it| id(it, "name")).collect();
-    queues.retain(|queue| !is_own(queue));
-    let mut exchanges = topology::exchanges(admin, only).await?;
-    exchanges.retain(|it| it["name"] != "" && !text(it, "name").starts_with("amq."));
-    let mut bindings = topology::bindings(admin, only, Ends::default()).await?;
-    bindings.retain(|it| {
-        it["source"] != ""
-            && !(it["destination_type"] == "queue" && omitted.contains(&id(it, "destination")))
-    });
+
+    let Declarations { queues, exchanges, bindings } = declarations(admin, only).await?;
+    // The file lists operator policies and the limits of virtual hosts as parameters.
     let mut parameters = Vec::new();
     for policy in policies::list(admin, true, only).await? {
         let value = select_columns(policy.clone(), Some("pattern,apply-to,priority,definition"));
-        parameters.push(json!({ "component": "operator_policy", "vhost": policy["vhost"], "name": policy["name"], "value": value }));
+        parameters.push(json!({
+            "component": "operator_policy",
+            "vhost": policy["vhost"],
+            "name": policy["name"],
+            "value": value,
+        }));
     }
+
     let mut file = json!({
-        "rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION, "product_name": "RobustMQ",
+        "rabbit_version": RABBITMQ_VERSION,
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "product_name": "RobustMQ",
         "queues": fields(queues, "name,type,durable,auto_delete,arguments"),
         "exchanges": fields(exchanges, "name,type,durable,auto_delete,internal,arguments"),
         "bindings": fields(bindings, "source,destination,destination_type,routing_key,arguments"),
         "policies": fields(policies::list(admin, false, only).await?, "name,pattern,apply-to,priority,definition"),
     });
+
     if only.is_none() {
-        let users: Vec<User> = admin.list(GLOBAL, "users").await?;
-        let user_limits = access::limits(admin, Owner::User, None).await?;
-        let view = |user: &User| {
-            let mut view = access::user_view(user);
-            if let Some(limits) = user_limits.iter().find(|limits| limits["user"] == user.name) {
-                view["limits"] = limits["value"].clone();
-            }
-            view
-        };
-        file["users"] = users.iter().map(view).collect();
-        for (section, is_topic) in [("permissions", false), ("topic_permissions", true)] {
-            file[section] =
-                users.iter().flat_map(|it| permissions::views(it, is_topic, None)).collect();
-        }
+        export_users(admin, &mut file).await?;
+
         let mut vhosts = Vec::new();
         for name in admin.vhosts(None).await? {
             vhosts.push(access::vhost_definition(admin, &name).await?);
@@ -367,9 +377,70 @@ pub(crate) async fn export(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Va
         file["vhosts"] = vhosts.into();
         file["global_parameters"] = json!([]);
         for limits in access::limits(admin, Owner::Vhost, None).await? {
-            parameters.push(json!({ "component": "vhost-limits", "vhost": limits["vhost"], "name": "limits", "value": limits["value"] }));
+            parameters.push(json!({
+                "component": "vhost-limits",
+                "vhost": limits["vhost"],
+                "name": "limits",
+                "value": limits["value"],
+            }));
         }
     }
+
     file["parameters"] = fields(parameters, "component,name,value").into();
     Ok(file)
+}
+
+/// The queues, exchanges and bindings that an import can declare.
+struct Declarations {
+    queues: Vec<Value>,
+    exchanges: Vec<Value>,
+    bindings: Vec<Value>,
+}
+
+/// Lists the declarations of one virtual host, or else of all.
+async fn declarations(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Declarations> {
+    let mut queues = topology::queues(admin, only).await?;
+    // Exclusive queues and those of shared subscriptions cannot be declared.
+    let is_omitted = |queue: &Value| {
+        let name = text(queue, "name");
+        queue["exclusive"] == true || name.starts_with("$share/") || name.starts_with("$queue/")
+    };
+    let id = |item: &Value, field| (text(item, "vhost").to_owned(), text(item, field).to_owned());
+    let omitted: HashSet<_> =
+        queues.iter().filter(|queue| is_omitted(queue)).map(|queue| id(queue, "name")).collect();
+    queues.retain(|queue| !is_omitted(queue));
+
+    // The empty name of the default exchange and the prefix `amq.` are reserved.
+    let mut exchanges = topology::exchanges(admin, only).await?;
+    exchanges
+        .retain(|exchange| exchange["name"] != "" && !text(exchange, "name").starts_with("amq."));
+
+    let mut bindings = topology::bindings(admin, only, Ends::default()).await?;
+    bindings.retain(|binding| {
+        let is_from_default_exchange = binding["source"] == "";
+        let is_to_omitted_queue =
+            binding["destination_type"] == "queue" && omitted.contains(&id(binding, "destination"));
+        !is_from_default_exchange && !is_to_omitted_queue
+    });
+    Ok(Declarations { queues, exchanges, bindings })
+}
+
+/// Adds the users, with their limits and permissions, to a definitions file.
+async fn export_users(admin: Admin<'_>, file: &mut Value) -> ApiResult<()> {
+    let users: Vec<User> = admin.list(GLOBAL, "users").await?;
+    let user_limits = access::limits(admin, Owner::User, None).await?;
+    let view = |user: &User| {
+        let mut view = access::user_view(user);
+        if let Some(limits) = user_limits.iter().find(|limits| limits["user"] == user.name) {
+            view["limits"] = limits["value"].clone();
+        }
+        view
+    };
+    file["users"] = users.iter().map(view).collect();
+
+    for (section, is_topic) in [("permissions", false), ("topic_permissions", true)] {
+        file[section] =
+            users.iter().flat_map(|it| permissions::views(it, is_topic, None)).collect();
+    }
+    Ok(())
 }

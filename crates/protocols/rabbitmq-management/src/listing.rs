@@ -88,9 +88,11 @@ impl Query<'_> {
         total: usize,
         filtered: usize,
     ) -> ApiResult<Value> {
+        // An empty list still has a first page.
         if window.start >= filtered.max(1) {
             return Err(ApiError::invalid("page_out_of_range"));
         }
+
         let columns = self.columns()?;
         let size = window.len();
         let items: Vec<_> =
@@ -107,10 +109,12 @@ impl Query<'_> {
         let columns = self.columns()?;
         let select = |item| select_columns(item, columns.as_deref());
         let Value::Array(mut items) = body else { return Ok(select(body)) };
+
         self.sort(&mut items);
         let Some(window) = self.window()? else {
             return Ok(items.into_iter().map(select).collect());
         };
+
         let total = items.len();
         if let Some(regex) = self.name_regex() {
             let regex = NameRegex::parse_small(&regex).map_err(ApiError::invalid)?;
@@ -122,6 +126,7 @@ impl Query<'_> {
                 yield_now().await;
             }
         }
+
         let filtered = items.len();
         self.page(&window, items.into_iter().skip(window.start), total, filtered)
     }
@@ -153,8 +158,10 @@ pub(crate) fn select_columns(item: Value, columns: Option<&str>) -> Value {
     let Some(columns) = columns else { return item };
     let mut selected = Value::Object(Map::new());
     for path in columns.split(',') {
-        if let Some(value) = path.split('.').try_fold(&item, |at, field| at.get(field)) {
-            *path.split('.').fold(&mut selected, |at, field| &mut at[field]) = value.clone();
+        if let Some(value) = path.split('.').try_fold(&item, |parent, field| parent.get(field)) {
+            // Indexing creates the missing objects on the path.
+            let slot = path.split('.').fold(&mut selected, |parent, field| &mut parent[field]);
+            *slot = value.clone();
         }
     }
     selected

@@ -56,24 +56,26 @@ impl Part {
             let SortedPage::<T> { items, next, total, matched } = parse(body)?;
             Ok(SortedPage { items: items.iter().filter_map(view).collect(), next, total, matched })
         }
+
         let node = node_name(&admin.0.state().node.name);
         match self {
             Self::Queues => convert(body, &|queue| Some(queue_view(queue, vhost, &node))),
             Self::DefaultExchange | Self::Exchanges => {
-                convert(body, &|it| Some(exchange_view(it, vhost)))
+                convert(body, &|exchange| Some(exchange_view(exchange, vhost)))
             }
             Self::DefaultBindings => convert(body, &|queue| Some(implicit_view(queue, vhost))),
             Self::Bindings => convert(body, &|binding| Some(stored_view(binding, vhost))),
             Self::Users => convert(body, &|user| Some(user_view(user))),
             Self::Connections => convert(body, &connection_view),
-            Self::Channels => convert(body, &|it| channel_views(it).pop()),
-            Self::Consumers => convert(body, &|it| consumer_views(it).pop()),
+            // With the parameter `each`, an item has only one channel or consumer.
+            Self::Channels => convert(body, &|connection| channel_views(connection).pop()),
+            Self::Consumers => convert(body, &|connection| consumer_views(connection).pop()),
         }
     }
 }
 
 /// Returns the admin API's name for a field of a queue. It is empty if the queues of a virtual host
-/// do not differ in that field.
+/// do not differ in that field, and `None` if the admin API cannot sort by it.
 fn queue_field(path: &str) -> Option<String> {
     let field = match path {
         "messages" | "consumers" | "type" | "durable" | "exclusive" | "auto_delete" => path,
@@ -94,7 +96,34 @@ fn queue_field(path: &str) -> Option<String> {
     Some(field.to_owned())
 }
 
-/// Returns `None` for other lists, and for an order or a filter that the admin API does not have.
+/// Returns the admin API's parameter `sort` for a list, or `None` if it lacks the requested order.
+fn sort_parameter(
+    resource: &str,
+    query: Query<'_>,
+    window: Option<&Range<usize>>,
+) -> Option<String> {
+    let is_reversed = query.is_set("sort_reverse");
+    let field = match (query.get("sort").as_deref(), resource, window) {
+        (None, ..) if !is_reversed => "key".to_owned(),
+        (Some("name"), "queues" | "exchanges" | "users", Some(_)) => "key".to_owned(),
+        (Some(field), "queues", Some(_)) => queue_field(field)?,
+        (Some("connected_at"), "connections", _) => "connected_at_ms".to_owned(),
+        (Some("recv_oct"), "connections", _) => "received_bytes".to_owned(),
+        (Some("send_oct"), "connections", _) => "sent_bytes".to_owned(),
+        (Some("send_pend"), "connections", _) => "pending_bytes".to_owned(),
+        _ => return None,
+    };
+
+    Some(match field.as_str() {
+        // All items are equal in the field, so they keep their order in both directions.
+        "" => "key".to_owned(),
+        _ if is_reversed => format!("-{field}"),
+        _ => field,
+    })
+}
+
+/// Serves a long list. Returns `None` for other paths, and for an order or a filter that the admin
+/// API does not have.
 pub(crate) async fn get(
     admin: Admin<'_>,
     path: &[&str],
@@ -113,39 +142,27 @@ pub(crate) async fn get(
         ["consumers"] if is_plain_page => &[Part::Consumers],
         _ => return Ok(None),
     };
+
     let window = query.window()?;
-    let is_reversed = query.is_set("sort_reverse");
-    let field = match (query.get("sort").as_deref(), path[0], &window) {
-        (None, ..) if !is_reversed => Some("key".to_owned()),
-        (Some("name"), "queues" | "exchanges" | "users", Some(_)) => Some("key".to_owned()),
-        (Some(field), "queues", Some(_)) => queue_field(field),
-        (Some("connected_at"), "connections", _) => Some("connected_at_ms".to_owned()),
-        (Some("recv_oct"), "connections", _) => Some("received_bytes".to_owned()),
-        (Some("send_oct"), "connections", _) => Some("sent_bytes".to_owned()),
-        (Some("send_pend"), "connections", _) => Some("pending_bytes".to_owned()),
-        _ => None,
-    };
-    let Some(field) = field else { return Ok(None) };
-    let only = path.get(1).copied().filter(|_| path != ["queues", "detailed"]);
-    let mut sources = Vec::new();
-    let vhosts = match path[0] {
-        "queues" | "exchanges" | "bindings" => admin.vhosts(only).await?,
+    let Some(sort) = sort_parameter(path[0], query, window.as_ref()) else { return Ok(None) };
+
+    let vhosts = match path {
+        ["queues", "detailed"] => admin.vhosts(None).await?,
+        ["queues" | "exchanges" | "bindings", ..] => admin.vhosts(path.get(1).copied()).await?,
         _ => vec![GLOBAL.to_owned()],
     };
+    let mut sources = Vec::new();
     for vhost in vhosts {
         sources.extend(parts.iter().map(|part| (vhost.clone(), *part)));
     }
-    let sort = match field.as_str() {
-        "" => "key".to_owned(),
-        _ if is_reversed => format!("-{field}"),
-        _ => field,
-    };
+
     Ok(Some(match window {
         Some(window) => page(admin, &sources, query, &sort, window).await?.into(),
         None => whole(admin, &sources, query).await?,
     }))
 }
 
+/// Returns all items of the sources as one JSON array, which is written one item at a time.
 async fn whole(
     admin: Admin<'_>,
     sources: &[(String, Part)],
@@ -154,9 +171,12 @@ async fn whole(
     let columns = query.columns()?;
     let mut json = "[".to_owned();
     let mut push = |item| {
-        json.extend((json.len() > 1).then_some(','));
+        if json != "[" {
+            json.push(',');
+        }
         json += &select_columns(item, columns.as_deref()).to_string();
     };
+
     for (vhost, part) in sources {
         if *part == Part::DefaultExchange {
             push(topology::exchange(admin, vhost, "").await?);
@@ -170,9 +190,11 @@ async fn whole(
             next = page.next;
         }
     }
+
     Ok(Response { status: 200, body: Some(json + "]"), location: None })
 }
 
+/// Returns the page at `window` of the list that the sources form together.
 async fn page(
     admin: Admin<'_>,
     sources: &[(String, Part)],
@@ -182,23 +204,26 @@ async fn page(
 ) -> ApiResult<Value> {
     // Without an order, the sources follow each other. With one, each can have items of any page.
     let must_merge = sources.len() > 1 && query.get("sort").is_some();
+
     let mut items = Vec::new();
     let mut total = 0;
     let mut matched = 0;
     for (vhost, part) in sources {
         let wanted = match must_merge {
             true => 0..window.end,
+            // The matches of the earlier sources fill the first positions.
             false => window.start.saturating_sub(matched)..window.end.saturating_sub(matched),
         };
-        let found = read(admin, vhost, *part, query, sort, wanted).await?;
-        total += found.total.unwrap_or(0);
-        matched += found.matched.unwrap_or(0);
-        items.extend(found.items);
+        let page = read(admin, vhost, *part, query, sort, wanted).await?;
+        total += page.total.unwrap_or(0);
+        matched += page.matched.unwrap_or(0);
+        items.extend(page.items);
         if must_merge {
             query.sort(&mut items);
             items.truncate(window.end);
         }
     }
+
     let skipped = if must_merge { window.start } else { 0 };
     query.page(&window, items.into_iter().skip(skipped), total, matched)
 }
@@ -214,6 +239,8 @@ async fn read(
 ) -> ApiResult<SortedPage<Value>> {
     let mut items = Vec::new();
     let regex = query.name_regex();
+
+    // The admin API does not list the default exchange, whose name is empty.
     if part == Part::DefaultExchange {
         let regex = regex.as_deref().map(NameRegex::parse_small).transpose();
         let is_match = regex.map_err(ApiError::invalid)?.is_none_or(|regex| regex.is_match(b""));
@@ -227,15 +254,20 @@ async fn read(
             matched: Some(is_match.into()),
         });
     }
+
     let filter = regex.map(|regex| format!("&regex={}", encode(&regex))).unwrap_or_default();
     let list = format!("{}sort={}{filter}", part.path(), encode(sort));
+
     let mut after = wanted.start;
     loop {
         let missing = wanted.end - after;
+        // Even if no item is wanted, one call is needed for the lengths.
         let path = format!("{list}&after={after}&limit={}", missing.clamp(1, STEP));
         let page = part.views(admin, vhost, &admin.0.call("GET", vhost, path, None).await?)?;
         items.extend(page.items.into_iter().take(missing));
         check_count(items.len())?;
+
+        // The cursor of a sorted list is a position. The last page has none.
         after = page.next.as_ref().and_then(|next| next.parse().ok()).unwrap_or(wanted.end);
         if after >= wanted.end {
             return Ok(SortedPage { items, ..page });

@@ -21,11 +21,14 @@ fn to_properties(json: &Value) -> ApiResult<Properties> {
         let out_of_range = |_| ApiError::invalid(format!("{field} is out of range"));
         number(json, field)?.map(T::try_from).transpose().map_err(out_of_range)
     }
+
     let bytes = |field: &str| match json[field].as_str() {
+        // These properties are short strings in AMQP, whose length is limited.
         Some(text) => short(text).map(|_| Some(text.as_bytes())).map_err(ApiError::from),
         None if json[field].is_null() => Ok(None),
         None => Err(ApiError::invalid(format!("{field} must be a string"))),
     };
+
     let headers = table(&json["headers"])?;
     let view = PropertyView {
         content_type: bytes("content_type")?,
@@ -65,6 +68,7 @@ fn from_properties(view: &PropertyView<'_>) -> Value {
         ("app_id", text(view.app_id)),
         ("cluster_id", text(view.cluster_id)),
     ];
+
     let set = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     set.collect::<Map<_, _>>().into()
 }
@@ -109,7 +113,9 @@ pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
     for _ in 0..count {
         let Some(received) = connection.client().get(queue).await? else { break };
         let Received { message, tag, redelivered, remaining } = received;
-        tags.extend(tag);
+        if let Some(tag) = tag {
+            tags.push(tag);
+        }
 
         let mut payload = message.body.to_vec();
         payload.truncate(truncate.unwrap_or(usize::MAX));
@@ -124,6 +130,7 @@ pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
             "properties": from_properties(&message.properties.view()),
             "payload": payload, "payload_bytes": message.body.len(), "payload_encoding": encoding,
         });
+
         bytes += model::json_memory::parsed_bytes(message.to_string().as_bytes());
         messages.push(message);
         if bytes >= BYTES_MAX {

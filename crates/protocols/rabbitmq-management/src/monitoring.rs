@@ -30,23 +30,30 @@ pub(crate) async fn whoami(admin: Admin<'_>) -> ApiResult<Value> {
 pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
     let ServerState { node, listeners, .. } = admin.0.state();
     let name = node_name(&node.name);
-    let listener = |(protocol, at): (&str, SocketAddr)| json!({ "node": name, "protocol": protocol, "ip_address": at.ip(), "port": at.port() });
+    let listener = |(protocol, address): (&str, SocketAddr)| {
+        json!({
+            "node": name, "protocol": protocol, "ip_address": address.ip(), "port": address.port(),
+        })
+    };
     let listeners: Vec<_> = listeners.into_iter().map(listener).collect();
+
     let totals = Totals::new(admin).await?;
     let mut sum = TenantTraffic::default();
     for vhost in admin.vhosts(None).await? {
         stats::add(&mut sum, totals.of(&vhost).await?);
     }
+
     let open = match admin.can_describe("connections").await? {
         true => open_connections(admin, None).await?,
         false => Vec::new(),
     };
-    let details = || open.iter().filter_map(|connection| connection.channels.as_ref());
+    let channels = || open.iter().filter_map(|connection| connection.channels.as_ref());
     let object_totals = json!({
         "queues": sum.queues, "exchanges": topology::exchanges(admin, None).await?.len(),
-        "connections": open.len(), "channels": details().map(|it| it.count).sum::<u64>(),
-        "consumers": details().map(|it| it.consumers).sum::<u64>(),
+        "connections": open.len(), "channels": channels().map(|details| details.count).sum::<u64>(),
+        "consumers": channels().map(|details| details.consumers).sum::<u64>(),
     });
+
     Ok(json!({
         "management_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION,
         "product_name": "RobustMQ", "product_version": node.version, "erlang_version": "",
@@ -57,41 +64,48 @@ pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
     }))
 }
 
-/// Lists the node that answers first. In a cluster, that is the leader.
+/// Lists all nodes, starting with the one that answers. In a cluster, that is the leader.
 pub(crate) async fn nodes(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
-    let all: Overview = admin.get(GLOBAL, "overview".to_owned()).await?;
-    let ServerState { node, not_ready, .. } = admin.0.state();
-    let topology = node.topology.get().unwrap_or_default();
-    let others = topology.nodes.iter().filter(|other| other.name != node.name);
-    let view = |(name, is_online): (&String, bool)| {
+    let overview: Overview = admin.get(GLOBAL, "overview".to_owned()).await?;
+    let ServerState { node: local, not_ready, .. } = admin.0.state();
+    let topology = local.topology.get().unwrap_or_default();
+
+    let view = |name: &String, is_online: bool| {
         let base = json!({
             "name": node_name(name), "type": "disc", "running": is_online, "partitions": [],
         });
-        let Some(it) = all.nodes.iter().find(|it| it.name == *name && it.error.is_none()) else {
-            return base;
-        };
+        let reported =
+            overview.nodes.iter().find(|node| node.name == *name && node.error.is_none());
+        let Some(node) = reported else { return base };
+
+        let blocked_by = if *name == local.name { not_ready } else { None };
         let has_alarm = |resource: &str, reasons: &[BlockedReason]| {
-            it.alarms.iter().any(|alarm| alarm.starts_with(resource))
-                || (*name == node.name && not_ready.is_some_and(|reason| reasons.contains(&reason)))
+            node.alarms.iter().any(|alarm| alarm.starts_with(resource))
+                || blocked_by.is_some_and(|reason| reasons.contains(&reason))
         };
         let memory_alarm = has_alarm("memory", &[BlockedReason::LowMemory]);
         let disk_alarm = has_alarm("disk", &[BlockedReason::DiskFull, BlockedReason::OverQuota]);
 
         // `rabbitmqadmin` requires the figures of Erlang's processes, of which there are none.
         let figures = json!({
-            "uptime": (all.time_ms - it.started_ms).max(0), "os_pid": it.process_id.to_string(),
-            "processors": it.cores, "fd_used": it.open_files, "fd_total": it.open_files_max,
-            "mem_used": it.memory_resident_bytes, "mem_limit": it.memory_budget_bytes,
-            "disk_free": it.disk_free_bytes, "disk_free_limit": it.disk_alarm_bytes,
+            "uptime": (overview.time_ms - node.started_ms).max(0),
+            "os_pid": node.process_id.to_string(),
+            "processors": node.cores, "fd_used": node.open_files, "fd_total": node.open_files_max,
+            "mem_used": node.memory_resident_bytes, "mem_limit": node.memory_budget_bytes,
+            "disk_free": node.disk_free_bytes, "disk_free_limit": node.disk_alarm_bytes,
             "mem_alarm": memory_alarm, "disk_free_alarm": disk_alarm,
-            "sockets_used": it.connections, "being_drained": it.draining, "rates_mode": "basic",
+            "sockets_used": node.connections, "being_drained": node.draining, "rates_mode": "basic",
             "rabbitmq_version": RABBITMQ_VERSION, "enabled_plugins": [], "run_queue": 0,
             "proc_total": 0,
         });
         extended(base, figures)
     };
-    let others = others.map(|other| (&other.name, other.is_online));
-    Ok(std::iter::once((&node.name, true)).chain(others).map(view).collect())
+
+    let mut views = vec![view(&local.name, true)];
+    for other in topology.nodes.iter().filter(|other| other.name != local.name) {
+        views.push(view(&other.name, other.is_online));
+    }
+    Ok(views)
 }
 
 /// Returns the memory breakdown of one of [`nodes`]. `rabbitmqadmin` requires the categories of
@@ -110,26 +124,31 @@ pub(crate) fn node_memory(node: &Value) -> Value {
     json!({ "memory": memory })
 }
 
+/// Runs the health check that the path after `health/checks` names.
 pub(crate) fn health(state: &ServerState, check: &[&str]) -> ApiResult<Response> {
-    let listens = |test: &dyn Fn(&str, u16) -> bool| {
-        let is_found = state.listeners.iter().any(|(protocol, at)| test(protocol, at.port()));
-        (!is_found).then_some("No active listener")
+    let require_listener = |test: &dyn Fn(&str, u16) -> bool| {
+        let is_found =
+            state.listeners.iter().any(|(protocol, address)| test(protocol, address.port()));
+        if is_found { None } else { Some("No active listener") }
     };
+
     let failure = match check {
         ["alarms" | "local-alarms" | "is-in-service" | "ready-to-serve-clients"] => {
             state.not_ready.map(BlockedReason::text)
         }
         // A server that answers has opened all tenants.
         ["virtual-hosts"] => None,
-        ["port-listener", wanted] => listens(&|_, port| port.to_string() == *wanted),
-        ["protocol-listener", "amqp091"] => listens(&|protocol, _| protocol == "amqp"),
-        ["protocol-listener", wanted] => listens(&|protocol, _| protocol == *wanted),
+        ["port-listener", wanted] => require_listener(&|_, port| port.to_string() == *wanted),
+        ["protocol-listener", "amqp091"] => require_listener(&|protocol, _| protocol == "amqp"),
+        ["protocol-listener", wanted] => require_listener(&|protocol, _| protocol == *wanted),
         ["node-is-quorum-critical"] => state.node.topology.get().and_then(|cluster| {
-            (cluster.quorum() > 1 && cluster.nodes.iter().any(|node| node.is_quorum_critical))
-                .then_some("the cluster would lose its quorum if a voter stopped")
+            let is_critical =
+                cluster.quorum() > 1 && cluster.nodes.iter().any(|node| node.is_quorum_critical);
+            is_critical.then_some("the cluster would lose its quorum if a voter stopped")
         }),
         _ => return Err(ApiError::not_found()),
     };
+
     Ok(match failure {
         None => json!({ "status": "ok" }).into(),
         Some(reason) => Response::with_status(503, json!({ "status": "failed", "reason": reason })),
@@ -165,6 +184,7 @@ fn peer_view(connection: &Connection) -> Value {
     })
 }
 
+/// Describes a connection, or returns `None` if it has not completed its handshake.
 pub(crate) fn connection_view(connection: &Connection) -> Option<Value> {
     let details = connection.channels.as_ref()?;
     let protocol = format!("AMQP {}", details.protocol_version.replace('.', "-"));
@@ -175,6 +195,7 @@ pub(crate) fn connection_view(connection: &Connection) -> Option<Value> {
         "send_oct": connection.sent_bytes, "send_pend": connection.pending_bytes,
         "client_properties": { "platform": details.platform, "version": details.version },
     });
+
     if !connection.client.is_empty() {
         view["user_provided_name"] = json!(connection.client);
         view["client_properties"]["connection_name"] = json!(connection.client);
@@ -206,8 +227,11 @@ pub(crate) async fn close_user_connections(admin: Admin<'_>, user: &str) -> ApiR
 fn channels_of(connection: &Connection) -> impl Iterator<Item = (&Channel, Value)> {
     connection.channels.iter().flat_map(|details| &details.items).map(|channel| {
         let name = connection_name(connection);
-        let own = json!({ "name": format!("{name} ({})", channel.number), "number": channel.number, "connection_name": name });
-        (channel, extended(peer_view(connection), own))
+        let identity = json!({
+            "name": format!("{name} ({})", channel.number), "number": channel.number,
+            "connection_name": name,
+        });
+        (channel, extended(peer_view(connection), identity))
     })
 }
 
@@ -269,6 +293,8 @@ pub(crate) async fn queue_details(admin: Admin<'_>, vhost: &str, name: &str) -> 
         details.retain(|consumer| consumer["queue"]["name"] == name);
     }
     queue["consumer_details"] = details.into();
+
+    // In a cluster, the members of a durable queue are the voters of its shard.
     if let Some(cluster) = admin.0.state().node.topology.get()
         && queue["durable"] == true
         && let Some(home) = home_of(admin, vhost).await?

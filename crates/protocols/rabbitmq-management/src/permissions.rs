@@ -58,11 +58,13 @@ fn permission_grants(vhost: &str, body: &Value) -> ApiResult<Vec<Grant>> {
     Ok(grants)
 }
 
+/// Converts a topic permission to grants that deny every routing key outside its expressions.
 fn topic_grants(vhost: &str, body: &Value) -> ApiResult<Vec<Grant>> {
     let (kind, pattern) = match required(body, "exchange")? {
         SHARED_EXCHANGE => (ResourceKind::Subject, Pattern::everything()),
         name => (ResourceKind::Exchange, Pattern::literal(name).map_err(ApiError::invalid)?),
     };
+
     let deny = |(permission, action)| {
         Ok(Grant {
             effect: Effect::Deny,
@@ -89,7 +91,11 @@ fn topic_exchange(grant: &Grant) -> Option<String> {
 
 /// Returns the permission that is read back from a grant, and its expression.
 fn permission_of(grant: &Grant) -> Option<(&'static str, &str)> {
-    let regex = grant.pattern.regex().filter(|_| grant.effect == Effect::Allow)?;
+    let regex = grant.pattern.regex()?;
+    if grant.effect != Effect::Allow {
+        return None;
+    }
+
     let permission = if grant.kind == ResourceKind::Queue && grant.actions.has(Action::Create) {
         CONFIGURE
     } else if grant.kind == ResourceKind::Queue && grant.actions.has(Action::Consume) {
@@ -114,28 +120,36 @@ pub(crate) struct Selection<'a> {
     pub(crate) user: Option<&'a str>,
 }
 
+/// Reads the permissions or the topic permissions of a user back from its grants. `only` selects
+/// one virtual host.
 pub(crate) fn views(user: &User, is_topic: bool, only: Option<&str>) -> Vec<Value> {
-    let mut all = BTreeMap::new();
+    // The key is the virtual host and the exchange, which only a topic permission has.
+    let mut views = BTreeMap::new();
     for grant in grants_of(user) {
-        let Some(vhost) = grant.tenant.as_deref().filter(|it| only.is_none_or(|only| only == *it))
-        else {
+        let Some(vhost) = grant.tenant.as_deref() else { continue };
+        if only.is_some_and(|only| only != vhost) {
             continue;
-        };
-        if let (true, Some(exchange)) = (is_topic, topic_exchange(&grant)) {
-            let new = json!({ "user": user.name, "vhost": vhost, "exchange": exchange, WRITE: ".*", READ: ".*" });
-            let view = all.entry((vhost.to_owned(), exchange)).or_insert(new);
+        }
+
+        if is_topic {
+            let Some(exchange) = topic_exchange(&grant) else { continue };
+            let unrestricted = json!({
+                "user": user.name, "vhost": vhost, "exchange": exchange, WRITE: ".*", READ: ".*",
+            });
+            let view = views.entry((vhost.to_owned(), exchange)).or_insert(unrestricted);
             for (permission, action) in [(WRITE, Action::Publish), (READ, Action::Consume)] {
                 if grant.actions.has(action) {
                     view[permission] = json!(grant.unless_key.as_ref().map(KeyCondition::as_str));
                 }
             }
-        } else if let (false, Some((permission, regex))) = (is_topic, permission_of(&grant)) {
-            let new =
+        } else if let Some((permission, regex)) = permission_of(&grant) {
+            let no_access =
                 json!({ "user": user.name, "vhost": vhost, CONFIGURE: "", WRITE: "", READ: "" });
-            all.entry((vhost.to_owned(), String::new())).or_insert(new)[permission] = regex.into();
+            let view = views.entry((vhost.to_owned(), String::new())).or_insert(no_access);
+            view[permission] = regex.into();
         }
     }
-    all.into_values().collect()
+    views.into_values().collect()
 }
 
 pub(crate) async fn list(admin: Admin<'_>, selection: Selection<'_>) -> ApiResult<Vec<Value>> {
@@ -154,7 +168,8 @@ async fn replace(
 ) -> ApiResult<bool> {
     let Target { admin, vhost, name } = target;
     let user = user(admin, name).await?;
-    if !user.tenant.is_empty() && !add.is_empty() && user.tenant != vhost {
+    let is_confined_elsewhere = !user.tenant.is_empty() && user.tenant != vhost;
+    if is_confined_elsewhere && !add.is_empty() {
         return Err(ApiError::invalid(format!(
             "user {name:?} is confined to tenant {:?}",
             user.tenant
@@ -163,14 +178,17 @@ async fn replace(
     if vhost != DEFAULT_TENANT {
         admin.check_vhost(vhost).await?;
     }
+
     let is_replaced = |grant: &Grant| grant.tenant.as_deref() == Some(vhost) && selects(grant);
     let remove: Vec<_> = grants_of(&user).filter(is_replaced).collect();
     if remove.is_empty() && add.is_empty() {
         return Err(ApiError::not_found());
     }
+
     let path = format!("users/{}/grants", encode(name));
     let body = json!({ "add": add, "remove": remove });
-    admin.0.call("POST", GLOBAL, path, Some(body)).await.map(|_| remove.is_empty())
+    admin.0.call("POST", GLOBAL, path, Some(body)).await?;
+    Ok(remove.is_empty())
 }
 
 /// Sets the permissions of a user in a virtual host, or removes them if there is no body.

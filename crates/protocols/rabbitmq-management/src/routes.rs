@@ -69,6 +69,7 @@ async fn route(admin: Admin<'_>, request: Request<'_>) -> ApiResult<Response> {
         body => serde_json::from_slice(body)
             .map_err(|error| ApiError::invalid(format!("not_json: {error}")))?,
     };
+
     match (request.method, &path[..]) {
         ("GET" | "HEAD", ["health", "checks", check @ ..]) => {
             monitoring::health(&admin.0.state(), check)
@@ -105,6 +106,7 @@ fn owner(resource: &str) -> Owner {
     if resource == "user-limits" { Owner::User } else { Owner::Vhost }
 }
 
+/// Returns the type and the name of a binding's destination. In a path, `kind` is `q` or `e`.
 fn destination<'a>(kind: &str, name: &'a str) -> (&'static str, &'a str) {
     if kind == "q" { ("queue", name) } else { ("exchange", exchange_name(name)) }
 }
@@ -128,7 +130,9 @@ fn first(items: Vec<Value>) -> ApiResult<Value> {
 
 /// Returns `None` if the path is not that of a list.
 async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> {
+    // The second segment limits a list to one virtual host or user.
     let only = path.get(1).copied();
+
     Ok(Some(match *path {
         ["queues"] | ["queues", "detailed"] => topology::queues(admin, None).await?,
         ["queues", _] => topology::queues(admin, only).await?,
@@ -139,13 +143,15 @@ async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> 
         }
         [resource @ "queues", _, name, "bindings"]
         | [resource @ "exchanges", _, name, "bindings", "destination"] => {
-            let destination = Some(destination(&resource[..1], name));
+            let kind = if resource == "queues" { "q" } else { "e" };
+            let destination = Some(destination(kind, name));
             topology::bindings(admin, only, Ends { source: None, destination }).await?
         }
         ["exchanges", _, name, "bindings", "source"] => {
             let ends = Ends { source: Some(exchange_name(name)), destination: None };
             topology::bindings(admin, only, ends).await?
         }
+
         ["vhosts"] => access::vhosts(admin, None).await?,
         ["users"] => access::users(admin).await?,
         [resource @ ("vhost-limits" | "user-limits")]
@@ -161,12 +167,17 @@ async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> 
         }
         [resource @ "topic-permissions", _, user] => {
             let items = permissions::list(admin, selection(resource, only, Some(user))).await?;
-            Some(items).filter(|items| !items.is_empty()).ok_or_else(ApiError::not_found)?
+            if items.is_empty() {
+                return Err(ApiError::not_found());
+            }
+            items
         }
+
         [resource @ ("policies" | "operator-policies")]
         | [resource @ ("policies" | "operator-policies"), _] => {
             policies::list(admin, is_operator(resource), only).await?
         }
+
         ["nodes"] => monitoring::nodes(admin).await?,
         ["connections"] | ["vhosts", _, "connections"] => {
             monitoring::connections(admin, only).await?
@@ -179,6 +190,8 @@ async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> 
             matching(monitoring::channels(admin, None).await?, "connection_name", name)
         }
         ["consumers"] | ["consumers", _] => monitoring::consumers(admin, only).await?,
+
+        // This server has none of these objects.
         ["parameters" | "global-parameters" | "feature-flags" | "deprecated-features"]
         | ["federation-links" | "shovels"]
         | ["parameters" | "federation-links" | "shovels", _]
@@ -190,6 +203,7 @@ async fn list(admin: Admin<'_>, path: &[&str]) -> ApiResult<Option<Vec<Value>>> 
     }))
 }
 
+/// Returns the single object at a path.
 async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
     match *path {
         ["overview"] => monitoring::overview(admin).await,
@@ -201,12 +215,14 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
         ["definitions"] | ["definitions", _] => {
             definitions::export(admin, path.get(1).copied()).await
         }
+
         ["queues", vhost, name] => monitoring::queue_details(admin, vhost, name).await,
         ["exchanges", vhost, name] => topology::exchange(admin, vhost, name).await,
         ["bindings", vhost, "e", source, kind @ ("q" | "e"), name, key] => {
             let found = topology::find_binding(admin, vhost, ends(source, kind, name), key).await?;
             first(found.into_iter().map(|(view, _)| view).collect())
         }
+
         ["vhosts", name] => first(access::vhosts(admin, Some(name)).await?),
         ["users", name] => access::user(admin, name).await.map(|user| access::user_view(&user)),
         [resource @ "permissions", vhost, user] => {
@@ -215,6 +231,7 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
             policies::show(admin.at(vhost, name), is_operator(resource)).await
         }
+
         ["nodes", name] => first(matching(monitoring::nodes(admin).await?, "name", name)),
         ["nodes", name, "memory"] => {
             let node = first(matching(monitoring::nodes(admin).await?, "name", name))?;
@@ -269,20 +286,27 @@ async fn post(
         }
         ["definitions"] | ["definitions", _] => {
             let report = definitions::import(admin, path.get(1).copied(), body).await?;
-            let mut answer = json!(report);
-            Ok(match report.failed.first() {
-                _ if query.is_set("report") => answer.into(),
-                None if report.skipped.is_empty() => Response::stored(false),
-                None => answer.into(),
-                Some(first) => {
-                    answer["error"] = "bad_request".into();
-                    answer["reason"] =
-                        format!("{} {}: {}", first.section, first.name, first.reason).into();
-                    Response::with_status(400, answer)
-                }
-            })
+            if query.is_set("report") {
+                Ok(json!(report).into())
+            } else {
+                Ok(import_response(&report))
+            }
         }
         _ => Err(not_allowed()),
+    }
+}
+
+/// Answers an import. The response includes the report only if an entry has failed or was skipped.
+fn import_response(report: &admin_api::ImportReport) -> Response {
+    let mut answer = json!(report);
+    match report.failed.first() {
+        None if report.skipped.is_empty() => Response::stored(false),
+        None => answer.into(),
+        Some(first) => {
+            answer["error"] = "bad_request".into();
+            answer["reason"] = format!("{} {}: {}", first.section, first.name, first.reason).into();
+            Response::with_status(400, answer)
+        }
     }
 }
 

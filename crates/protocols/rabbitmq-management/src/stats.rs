@@ -25,6 +25,10 @@ fn plus(one: EventCount, other: EventCount) -> EventCount {
 
 /// Returns the value of `message_stats`. It is empty before the first event, as in RabbitMQ.
 pub(crate) fn view(stats: &MessageStats, subject: Subject) -> Value {
+    if stats.is_empty() {
+        return json!({});
+    }
+
     let count = |event: &str| stats.get(event).copied().unwrap_or_default();
     let mut fields = Map::new();
     let mut insert = |name: &str, EventCount { total, recent }| {
@@ -32,16 +36,18 @@ pub(crate) fn view(stats: &MessageStats, subject: Subject) -> Value {
         fields.insert(name.to_owned(), total.into());
         fields.insert(format!("{name}_details"), json!({ "rate": rate }));
     };
-    if stats.is_empty() {
-        return json!({});
-    } else if subject == Subject::Exchange {
+
+    if subject == Subject::Exchange {
         insert("publish_in", count("publish"));
         insert("publish_out", count("publish_out"));
         return fields.into();
-    } else if subject == Subject::Channel {
+    }
+
+    if subject == Subject::Channel {
         insert("confirm", count("confirm"));
         insert("return_unroutable", count("return_unroutable"));
     }
+    // These events appear only once they have been counted.
     for event in ["drop_unroutable", "return_unroutable"] {
         if let Some(count) = stats.get(event) {
             insert(event, *count);

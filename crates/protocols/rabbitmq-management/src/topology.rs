@@ -205,8 +205,11 @@ async fn stored_bindings(
         Some(("queue", name)) => format!("bindings?queue={}", encode(name)),
         Some(_) | None => "bindings?".to_owned(),
     };
-    path.extend(ends.source.map(|name| format!("&source={}", encode(name))));
+    if let Some(source) = ends.source {
+        path += &format!("&source={}", encode(source));
+    }
     let bindings: Vec<Binding> = admin.list(vhost, &path).await?;
+
     let is_selected = |(view, _): &(Value, String)| {
         let destination = (text(view, "destination_type"), text(view, "destination"));
         ends.destination.is_none_or(|selected| selected == destination)
@@ -216,7 +219,10 @@ async fn stored_bindings(
 }
 
 pub(crate) fn stored_view(binding: &Binding, vhost: &str) -> Value {
-    let source = binding.source.as_deref().filter(|_| !binding.private).unwrap_or(SHARED_EXCHANGE);
+    let source = match binding.source.as_deref() {
+        Some(name) if !binding.private => name,
+        Some(_) | None => SHARED_EXCHANGE,
+    };
     let (kind, name) = match (&binding.queue, binding.exchange.as_deref()) {
         (Some(name), _) => ("queue", name.as_str()),
         (None, None | Some("")) => ("exchange", SHARED_EXCHANGE),
@@ -236,10 +242,12 @@ pub(crate) async fn bindings(
     only: Option<&str>,
     ends: Ends<'_>,
 ) -> ApiResult<Vec<Value>> {
+    let excludes_default_exchange = ends.source.is_some_and(|name| !name.is_empty());
     let mut all = Vec::new();
     for vhost in admin.vhosts(only).await? {
+        // The default exchange has an implicit binding to each queue.
         let queues: Vec<Queue> = match ends.destination {
-            _ if ends.source.is_some_and(|name| !name.is_empty()) => Vec::new(),
+            _ if excludes_default_exchange => Vec::new(),
             Some(("queue", name)) => {
                 vec![admin.get(&vhost, format!("queues/{}", encode(name))).await?]
             }
@@ -247,6 +255,8 @@ pub(crate) async fn bindings(
             None => admin.list(&vhost, "queues").await?,
         };
         all.extend(queues.iter().map(|queue| implicit_view(queue, &vhost)));
+
+        // Stored bindings with equal views are listed once.
         let stored = stored_bindings(admin, &vhost, ends).await?.into_iter().map(|(view, _)| view);
         let mut seen = HashSet::new();
         all.extend(stored.filter(|view| seen.insert(view.to_string())));

@@ -65,6 +65,7 @@ pub fn put_frame(out: &mut BytesMut, message: &impl prost::Message) {
 ///
 /// Fails if the message is malformed or has too many fields.
 pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, DecodeError> {
+    // A field has at least two bytes, so a short message cannot have too many.
     if message.len() > 2 * FIELDS_MAX && count_fields(&message, 0) > FIELDS_MAX {
         return Err(DecodeError::Malformed("message: it has too many fields"));
     }
@@ -72,10 +73,12 @@ pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, DecodeEr
 }
 
 /// Counts the length-delimited fields of a message and of the messages in it, up to the limit.
+/// The count ends at malformed input, because a text cannot be told from a nested message.
 fn count_fields(mut message: &[u8], level: u8) -> usize {
     use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-    /// The field of `Message` whose content is not a message.
+    /// The level and the tag of `Message::body`, whose content is not a message.
     const BODY: (u8, u32) = (1, 4);
+
     let mut count = 0;
     while count <= FIELDS_MAX
         && let Ok((tag, kind)) = decode_key(&mut message)
@@ -86,13 +89,18 @@ fn count_fields(mut message: &[u8], level: u8) -> usize {
             }
             continue;
         }
+
         let size = decode_varint(&mut message).ok().and_then(|size| usize::try_from(size).ok());
         let Some((field, rest)) = size.and_then(|size| message.split_at_checked(size)) else {
             break;
         };
-        let is_nested = level + 1 < LEVELS && (level, tag) != BODY;
-        count += 1 + if is_nested { count_fields(field, level + 1) } else { 0 };
         message = rest;
+        count += 1;
+
+        let is_nested = level + 1 < LEVELS && (level, tag) != BODY;
+        if is_nested {
+            count += count_fields(field, level + 1);
+        }
     }
     count
 }

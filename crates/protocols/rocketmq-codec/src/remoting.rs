@@ -17,6 +17,9 @@ use crate::{DecodeError, length, take, take_long, take_short, text};
 pub const HEADER_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of fields in a header.
 const FIELDS_MAX: usize = 256;
+/// The formats of a header.
+const JSON_FORMAT: u32 = 0;
+const BINARY_FORMAT: u32 = 1;
 /// The flag of a response.
 pub const RESPONSE: i32 = 1;
 /// The flag of a request that gets no response.
@@ -140,14 +143,16 @@ impl Command {
             return Ok(None);
         };
         input.advance(4 + size);
-        let word = frame.try_get_u32()?;
-        let header = take(&mut frame, (word & 0xff_ffff) as usize)?;
+
+        let format_and_length = frame.try_get_u32()?;
+        let header = take(&mut frame, (format_and_length & 0xff_ffff) as usize)?;
         if header.len() > HEADER_BYTES_MAX {
             return Err(DecodeError::TooLarge(HEADER_BYTES_MAX));
         }
-        let command = match word >> 24 {
-            0 => Self::from_json(&header)?,
-            1 => Self::from_binary(header)?,
+
+        let command = match format_and_length >> 24 {
+            JSON_FORMAT => Self::from_json(&header)?,
+            BINARY_FORMAT => Self::from_binary(header)?,
             _ => return Err(DecodeError::Malformed("header format")),
         };
         if command.fields.len() > FIELDS_MAX {
@@ -159,6 +164,7 @@ impl Command {
     fn from_json(header: &[u8]) -> Result<Self, DecodeError> {
         let JsonHeader { code, opaque, flag, remark, language, version, ext_fields } =
             serde_json::from_slice(header).map_err(|_| DecodeError::Malformed("JSON header"))?;
+
         let field = |(name, value): (String, Option<Scalar>)| match value? {
             Scalar::Text(value) => Some((name, value)),
             Scalar::Integer(value) => Some((name, value.to_string())),
@@ -166,6 +172,7 @@ impl Command {
         };
         let fields = ext_fields.into_iter().flatten().filter_map(field).collect();
         let remark = remark.unwrap_or_default();
+
         let version = match version {
             Some(Scalar::Integer(number)) => u16::try_from(number).unwrap_or_default(),
             Some(Scalar::Text(_) | Scalar::Flag(_)) | None => VERSION,
@@ -184,11 +191,16 @@ impl Command {
         let opaque = header.try_get_i32()?;
         let flag = header.try_get_i32()?;
         let remark = text(&take_long(&mut header)?)?;
+
         let mut block = take_long(&mut header)?;
         let mut fields = BTreeMap::new();
+        // The caller rejects the header if it has one field too many.
         while !block.is_empty() && fields.len() <= FIELDS_MAX {
-            fields.insert(text(&take_short(&mut block)?)?, text(&take_long(&mut block)?)?);
+            let name = text(&take_short(&mut block)?)?;
+            let value = text(&take_long(&mut block)?)?;
+            fields.insert(name, value);
         }
+
         Ok(Self {
             code,
             opaque,
@@ -203,8 +215,10 @@ impl Command {
 
     /// Appends the frame without its body, which must follow.
     pub fn encode_head(&self, out: &mut BytesMut) {
+        // The prefix has the length of the header, so it is filled in last.
         let start = out.len();
         out.put_u64(0);
+
         if self.is_binary {
             self.encode_binary(out);
         } else {
@@ -218,10 +232,12 @@ impl Command {
             // Writing text and numbers to memory does not fail.
             let _ = serde_json::to_writer((&mut *out).writer(), &header);
         }
-        let header = out.len() - start - 8;
+
+        let header_bytes = out.len() - start - size_of::<u64>();
+        let format = if self.is_binary { BINARY_FORMAT } else { JSON_FORMAT };
         let mut prefix = &mut out[start..];
-        prefix.put_u32(length(4 + header + self.body.len()));
-        prefix.put_u32((u32::from(self.is_binary) << 24) | length(header));
+        prefix.put_u32(length(size_of::<u32>() + header_bytes + self.body.len()));
+        prefix.put_u32((format << 24) | length(header_bytes));
     }
 
     fn encode_binary(&self, out: &mut BytesMut) {
@@ -232,6 +248,8 @@ impl Command {
         out.put_i32(self.flag);
         out.put_u32(length(self.remark.len()));
         out.put_slice(self.remark.as_bytes());
+
+        // The two lengths of each field take 6 bytes.
         out.put_u32(length(
             self.fields.iter().map(|(name, value)| 6 + name.len() + value.len()).sum(),
         ));

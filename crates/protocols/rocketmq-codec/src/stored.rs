@@ -50,16 +50,19 @@ impl PulledMessage<'_> {
     /// Appends the message.
     pub fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
-        let short = i8::try_from(self.topic.len()).ok();
+        let short_topic_length = i8::try_from(self.topic.len()).ok();
         let mut crc = flate2::Crc::new();
         crc.update(self.body);
+
+        // The size is filled in last.
         out.put_u32(0);
-        out.put_u32(if short.is_some() { MAGIC } else { MAGIC_LONG_TOPIC });
+        out.put_u32(if short_topic_length.is_some() { MAGIC } else { MAGIC_LONG_TOPIC });
         out.put_u32(crc.sum() & 0x7fff_ffff);
         out.put_u32(self.queue);
         out.put_i32(self.flag);
         out.put_u64(self.offset);
         out.put_u64(self.physical_offset);
+        // No system flag is set.
         out.put_u32(0);
         for (unix_ms, address) in [self.born, self.stored] {
             out.put_i64(unix_ms);
@@ -68,15 +71,17 @@ impl PulledMessage<'_> {
         }
         out.put_u32(self.retries);
         out.put_u64(0);
+
         out.put_u32(length(self.body.len()));
         out.put_slice(self.body);
-        match short {
+        match short_topic_length {
             Some(short) => out.put_i8(short),
             None => out.put_u16(u16::try_from(self.topic.len()).unwrap_or(u16::MAX)),
         }
         out.put_slice(self.topic.as_bytes());
         out.put_u16(u16::try_from(self.properties.len()).unwrap_or(u16::MAX));
         out.put_slice(self.properties.as_bytes());
+
         let size = length(out.len() - start);
         (&mut out[start..]).put_u32(size);
     }
@@ -109,6 +114,7 @@ pub fn decode_batch(mut batch: Bytes, count_max: usize) -> Result<Vec<BatchEntry
         if entries.len() == count_max {
             return Err(DecodeError::Malformed("batch: it has too many messages"));
         }
+        // The size, the magic number and the CRC are not checked.
         take(&mut batch, 12)?;
         let flag = batch.try_get_i32()?;
         let body = take_long(&mut batch)?;

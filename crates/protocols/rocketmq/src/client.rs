@@ -29,6 +29,8 @@ const CACHE_ENTRIES_MAX: usize = 1024;
 const CACHE_ENTRY_BYTES: usize = 1024;
 /// The number of verified signatures that are remembered. Those of gRPC change once per second.
 const SIGNATURES_MAX: usize = 4;
+/// Maximum size of the signed content of a remembered signature, in bytes.
+const REMEMBERED_CONTENT_BYTES_MAX: usize = 64;
 
 /// A map whose entries expire.
 #[derive(smart_default::SmartDefault)]
@@ -172,21 +174,24 @@ impl Client {
         let key = signature.as_ref().map(|signature| signature.key.clone()).unwrap_or_default();
         {
             let login = lock(&self.login);
-            if login.key.as_ref().is_some_and(|own| *own != key) {
+            if login.key.as_ref().is_some_and(|current| *current != key) {
                 let message = "the connection has authenticated with other credentials; use one \
                                connection for each access key";
                 return Err(Error::new(ErrorKind::Unauthenticated, message));
             }
-            if login.key.is_some()
-                && signature.as_ref().is_none_or(|one| login.verified.contains(one))
-            {
+            let is_verified = login.key.is_some()
+                && signature.as_ref().is_none_or(|signature| login.verified.contains(signature));
+            if is_verified {
                 return Ok(());
             }
         }
-        let credentials =
-            signature.clone().map_or(Credentials::None, |Signature { key, content, mac }| {
+
+        let credentials = match signature.clone() {
+            Some(Signature { key, content, mac }) => {
                 Credentials::Nkey { key, nonce: content, signature: mac }
-            });
+            }
+            None => Credentials::None,
+        };
         let request = Authenticate::new(credentials, Bytes::copy_from_slice(client_id));
         let user = match self.call(Call::authenticate(request)).await {
             Ok(authenticated) => authenticated.user,
@@ -197,10 +202,14 @@ impl Client {
             }
             Err(error) => return Err(Error::rejected(format_args!("authenticate"), &error)),
         };
+
         let mut login = lock(&self.login);
-        (login.key, login.user) = (Some(key), String::from_utf8_lossy(&user).into_owned());
+        login.key = Some(key);
+        login.user = String::from_utf8_lossy(&user).into_owned();
         // The signed content of the remoting protocol is a whole request, which is not repeated.
-        if let Some(signature) = signature.filter(|signature| signature.content.len() <= 64) {
+        if let Some(signature) = signature
+            && signature.content.len() <= REMEMBERED_CONTENT_BYTES_MAX
+        {
             login.verified.truncate(SIGNATURES_MAX - 1);
             login.verified.push_front(signature);
         }

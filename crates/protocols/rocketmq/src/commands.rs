@@ -290,6 +290,7 @@ pub(crate) async fn for_group<T: DeserializeOwned>(
     command: &Command,
 ) -> Result<T> {
     check_name(group, Argument::Group)?;
+
     let operation = if matches!(
         command,
         Command::Describe
@@ -318,6 +319,7 @@ pub(crate) async fn for_connection<T: DeserializeOwned>(
     execute(broker, "", Operation::ReadSettings, command).await
 }
 
+/// Sends a command that the broker authorizes as `operation` on `group`, and decodes its answer.
 pub(crate) async fn execute<T: DeserializeOwned>(
     broker: &impl Broker,
     group: &str,
@@ -330,12 +332,14 @@ pub(crate) async fn execute<T: DeserializeOwned>(
         operation,
         command: json(command),
     });
+
     let object = || match group {
         "" => "the groups and transactions".to_owned(),
         name => format!("group {name}"),
     };
     let failed = |error| Error::rejected(format_args!("access {}", object()), &error);
     let answer = broker.call(request).await.map_err(failed)?;
+
     let answer: std::result::Result<T, Rejection> =
         serde_json::from_slice(&answer).map_err(|_| Error::internal())?;
     answer.map_err(|rejection| match rejection {

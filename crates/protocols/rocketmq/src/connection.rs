@@ -149,6 +149,7 @@ impl Connection {
             let timer = Timer(self, (deadline, self.next_id()));
             let (sender, receiver) = oneshot::channel();
             self.buffers().timers.insert(timer.1, sender);
+            // The session ends the sleep by dropping the sender.
             let _ = receiver.await;
         }
     }

@@ -107,12 +107,15 @@ pub(crate) struct GroupCoordinator {
 }
 
 impl GroupCoordinator {
+    /// Checks that the memory budget has room for this many more entries.
     fn admit(&self, entries: usize) -> Result<(), Rejection> {
         if entries * ENTRY_BYTES <= self.available_memory { Ok(()) } else { Err(Rejection::Limit) }
     }
 
     fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Rejection> {
-        self.admit(usize::from(self.rows.get(&key).is_none()))?;
+        if self.rows.get(&key).is_none() {
+            self.admit(1)?;
+        }
         self.rows.set(key, Some(value));
         Ok(())
     }
@@ -137,6 +140,20 @@ impl GroupCoordinator {
         };
         self.put(key(&[GROUP, group.as_bytes()]), json(&settings))?;
         Ok(settings)
+    }
+
+    /// Returns the settings of a group, which is created if it does not exist.
+    fn ensure_group(&mut self, group: &str) -> Result<GroupSettings, Rejection> {
+        self.configure(group, RocketMqGroupSpec::default(), None)
+    }
+
+    /// Executes [`Command::Open`].
+    fn open(&mut self, group: &str, stream: Option<String>) -> Answer {
+        let settings = self.ensure_group(group)?;
+        if let Some(stream) = stream {
+            self.put(stream_key(STREAM, group, &stream), Bytes::new())?;
+        }
+        ok(&settings)
     }
 
     fn state(&self, group: &str) -> Result<GroupState, Rejection> {
@@ -215,7 +232,7 @@ impl GroupCoordinator {
     }
 
     fn commit(&mut self, group: &str, queue: &Queue, offset: u64) -> Answer {
-        self.configure(group, RocketMqGroupSpec::default(), None)?;
+        self.ensure_group(group)?;
         // A consumer that reconnects commits its old offset before it joins the group again.
         let is_stored = self.first_ignored_offset(group, queue).is_none_or(|first| offset < first);
         if is_stored {
@@ -227,7 +244,7 @@ impl GroupCoordinator {
 
     fn reset(&mut self, group: &str, offsets: &[(Queue, u64)], out: &mut Effects) -> Answer {
         self.admit(offsets.iter().filter(|(at, _)| self.offset(group, at).is_none()).count())?;
-        self.configure(group, RocketMqGroupSpec::default(), None)?;
+        self.ensure_group(group)?;
         for (queue, offset) in offsets {
             self.keep_former_offset(group, queue);
             self.rows.set(offset_key(group, queue), Some(offset.to_be_bytes().to_vec().into()));
@@ -313,14 +330,17 @@ impl GroupCoordinator {
         details: Option<ClientDetails>,
         out: &mut Effects,
     ) -> Answer {
-        self.configure(group, RocketMqGroupSpec::default(), None)?;
+        self.ensure_group(group)?;
+
         if !self.clients.is_member(conn, group, &client) {
             self.admit(1)?;
             self.clients.join(conn, group, client.clone(), rebalances, out)?;
+            // The member was absent when a pending reset was announced.
             if rebalances && self.has_prefix(stream_key(RESET, group, "")) {
                 self.clients.post(conn, Event::Reset(group.to_owned()), out);
             }
         }
+
         if let Some(details) = details {
             self.clients.describe_member(conn, group, client, details, self.available_memory);
         }
@@ -330,8 +350,10 @@ impl GroupCoordinator {
     fn begin(&mut self, id: u64, transaction: &Transaction) -> Answer {
         // An owner leaves at least as much memory to the others as it uses.
         let is_new = !self.transactions.contains_key(&id);
-        let open = self.open_counts.get(&transaction.owner).filter(|_| is_new);
-        if open.is_some_and(|open| open * TRANSACTION_BYTES > self.available_memory) {
+        if is_new
+            && let Some(open_count) = self.open_counts.get(&transaction.owner)
+            && open_count * TRANSACTION_BYTES > self.available_memory
+        {
             return Err(Rejection::OpenTransactions);
         }
         self.put(transaction_key(id), json(transaction))?;
@@ -339,10 +361,11 @@ impl GroupCoordinator {
         ok(&())
     }
 
-    /// Makes the index of the transactions agree with a row.
+    /// Makes the index of the transactions agree with a row. Rows of other kinds are ignored.
     fn index(&mut self, key: &[u8]) {
         let id = key.strip_prefix(TRANSACTION).and_then(|id| id.try_into().ok());
         let Some(id) = id.map(u64::from_be_bytes) else { return };
+
         if let Some((old, _)) = self.transactions.remove(&id) {
             self.due.remove(&(old.due_ms, id));
             let rest = self.open_counts.remove(&old.owner).unwrap_or(0).saturating_sub(1);
@@ -351,6 +374,7 @@ impl GroupCoordinator {
             }
             self.parked.remove(&(old.owner, id));
         }
+
         if let Some(new) =
             self.rows.get(key).and_then(|row| serde_json::from_slice::<Transaction>(row).ok())
         {
@@ -368,16 +392,21 @@ impl GroupCoordinator {
     ) -> Answer {
         self.admit(1)?;
         self.clients.add_producer(conn, &owner, details)?;
+
+        // The transactions that have waited for a producer of this owner can be checked now.
         let parked: Vec<_> =
             self.parked.range((owner.clone(), 0)..=(owner, u64::MAX)).cloned().collect();
         for entry in parked {
             self.parked.remove(&entry);
-            self.due
-                .extend(self.transactions.get(&entry.1).map(|(open, _)| (open.due_ms, entry.1)));
+            let (_, id) = entry;
+            if let Some((transaction, _)) = self.transactions.get(&id) {
+                self.due.insert((transaction.due_ms, id));
+            }
         }
         ok(&())
     }
 
+    /// Executes a command. An arm that does not return its own answer gives the empty one.
     fn execute(
         &mut self,
         now: Now,
@@ -388,13 +417,7 @@ impl GroupCoordinator {
     ) -> Answer {
         out.reads_rows = reads_rows(&command);
         match command {
-            Command::Open { stream } => {
-                let settings = self.configure(group, RocketMqGroupSpec::default(), None)?;
-                if let Some(stream) = stream {
-                    self.put(stream_key(STREAM, group, &stream), Bytes::new())?;
-                }
-                return ok(&settings);
-            }
+            Command::Open { stream } => return self.open(group, stream),
             Command::Configure(spec, stored) => drop(self.configure(group, spec, stored)?),
             Command::Join { client, rebalances, details } => {
                 return self.join(conn, group, client, rebalances, details, out);
@@ -403,6 +426,7 @@ impl GroupCoordinator {
             Command::Members => return ok(&self.clients.rebalancing(group)),
             Command::Consumers => return ok(&self.clients.consumers(group)),
             Command::Producers => return ok(&self.clients.producers(&format!("group:{group} "))),
+
             Command::Commit(queue, offset) => {
                 let answer = self.commit(group, &queue, offset)?;
                 if self.offset(group, &queue).is_some() {
@@ -418,29 +442,33 @@ impl GroupCoordinator {
                 return ok(&was_reset);
             }
             Command::Release(queue, offset) => self.release(group, &queue, offset),
+
             Command::SetPop { stream, is_pop } => {
-                self.configure(group, RocketMqGroupSpec::default(), None)?;
-                return self
-                    .put_or_remove(stream_key(POP, group, &stream), is_pop.then(Bytes::new));
+                self.ensure_group(group)?;
+                let row = is_pop.then(Bytes::new);
+                return self.put_or_remove(stream_key(POP, group, &stream), row);
             }
             Command::IsPop { stream } => {
                 return ok(&self.rows.get(&stream_key(POP, group, &stream)).is_some());
             }
+
             Command::Count { stream, messages } => {
                 self.settings(group).ok_or(Rejection::NotFound)?;
                 self.admit(RATE_ENTRIES)?;
                 self.rates.add(now.unix_ms, group, stream, messages);
             }
             Command::Deliveries { stream } => {
-                let of = stream.map(|stream| (group.to_owned(), stream));
-                return ok(&self.rates.sums(now.unix_ms, of));
+                let selection = stream.map(|stream| (group.to_owned(), stream));
+                return ok(&self.rates.sums(now.unix_ms, selection));
             }
+
             Command::Readers { stream } => return self.readers(&stream),
             Command::ConfigureTopic { stream, settings } => {
                 let row = (settings != TopicSettings::default()).then(|| json(&settings));
                 return self.put_or_remove(key(&[TOPIC, stream.as_bytes()]), row);
             }
             Command::Topics { stream } => return self.topics(stream.as_deref()),
+
             Command::Expect { token, wait_ms } => self.expect(now, conn, token, wait_ms)?,
             Command::Ask { client, token, wait_ms, frame } => {
                 let member = self.clients.classic(group).find(|(id, _)| *id == client);
@@ -454,14 +482,17 @@ impl GroupCoordinator {
                 self.replies.remove(token);
                 return ok(&true);
             }
+
             Command::Lock { client, queues } => {
                 self.admit(self.locks.unlocked(group, &queues))?;
                 return ok(&self.locks.lock(now.unix_ms, group, &client, queues, out));
             }
             Command::Unlock { client, queues } => self.locks.unlock(group, &client, &queues, out),
+
             Command::List => return ok(&self.group_names().collect::<Vec<_>>()),
             Command::Describe => return ok(&self.state(group)?),
             Command::Delete => return self.delete(group),
+
             Command::Produce { owner, is_active: true, details } => {
                 return self.add_producer(conn, owner, details);
             }
@@ -474,6 +505,8 @@ impl GroupCoordinator {
                 self.rows.set(transaction_key(id), None);
                 self.index(&transaction_key(id));
             }
+
+            // `on_command` handles this itself, because its answer can come later.
             Command::Poll => return Err(Rejection::Malformed),
         }
         ok(&())
@@ -487,7 +520,8 @@ impl Coordinator for GroupCoordinator {
 
     fn restore(&mut self, key: &[u8], value: &[u8]) {
         if key.starts_with(LOCK) {
-            return self.locks.restore(key, value);
+            self.locks.restore(key, value);
+            return;
         }
         self.rows.apply(Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
         self.index(key);
@@ -503,15 +537,20 @@ impl Coordinator for GroupCoordinator {
     ) {
         self.now = Some(now);
         let answer = match (str::from_utf8(&key), serde_json::from_slice(&command)) {
-            (_, Ok(Command::Poll)) => return self.clients.poll(from, out),
+            (_, Ok(Command::Poll)) => {
+                // The answer waits until the connection has an event.
+                self.clients.poll(from, out);
+                return;
+            }
             (Ok(group), Ok(command)) => {
                 let change = audited_change(group, &command);
                 let answer = self.execute(now, from.conn, group, command, out);
-                out.change = change.filter(|_| answer.is_ok());
+                out.change = if answer.is_ok() { change } else { None };
                 answer
             }
             _ => Err(Rejection::Malformed),
         };
+
         self.rows.flush(out);
         out.replies.push((from, answer.unwrap_or_else(|rejection| json(&Err::<(), _>(rejection)))));
     }
@@ -525,23 +564,26 @@ impl Coordinator for GroupCoordinator {
         let is_deleted = |stream: &[u8]| streams.iter().any(|deleted| deleted == stream);
         self.rates.remove(|_, stream| is_deleted(stream.as_bytes()));
         self.clients.remove_readers(is_deleted);
-        let topics = streams.iter().map(|stream| key(&[TOPIC, stream]));
-        let topics = topics.filter(|key| self.rows.get(key).is_some());
-        let positions =
-            GROUP_STREAM_KINDS.into_iter().flat_map(|kind| self.rows.with_prefix(kind.into()));
-        let positions = positions.map(|(key, _)| key);
-        let positions =
-            positions.filter(|key| key.split(|byte| *byte == 0).nth(1).is_some_and(is_deleted));
-        let open = self
-            .transactions
-            .iter()
-            .filter(|(_, (open, _))| is_deleted(open.queue.stream.as_bytes()));
-        for key in positions
-            .cloned()
-            .chain(topics)
-            .chain(open.map(|(id, _)| transaction_key(*id)))
-            .collect::<Vec<_>>()
-        {
+
+        let mut obsolete_keys = Vec::new();
+        for kind in GROUP_STREAM_KINDS {
+            for (key, _) in self.rows.with_prefix(kind.into()) {
+                // These keys start with `[kind][group] 0 [stream]`.
+                let stream = key.split(|byte| *byte == 0).nth(1);
+                if stream.is_some_and(is_deleted) {
+                    obsolete_keys.push(key.clone());
+                }
+            }
+        }
+        let topic_keys = streams.iter().map(|stream| key(&[TOPIC, stream]));
+        obsolete_keys.extend(topic_keys.filter(|key| self.rows.get(key).is_some()));
+        for (id, (transaction, _)) in &self.transactions {
+            if is_deleted(transaction.queue.stream.as_bytes()) {
+                obsolete_keys.push(transaction_key(*id));
+            }
+        }
+
+        for key in obsolete_keys {
             self.rows.apply(key.clone(), None);
             self.index(&key);
             out.rows.push((key, None));
@@ -555,28 +597,33 @@ impl Coordinator for GroupCoordinator {
         Some(now.instant + Duration::from_millis(wait_ms.unsigned_abs()))
     }
 
+    /// Asks producers for the outcomes of the transactions that are due.
     fn on_timeout(&mut self, now: Now, out: &mut Effects) {
         self.now = Some(now);
         for _ in 0..CHECKS_PER_STEP {
-            let Some(&(due_ms, id)) = self.due.first().filter(|(due_ms, _)| *due_ms <= now.unix_ms)
-            else {
+            let Some(&(due_ms, id)) = self.due.first() else { return };
+            if due_ms > now.unix_ms {
                 return;
-            };
+            }
             self.due.remove(&(due_ms, id));
-            let Some((open, checks)) = self.transactions.get_mut(&id) else { continue };
-            let Some((conn, has_room)) = self.clients.producer(&open.owner, *checks) else {
-                self.parked.insert((open.owner.clone(), id));
+
+            let Some((transaction, checks)) = self.transactions.get_mut(&id) else {
+                debug_assert!(false, "only open transactions are due");
                 continue;
             };
-            open.due_ms = now.unix_ms + if has_room { CHECK_INTERVAL_MS } else { BUSY_INTERVAL_MS };
-            self.due.insert((open.due_ms, id));
+            let Some((conn, has_room)) = self.clients.producer(&transaction.owner, *checks) else {
+                // `add_producer` makes the transaction due again.
+                self.parked.insert((transaction.owner.clone(), id));
+                continue;
+            };
+
+            let interval_ms = if has_room { CHECK_INTERVAL_MS } else { BUSY_INTERVAL_MS };
+            transaction.due_ms = now.unix_ms + interval_ms;
+            self.due.insert((transaction.due_ms, id));
             if has_room {
                 *checks += 1;
-                self.clients.post(
-                    conn,
-                    Event::Check { id, transaction: open.clone(), number: *checks },
-                    out,
-                );
+                let check = Event::Check { id, transaction: transaction.clone(), number: *checks };
+                self.clients.post(conn, check, out);
             }
         }
     }

@@ -29,40 +29,46 @@ pub(crate) enum Callback {
 
 /// Starts the task that passes the events of a connection to its front end, unless it is running.
 pub(crate) fn start(client: &Arc<Client>, send: impl Fn(Callback) + Send + Sync + 'static) {
-    if client.polls_events.set(()).is_err() {
-        return;
+    let is_first_call = client.polls_events.set(()).is_ok();
+    if is_first_call {
+        client.spawn(forward_events(client.clone(), send));
     }
-    let own = client.clone();
-    client.spawn(async move {
-        loop {
-            let events: Vec<Event> =
-                match commands::for_connection(own.broker(), &Command::Poll).await {
-                    Ok(events) => events,
-                    // The next leader repeats the checks, and announces the members as they join.
-                    Err(error)
-                        if error.kind == ErrorKind::Unavailable
-                            && own.was_interrupted.get().is_some() =>
-                    {
-                        own.sleep(RETRY_DELAY).await;
-                        continue;
+}
+
+/// Polls the coordinator for events until the connection ends.
+async fn forward_events(client: Arc<Client>, send: impl Fn(Callback) + Send + Sync) {
+    loop {
+        let polled = commands::for_connection(client.broker(), &Command::Poll).await;
+        let events: Vec<Event> = match polled {
+            Ok(events) => events,
+            // The next leader repeats the checks, and announces the members as they join.
+            Err(error)
+                if error.kind == ErrorKind::Unavailable
+                    && client.was_interrupted.get().is_some() =>
+            {
+                client.sleep(RETRY_DELAY).await;
+                continue;
+            }
+            // The events are lost, and the client registers again after it has reconnected.
+            Err(error) => {
+                client.close(Close::Rejected(error.message));
+                return;
+            }
+        };
+
+        for event in events {
+            match event {
+                Event::Rebalance(group) => send(Callback::Rebalance(group)),
+                Event::Reset(group) => send(Callback::Reset(group)),
+                Event::Question { token, frame } => send(Callback::Question { token, frame }),
+                Event::Answer { token, frame } => send(Callback::Answer { token, frame }),
+                Event::Check { id, transaction, number } => {
+                    let check = Box::pin(transaction::check(&client, id, &transaction, number));
+                    if let Some(half) = check.await {
+                        send(Callback::Check(half));
                     }
-                    // The events are lost, and the client registers again after it has reconnected.
-                    Err(error) => return own.close(Close::Rejected(error.message)),
-                };
-            for event in events {
-                let callback = match event {
-                    Event::Rebalance(group) => Some(Callback::Rebalance(group)),
-                    Event::Reset(group) => Some(Callback::Reset(group)),
-                    Event::Question { token, frame } => Some(Callback::Question { token, frame }),
-                    Event::Answer { token, frame } => Some(Callback::Answer { token, frame }),
-                    Event::Check { id, transaction, number } => {
-                        Box::pin(transaction::check(&own, id, &transaction, number))
-                            .await
-                            .map(Callback::Check)
-                    }
-                };
-                callback.into_iter().for_each(&send);
+                }
             }
         }
-    });
+    }
 }

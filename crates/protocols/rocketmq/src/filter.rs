@@ -95,13 +95,14 @@ pub(crate) fn compile(
     expression: &str,
 ) -> Result<Arc<MessageFilter>> {
     if !is_sql {
-        return MessageFilter::parse(false, expression).map(Arc::new);
+        return MessageFilter::parse(is_sql, expression).map(Arc::new);
     }
+
     let filters = &mut lock(&client.cache).filters;
     if let Some(filter) = filters.get(client.now(), expression) {
         return Ok(filter.clone());
     }
-    let filter = Arc::new(MessageFilter::parse(true, expression)?);
+    let filter = Arc::new(MessageFilter::parse(is_sql, expression)?);
     filters.insert(client, expression.to_owned(), filter.clone(), memory(expression));
     Ok(filter)
 }
@@ -117,6 +118,7 @@ impl MessageFilter {
         if expression.len() > EXPRESSION_BYTES_MAX {
             return Err(invalid(format_args!("it exceeds {EXPRESSION_BYTES_MAX} bytes")));
         }
+
         if is_sql {
             let mut parser = Parser::new(&AnsiDialect {})
                 .with_recursion_limit(RECURSION_MAX)
@@ -125,6 +127,7 @@ impl MessageFilter {
             parser.expect_token(&Token::EOF).map_err(invalid)?;
             return Condition::of(&tree).map(Self::Sql);
         }
+
         if matches!(expression.trim(), "" | "*") {
             return Ok(Self::All);
         }
@@ -150,9 +153,11 @@ fn tokenize(expression: &str) -> Result<Vec<Token>> {
     let mut depth = 0_usize;
     let mut tokens =
         tokens.into_iter().filter(|token| !matches!(token, Token::Whitespace(_))).peekable();
+
     while let Some(mut token) = tokens.next() {
+        // For example, `CONTAINS 'abc'` becomes `LIKE 'Cabc'`, which `Condition::search` reads.
         if let Token::Word(word) = &token
-            && let Some(search) = SEARCHES.iter().find(|own| word.value.eq_ignore_ascii_case(own))
+            && let Some(search) = SEARCHES.iter().find(|name| word.value.eq_ignore_ascii_case(name))
             && let Some(Token::SingleQuotedString(text)) = tokens.peek_mut()
         {
             text.insert_str(0, &search[..1]);
@@ -160,10 +165,11 @@ fn tokenize(expression: &str) -> Result<Vec<Token>> {
             token = tokens.next().unwrap_or(Token::EOF);
             operators += 1;
         }
+
         #[expect(clippy::wildcard_enum_match_arm, reason = "SQL has many other tokens")]
         match &token {
             Token::Word(word)
-                if !KEYWORDS.iter().any(|own| word.value.eq_ignore_ascii_case(own)) =>
+                if !KEYWORDS.iter().any(|keyword| word.value.eq_ignore_ascii_case(keyword)) =>
             {
                 accepted.push(Token::make_word(&word.value, Some('"')));
                 continue;
@@ -181,6 +187,7 @@ fn tokenize(expression: &str) -> Result<Vec<Token>> {
             | Token::GtEq => operators += 1,
             other => return Err(invalid(format_args!("{other} is not supported"))),
         }
+
         if operators > OPERATORS_MAX || depth > PARENTHESES_MAX {
             return Err(invalid(format_args!(
                 "it has more than {OPERATORS_MAX} operators or {PARENTHESES_MAX} levels of parentheses"
@@ -253,14 +260,18 @@ impl Condition {
         let compare = |left: &Expr, test: fn(Ordering) -> bool, right: &Expr| -> Result<Self> {
             Ok(Self::Compare(Operand::of(left)?, test, Operand::of(right)?))
         };
+
         match tree {
             Expr::Nested(inner) => Self::of(inner),
-            Expr::UnaryOp { op: UnaryOperator::Not, expr } => Ok(negate(true, Self::of(expr)?)),
+            Expr::UnaryOp { op: UnaryOperator::Not, expr } => {
+                Ok(Self::Not(Box::new(Self::of(expr)?)))
+            }
             Expr::IsNull(inner) => Ok(Self::IsNull(Operand::of(inner)?)),
-            Expr::IsNotNull(inner) => Ok(negate(true, Self::IsNull(Operand::of(inner)?))),
+            Expr::IsNotNull(inner) => Ok(Self::Not(Box::new(Self::IsNull(Operand::of(inner)?)))),
             Expr::In { expr, target: InTarget::List(list), negated, .. } => {
                 Ok(negate(*negated, Self::membership(expr, list)?))
             }
+            // `tokenize` has turned the operators of `SEARCHES` into `LIKE`.
             Expr::Like { negated, expr, pattern, .. } => Self::search(expr, *negated, pattern),
             Expr::Between { expr, negated, low, high } => {
                 let both =
@@ -308,6 +319,7 @@ impl Condition {
         let property @ Operand::Property(_) = Operand::of(property)? else {
             return Err(expected());
         };
+
         let mut by_type = BTreeMap::<&str, Vec<Operand>>::new();
         for item in list {
             let item = Operand::of(item)?;
@@ -320,6 +332,8 @@ impl Condition {
             };
             by_type.entry(kind).or_default().push(item);
         }
+
+        // The comparison of two constants does not read the message.
         let unused = Message::default();
         for items in by_type.values_mut() {
             items.sort_by(|left, right| left.compare(right, &unused).unwrap_or(Ordering::Equal));
@@ -329,19 +343,20 @@ impl Condition {
 
     /// Evaluates the condition in SQL's three-valued logic. `None` is unknown.
     fn evaluate(&self, message: &Message) -> Option<bool> {
-        let either = |both: &[Self; 2], decisive: bool| match both
-            .each_ref()
-            .map(|one| one.evaluate(message))
-        {
-            results if results.contains(&Some(decisive)) => Some(decisive),
-            [Some(_), Some(_)] => Some(!decisive),
-            _ => None,
-        };
         match self {
             Self::Constant(value) => Some(*value),
             Self::Not(inner) => inner.evaluate(message).map(|value| !value),
-            Self::And(both) => either(both, false),
-            Self::Or(both) => either(both, true),
+            Self::And(sides) => match sides.each_ref().map(|side| side.evaluate(message)) {
+                [Some(false), _] | [_, Some(false)] => Some(false),
+                [Some(true), Some(true)] => Some(true),
+                _ => None,
+            },
+            Self::Or(sides) => match sides.each_ref().map(|side| side.evaluate(message)) {
+                [Some(true), _] | [_, Some(true)] => Some(true),
+                [Some(false), Some(false)] => Some(false),
+                _ => None,
+            },
+
             Self::IsNull(operand) => {
                 Some(matches!(operand, Operand::Property(_)) && operand.text(message).is_none())
             }
@@ -354,6 +369,7 @@ impl Condition {
                         items.binary_search_by(|item| order(item).unwrap_or(Ordering::Less));
                     Some(found.is_ok())
                 };
+                // The maximum is `true` if any list has the value, and `None` if all are unknown.
                 lists.iter().filter_map(search).max()
             }
             // As in Apache RocketMQ, a missing property or an empty argument gives `false`.

@@ -75,27 +75,32 @@ pub async fn configure(
 /// Fails if the group does not exist or the caller cannot describe it.
 pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup, Error> {
     let state: GroupState = commands::for_group(broker, group, &Command::Describe).await?;
+
+    // Consumers that pull have committed offsets.
     let mut positions = BTreeMap::new();
     for batch in state.offsets.chunks(CONCURRENT_QUEUES_MAX as usize) {
-        let each = batch.iter().map(|(at, offset)| committed_position(broker, at, *offset));
-        for position in join_all(each).await.into_iter().flatten() {
+        let lookups =
+            batch.iter().map(|(queue, offset)| committed_position(broker, queue, *offset));
+        for position in join_all(lookups).await.into_iter().flatten() {
             positions.insert((position.stream.clone(), position.partition), position);
         }
     }
+
+    // Consumers that acknowledge single messages have a shared consumer in each queue.
     for stream in &state.streams {
         let (consumers, _) = in_each_queue(broker, group, stream, Call::describe_consumer).await;
         for status in consumers.into_iter().filter(|status| status.config.metadata == METADATA) {
             let key = (stream.clone(), status.consumer.partition);
-            let next = status.delivered.offset;
-            // The shared consumer moves to such an offset before its next delivery.
+            // A committed offset that is ahead remains the position, because the shared consumer
+            // moves there before its next delivery.
             let is_ahead = |committed: &RocketMqPosition| is_passed(&status, committed.offset);
             if !positions.get(&key).is_some_and(is_ahead) {
                 let position = RocketMqPosition {
                     topic: topic_name(stream),
                     stream: stream.clone(),
-                    partition: key.1,
+                    partition: status.consumer.partition,
                     protocol: "grpc".to_owned(),
-                    offset: next,
+                    offset: status.delivered.offset,
                     in_flight: status.pending,
                     lag: status.backlog + status.pending,
                 };
@@ -103,6 +108,7 @@ pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup
             }
         }
     }
+
     let positions: Vec<_> = positions.into_values().collect();
     let GroupSettings { fifo, max_retries, retry_delays_ms, .. } = state.settings;
     let name = group.to_owned();
@@ -153,9 +159,10 @@ pub async fn offsets(
 ) -> Result<Vec<GroupPosition>, Error> {
     let state: GroupState = commands::for_group(broker, group, &Command::Describe).await?;
     let mut streams: BTreeSet<String> = state.streams.into_iter().collect();
-    streams.extend(state.offsets.into_iter().map(|(at, _)| at.stream));
+    streams.extend(state.offsets.into_iter().map(|(queue, _)| queue.stream));
     streams.retain(|stream| only.is_none_or(|only| only == stream));
-    let mut found = Vec::new();
+
+    let mut positions = Vec::new();
     for stream in streams {
         let topic = match topic_in(broker, stream.as_bytes()).await {
             // A group keeps its rows for a deleted topic.
@@ -163,9 +170,9 @@ pub async fn offsets(
             topic => topic?,
         };
         for queue in 0..topic.queues {
-            let at = GroupQueue { client: broker, group, topic: &topic, queue };
-            if let Some(offset) = at.position().await? {
-                found.push(GroupPosition {
+            let group_queue = GroupQueue { client: broker, group, topic: &topic, queue };
+            if let Some(offset) = group_queue.position().await? {
+                positions.push(GroupPosition {
                     stream: topic.stream.clone(),
                     partition: queue,
                     offset,
@@ -173,7 +180,7 @@ pub async fn offsets(
             }
         }
     }
-    Ok(found)
+    Ok(positions)
 }
 
 /// Moves a group to offsets that are ordered by stream, also while it has members.
@@ -190,6 +197,7 @@ pub async fn reset(broker: &impl Broker, group: &str, to: &[GroupPosition]) -> R
         let offsets: Vec<_> = queues.iter().map(|at| (at.partition, at.offset)).collect();
         topics.push((topic, offsets));
     }
+
     for (topic, offsets) in topics {
         crate::positions::reset(broker, group, &topic, &offsets).await?;
     }
@@ -263,6 +271,7 @@ async fn in_each_queue<T>(
         let consumer = ConsumerName { stream: stream.clone(), partition, name: name.clone() };
         broker.call(operation(consumer))
     };
+
     let mut replies = Vec::new();
     let mut first = 0_u32;
     loop {
@@ -271,6 +280,7 @@ async fn in_each_queue<T>(
         for result in join_all((first..end).map(call)).await {
             match result {
                 Ok(reply) => replies.push(reply),
+                // The queue exists, but the group has no consumer in it.
                 Err(RequestError::Consumer(ConsumerError::NotFound)) => {}
                 Err(error) => return (replies, error),
             }

@@ -47,6 +47,8 @@ const TIME_BYTES_MAX: usize = 40;
 /// The flow control window of a connection and of a call, in bytes.
 const WINDOW_BYTES: u32 = 1 << 20;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// The approximate memory of the buffers and header tables of `h2`, in bytes.
+const HTTP2_BYTES: usize = 48 << 10;
 /// Maximum length of a client id in bytes.
 pub(crate) const CLIENT_ID_BYTES_MAX: usize = 255;
 
@@ -67,7 +69,7 @@ impl Protocol for Grpc {
         crate::message::own_fields(record)
     }
 
-    fn counters(&self, _: &broker_api::Node) -> Vec<(&'static str, &'static str, u64)> {
+    fn counters(&self, _: &broker_api::Node) -> Vec<broker_api::ProtocolCounter> {
         self.0.counters().collect()
     }
 
@@ -106,7 +108,9 @@ impl FrontEnd for Http2 {
         let mut buffers = self.0.buffers();
         buffers.input.extend_from_slice(input);
         input.clear();
-        buffers.reader.take().into_iter().for_each(std::task::Waker::wake);
+        if let Some(reader) = buffers.reader.take() {
+            reader.wake();
+        }
         Ok(true)
     }
 }
@@ -132,11 +136,12 @@ async fn serve(client: Arc<Client>) {
         .initial_connection_window_size(WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         .handshake::<_, Bytes>(Pipe(client.clone()));
-    // The buffers and header tables of `h2`.
-    let _charge = client.charge(48 << 10);
+    let _charge = client.charge(HTTP2_BYTES);
+
     let run = async {
         let mut connection = handshake.await?;
         while let Some((request, respond)) = connection.accept().await.transpose()? {
+            // `identify` fills in the id, the library and the timeout from the headers.
             let caller = Caller {
                 client: client.clone(),
                 id: String::new(),
@@ -148,6 +153,7 @@ async fn serve(client: Arc<Client>) {
         }
         Ok::<_, h2::Error>(())
     };
+
     client.close(match run.await {
         Ok(()) => Close::Done,
         Err(error) if error.is_remote() => Close::Done,
@@ -155,6 +161,7 @@ async fn serve(client: Arc<Client>) {
     });
 }
 
+/// Authenticates and executes one call, and sends its response.
 async fn answer(
     mut caller: Caller,
     request: http::Request<RecvStream>,
@@ -164,6 +171,7 @@ async fn answer(
     let (head, body) = request.into_parts();
     let mut call = Call::new(caller.client.clone(), body, respond);
     let method = head.uri.path().strip_prefix(SERVICE).unwrap_or_default();
+
     let result = match identify(&mut caller, &head.headers).await {
         Ok(()) => dispatch(&caller, method, &mut call).await,
         Err(error) => Err(error),
@@ -172,11 +180,18 @@ async fn answer(
     if let Err(error) = result {
         call.push(&StatusResponse { status: Some(convert::failure(error)) });
     }
-    let permit = (!caller.client.is_trusted()).then(|| refused.try_acquire());
-    if matches!(permit, Some(Err(_))) {
+
+    // `finish` waits for the end of the request, so a client without credentials could keep many
+    // calls open. Each of its calls holds a permit until then.
+    let _permit = if caller.client.is_trusted() {
+        None
+    } else if let Ok(permit) = refused.try_acquire() {
+        Some(permit)
+    } else {
         let reason = format!("more than {REFUSED_CALLS_MAX} refused calls are unfinished");
-        return caller.client.close(Close::Rejected(reason));
-    }
+        caller.client.close(Close::Rejected(reason));
+        return;
+    };
     call.finish().await;
 }
 
@@ -192,11 +207,18 @@ async fn identify(caller: &mut Caller, headers: &HeaderMap) -> Result<()> {
     }
     id.clone_into(&mut caller.id);
     caller.timeout = timeout(header("grpc-timeout"));
+
     // The remoting protocol has other names for two languages.
     let language = header("x-mq-language");
-    let renamed = [("GOLANG", "GO"), ("DOT_NET", "DOTNET")];
-    let language = renamed.iter().find(|names| names.0 == language).map_or(language, |it| it.1);
+    let language = if language == "GOLANG" {
+        "GO"
+    } else if language == "DOT_NET" {
+        "DOTNET"
+    } else {
+        language
+    };
     caller.library = Library::new(language, VERSION);
+
     let date_time = header("x-mq-date-time");
     let now = caller.client.now().unix_ms / 1000;
     let signature = signature(header("authorization"), date_time);
@@ -231,6 +253,7 @@ fn unix_seconds(text: &str) -> Option<i64> {
     if text.len() > TIME_BYTES_MAX || !text.bytes().all(is_allowed) {
         return None;
     }
+
     let text = text.replace(['-', ':'], "");
     let (date, time) = text.split_once('T')?;
     let date = date.parse::<u32>().ok()?;
@@ -238,10 +261,13 @@ fn unix_seconds(text: &str) -> Option<i64> {
     let split = |number: u32| [number / 10_000, number / 100 % 100, number % 100].map(i64::from);
     let [year, month, day] = split(date);
     let [hour, minute, second] = split(time);
+
     // The years of this calculation start in March, so that a leap day is the last day.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let leap_days = year / 4 - year / 100 + year / 400;
-    let days = year * 365 + leap_days + (153 * month + 2) / 5 + day - 719_469;
+    let days_before_month = (153 * month + 2) / 5;
+    let unix_epoch_day = 719_469;
+    let days = year * 365 + leap_days + days_before_month + day - unix_epoch_day;
     Some(((days * 24 + hour) * 60 + minute) * 60 + second)
 }
 
@@ -270,6 +296,7 @@ async fn dispatch(caller: &Caller, method: &str, call: &mut Call) -> Result<()> 
             Ok(())
         }};
     }
+
     match method {
         "SendMessage" => unary!(calls::send_message),
         "AckMessage" => unary!(calls::ack_message),

@@ -14,7 +14,7 @@ use tokio::sync::{OnceCell, mpsc};
 
 use crate::connection::{Broker, Connection, lock};
 use crate::error::{Error, Result};
-use crate::leases::settle_request;
+use crate::leases::settle_oneway;
 
 #[derive(Default)]
 pub(crate) struct Inbox {
@@ -85,17 +85,12 @@ impl Drop for PullOutput<'_> {
     }
 }
 
+/// Returns a delivered record to its consumer, which can deliver it again at once.
 fn give_back(connection: &Connection, message: &Message) {
     if let Some(envelope) = &message.envelope
         && let ConsumerOutput::Record(record) = &envelope.output
     {
-        let consumer = envelope.consumer.clone();
-        connection.send_oneway(settle_request(
-            consumer,
-            record.offset,
-            AckOutcome::Retry(0),
-            false,
-        ));
+        settle_oneway(connection, envelope.consumer.clone(), record.offset, AckOutcome::Retry(0));
     }
 }
 

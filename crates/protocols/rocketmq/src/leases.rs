@@ -18,17 +18,21 @@ const HELD_MAX: Duration = Duration::from_secs(3 * 3600);
 /// The approximate memory of a lease in bytes.
 const LEASE_BYTES: usize = 192;
 
-/// Returns the request that settles a delivered record.
-pub(crate) fn settle_request(
+/// Returns the request that settles a delivered record. The broker confirms it.
+pub(crate) fn settle_request(consumer: ConsumerName, offset: u64, outcome: AckOutcome) -> Request {
+    let ack = Acknowledgement { offset, outcome, confirm: true };
+    consumer_request(consumer, ConsumerOperation::Acknowledge(vec![ack]))
+}
+
+/// Settles a delivered record without a confirmation.
+pub(crate) fn settle_oneway(
+    connection: &Connection,
     consumer: ConsumerName,
     offset: u64,
     outcome: AckOutcome,
-    confirm: bool,
-) -> Request {
-    consumer_request(
-        consumer,
-        ConsumerOperation::Acknowledge(vec![Acknowledgement { offset, outcome, confirm }]),
-    )
+) {
+    let ack = Acknowledgement { offset, outcome, confirm: false };
+    connection.send_oneway(consumer_request(consumer, ConsumerOperation::Acknowledge(vec![ack])));
 }
 
 #[derive(Default)]
@@ -64,16 +68,14 @@ impl Leases {
     pub(crate) async fn renew(&self, connection: &Connection) {
         loop {
             connection.sleep(RENEW_INTERVAL).await;
-            let (mut state, now) = (lock(&self.0), connection.now().instant);
+
+            let mut state = lock(&self.0);
+            let now = connection.now().instant;
             state.held.retain(|_, (since, _)| now < *since + HELD_MAX);
             for (consumer, offset) in state.held.keys() {
-                connection.send_oneway(settle_request(
-                    consumer.clone(),
-                    *offset,
-                    AckOutcome::Retry(LEASE_MS),
-                    false,
-                ));
+                settle_oneway(connection, consumer.clone(), *offset, AckOutcome::Retry(LEASE_MS));
             }
+
             state.is_renewing = !state.held.is_empty();
             if !state.is_renewing {
                 return;
@@ -85,7 +87,7 @@ impl Leases {
     pub(crate) fn release_all(&self, connection: &Connection) {
         let held = std::mem::take(&mut lock(&self.0).held);
         for (consumer, offset) in held.into_keys() {
-            connection.send_oneway(settle_request(consumer, offset, AckOutcome::Retry(0), false));
+            settle_oneway(connection, consumer, offset, AckOutcome::Retry(0));
         }
     }
 }

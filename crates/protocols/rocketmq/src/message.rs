@@ -74,15 +74,22 @@ pub(crate) struct StoredMessage {
 }
 
 impl Message {
+    /// Removes the priority from the properties and returns it. A spelling such as `05` remains a
+    /// property, because a consumer would not get the same text back.
+    fn take_priority(&mut self) -> Option<u8> {
+        let text = self.properties.get(PRIORITY)?;
+        let priority: u8 = text.parse().ok()?;
+        let canonical = priority.to_string();
+        if canonical != *text {
+            return None;
+        }
+        self.properties.remove(PRIORITY);
+        Some(priority)
+    }
+
     /// Returns the record. The broker sets its timestamp.
     pub(crate) fn into_record(mut self) -> Record {
-        let is_exact = |text: &str, priority: &u8| priority.to_string() == text;
-        let priority = self.properties.get(PRIORITY);
-        let priority =
-            priority.and_then(|text| text.parse().ok().filter(|value| is_exact(text, value)));
-        if priority.is_some() {
-            self.properties.remove(PRIORITY);
-        }
+        let priority = self.take_priority();
         let block = self.system.encode_to_vec().into();
         let properties = Properties {
             content_type: self.properties.remove(CONTENT_TYPE).map(Bytes::from),
@@ -92,14 +99,16 @@ impl Message {
             raw: Some(RawProperties { protocol: SourceProtocol::RocketMq, block }),
             ..Properties::default()
         };
-        let own = [(TAG_HEADER, self.tag), (KEYS_HEADER, self.keys)];
-        let own = own.into_iter().filter_map(|(name, value)| Some((Bytes::from(name), value?)));
+
+        let reserved = [(TAG_HEADER, self.tag), (KEYS_HEADER, self.keys)]
+            .into_iter()
+            .filter_map(|(name, value)| Some((Bytes::from(name), value?)));
         let user = self.properties.into_iter().map(|(name, value)| (name.into(), value));
         Record {
             key: self.group.map(Bytes::from),
             value: Some(self.body),
             headers: user
-                .chain(own)
+                .chain(reserved)
                 .map(|(name, value)| Header { name, value: Some(value.into()) })
                 .collect(),
             guarantee: DeliveryGuarantee::AtLeastOnce,
@@ -116,14 +125,17 @@ impl StoredMessage {
             |bytes: &Option<Bytes>| str::from_utf8(bytes.as_deref()?).ok().map(str::to_owned);
         let mut message =
             Message { group: text(&record.key), body: record.payload(), ..Message::default() };
+
         for header in &record.headers {
             match (str::from_utf8(&header.name), text(&header.value)) {
                 (Ok(TAG_HEADER), tag) => message.tag = tag,
                 (Ok(KEYS_HEADER), keys) => message.keys = keys,
                 (Ok(name), Some(value)) => drop(message.properties.insert(name.to_owned(), value)),
+                // A property of RocketMQ needs a name and a value that are text.
                 _ => {}
             }
         }
+
         if let Some(properties) = &record.properties {
             let mapped = [
                 (CONTENT_TYPE, text(&properties.content_type)),
@@ -136,6 +148,9 @@ impl StoredMessage {
             message.id = text(&properties.message_id).unwrap_or_default();
             message.system = system_fields(record).unwrap_or_default();
         }
+
+        // A record of another protocol can lack an id and a producer's time. The substitutes are
+        // the same for every read.
         if message.id.is_empty() {
             let mut hasher = DefaultHasher::new();
             (stream, queue, record.timestamp_ms).hash(&mut hasher);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AckOutcome, Call, ConsumerConfig, ConsumerError, ConsumerOperation, ConsumerOutput,
-    ConsumerStart, DeliveryMode, PullConfig, PullEnd, PullRequest, PutMode, RequestError,
-    StartPosition, WAITING_PULLS_MAX,
+    AckOutcome, Call, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
+    ConsumerOutput, ConsumerStart, DeliveryMode, PullConfig, PullEnd, PullRequest, PutMode,
+    RequestError, StartPosition, WAITING_PULLS_MAX,
 };
 use futures_util::future::try_join_all;
 
@@ -17,7 +17,7 @@ use crate::connection::{Broker, Charge, lock};
 use crate::error::{Argument, Error, ErrorKind, Result};
 use crate::filter::MessageFilter;
 use crate::groups::{INVISIBLE_MS_MAX, consumer_request};
-use crate::leases::{LEASE_MS, settle_request};
+use crate::leases::{LEASE_MS, settle_oneway, settle_request};
 use crate::message::StoredMessage;
 use crate::positions::{GroupQueue, METADATA, consumer};
 use crate::shared::Counter;
@@ -89,6 +89,14 @@ pub(crate) struct Popped {
     _charge: Charge,
 }
 
+/// The result of an attempt to take messages.
+#[derive(Default)]
+struct Taken {
+    messages: Vec<Popped>,
+    /// `true` if other messages were filtered or dead-lettered.
+    has_skipped: bool,
+}
+
 /// A request for messages.
 pub(crate) struct Pop<'a> {
     pub(crate) group: &'a str,
@@ -130,18 +138,21 @@ async fn open(client: &Client, pop: &Pop<'_>) -> Result<Arc<PopGroup>> {
     if let Some(group) = known {
         return Ok(group);
     }
+
     let topic = topic::open(client, pop.topic, None).await?;
     topic.check_readable()?;
     // Only a client that can read the topic may add it to the group.
     pull::tail(client, &topic, StartPosition::Next).await?;
+
     let stream = Some(topic.stream_name());
     let settings: GroupSettings =
         commands::for_group(client.broker(), pop.group, &Command::Open { stream }).await?;
-    let each =
+    let puts =
         (0..topic.queues).map(|queue| put_consumer(client, pop, &topic, queue, settings.fifo));
-    let ack_wait_ms = try_join_all(each).await?;
-    let group = Arc::new(PopGroup { name: key.0.clone(), topic, settings, ack_wait_ms });
-    let bytes = 8 * group.ack_wait_ms.len() + group.settings.stored.len();
+    let ack_wait_ms = try_join_all(puts).await?;
+
+    let group = Arc::new(PopGroup { name: pop.group.to_owned(), topic, settings, ack_wait_ms });
+    let bytes = size_of::<u64>() * group.ack_wait_ms.len() + group.settings.stored.len();
     lock(&client.cache).pop_groups.insert(client, key, group.clone(), bytes);
     Ok(group)
 }
@@ -157,7 +168,8 @@ async fn put_consumer(
 ) -> Result<u64> {
     let name = consumer(pop.group, topic, queue);
     let max_pending = is_fifo.then_some(FIFO_PENDING_MAX);
-    let mut error = RequestError::Exists;
+    let mut last_error = RequestError::Exists;
+
     // Another client can create the consumer between the two requests.
     for _ in 0..2 {
         let status = match client.call(Call::describe_consumer(name.clone())).await {
@@ -172,17 +184,26 @@ async fn put_consumer(
             );
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        let at = GroupQueue { client, group: pop.group, topic, queue };
-        let committed = at.committed().await?;
-        if let Some((status, committed)) = status.as_ref().zip(committed) {
-            at.reconcile(status, committed).await?;
+
+        let group_queue = GroupQueue { client, group: pop.group, topic, queue };
+        let committed = group_queue.committed().await?;
+        if let Some(status) = &status
+            && let Some(committed) = committed
+        {
+            group_queue.reconcile(status, committed).await?;
         }
+
+        // An existing consumer keeps its start and its acknowledgement wait.
         let old = status.map(|status| status.config);
-        let start = committed.map_or(ConsumerStart::First, ConsumerStart::Offset);
-        let wait_ms = old.as_ref().and_then(|old| old.ack_wait_ms.first().copied());
-        let wait_ms = wait_ms.or(pop.invisible_ms).unwrap_or(LEASE_MS);
+        let start = match (&old, committed) {
+            (Some(old), _) => old.start,
+            (None, Some(offset)) => ConsumerStart::Offset(offset),
+            (None, None) => ConsumerStart::First,
+        };
+        let old_wait_ms = old.as_ref().and_then(|old| old.ack_wait_ms.first().copied());
+        let wait_ms = old_wait_ms.or(pop.invisible_ms).unwrap_or(LEASE_MS);
         let config = ConsumerConfig {
-            start: old.as_ref().map_or(start, |old| old.start),
+            start,
             ack_wait_ms: vec![wait_ms],
             max_pending,
             is_ordered_by_key: is_fifo,
@@ -194,6 +215,8 @@ async fn put_consumer(
             metadata: METADATA.into(),
             ..ConsumerConfig::default()
         };
+
+        // Only a change of the group's FIFO setting, which `max_pending` shows, needs an update.
         let mode = match old {
             Some(old) if old.max_pending == max_pending => return Ok(wait_ms),
             Some(_) => PutMode::Update,
@@ -201,10 +224,10 @@ async fn put_consumer(
         };
         match client.call(Call::put_consumer(name.clone(), config, mode)).await {
             Ok(_) => return Ok(wait_ms),
-            Err(other) => error = other,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed(client, pop.group, topic, &error))
+    Err(failed(client, pop.group, topic, &last_error))
 }
 
 /// Returns the next messages of a group. The result is empty at the deadline.
@@ -213,82 +236,83 @@ pub(crate) async fn pop(client: &Arc<Client>, pop: &Pop<'_>) -> Result<Vec<Poppe
     let queues = group.topic.queues.max(1);
     let remaining = || pop.deadline.saturating_duration_since(client.now().instant);
     let mut first = pop.queue % queues;
+
     loop {
-        let (found, has_skipped) = if !pop.reads_other_queues || queues == 1 {
+        let taken = if !pop.reads_other_queues || queues == 1 {
             let queue = if pop.reads_other_queues { first } else { pop.queue };
             let queue = group.topic.queue(queue.into())?;
             take(client, pop, &group, queue, remaining()).await?
         } else {
             // A waiting pull request cannot be withdrawn, so one in each queue would take messages
             // that this request cannot return.
-            let (found, has_skipped) = scan(client, pop, &group, first).await?;
-            if found.is_empty() && !has_skipped && !remaining().is_zero() {
+            let taken = scan(client, pop, &group, first).await?;
+            if taken.messages.is_empty() && !taken.has_skipped && !remaining().is_zero() {
                 let name = |queue| consumer(&group.name, &group.topic, queue);
                 let wait = waits::any_available(client, (0..queues).map(name).collect());
-                first = client.until(pop.deadline, wait).await.flatten().unwrap_or(first);
+                if let Some(Some(ready_queue)) = client.until(pop.deadline, wait).await {
+                    first = ready_queue;
+                }
             }
-            (found, has_skipped)
+            taken
         };
-        let is_over = match has_skipped {
-            true => client.now().instant >= pop.deadline + SKIP_GRACE,
-            false => remaining().is_zero(),
-        };
-        if !found.is_empty() {
-            deliveries::count(client, &group.name, &group.topic, found.len());
+
+        if !taken.messages.is_empty() {
+            deliveries::count(client, &group.name, &group.topic, taken.messages.len());
+            return Ok(taken.messages);
         }
-        if !found.is_empty() || is_over {
-            return Ok(found);
+
+        // Matching messages can follow the skipped ones.
+        let grace = if taken.has_skipped { SKIP_GRACE } else { Duration::ZERO };
+        if client.now().instant >= pop.deadline + grace {
+            return Ok(Vec::new());
         }
     }
 }
 
 /// Takes the available messages of the first queue that has any, starting at queue `first`.
-async fn scan(
-    client: &Arc<Client>,
-    pop: &Pop<'_>,
-    group: &PopGroup,
-    first: u32,
-) -> Result<(Vec<Popped>, bool)> {
+async fn scan(client: &Arc<Client>, pop: &Pop<'_>, group: &PopGroup, first: u32) -> Result<Taken> {
     let mut has_skipped = false;
     for queue in (first..group.topic.queues).chain(0..first) {
-        let (found, skipped) = take(client, pop, group, queue, Duration::ZERO).await?;
-        has_skipped |= skipped;
-        if !found.is_empty() {
-            return Ok((found, has_skipped));
+        let taken = take(client, pop, group, queue, Duration::ZERO).await?;
+        has_skipped |= taken.has_skipped;
+        if !taken.messages.is_empty() {
+            return Ok(Taken { has_skipped, ..taken });
         }
     }
-    Ok((Vec::new(), has_skipped))
+    Ok(Taken { messages: Vec::new(), has_skipped })
 }
 
-/// Takes messages from one queue. Returns them, and `true` if others were filtered or dead-lettered.
+/// Takes messages from one queue, and waits up to `wait` for the first one.
 async fn take(
     client: &Arc<Client>,
     pop: &Pop<'_>,
     group: &PopGroup,
     queue: u32,
     wait: Duration,
-) -> Result<(Vec<Popped>, bool)> {
+) -> Result<Taken> {
     let topic = &*group.topic;
     let name = consumer(&group.name, &group.topic, queue);
+    let deliveries_max = group.settings.max_retries + 1;
+
     let mut output = client.inbox.open(client).await?;
     let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).ok().filter(|ms| *ms > 0);
     let request = PullRequest {
         wait_ms,
         bytes: pop.bytes_max,
+        // The pull waits only for its first record, and not for a full batch.
         no_wait: true,
-        delivery_limit: Some(group.settings.max_retries + 1),
+        delivery_limit: Some(deliveries_max),
         ..PullRequest::new(output.to.clone(), pop.messages_max.into())
     };
     let accepted =
         client.call(consumer_request(name.clone(), ConsumerOperation::Pull(request))).await;
     accepted.map_err(|error| failed(client, &group.name, topic, &error))?;
     output.set_accepted();
+
     let mut until = client.now().instant + wait + END_GRACE;
-    let mut found = Vec::new();
+    let mut taken = Taken::default();
     let mut exhausted = Vec::new();
-    let mut has_skipped = false;
-    let settle =
-        |offset, outcome| client.send_oneway(settle_request(name.clone(), offset, outcome, false));
+    let settle = |offset, outcome| settle_oneway(client, name.clone(), offset, outcome);
     let mut is_next_too_large = false;
     for _ in 0..pop.messages_max {
         let Some(Some(message)) = client.until(until, output.messages.recv()).await else { break };
@@ -296,17 +320,21 @@ async fn take(
         is_next_too_large =
             matches!(event, Some(ConsumerOutput::PullEnded { reason: PullEnd::TooLarge, .. }));
         let Some(ConsumerOutput::Record(record)) = event else { break };
+
         let now = client.now();
         let offset = record.offset;
+        // The rest of the batch follows the first record without a wait.
         until = until.min(now.instant + END_GRACE);
+
         let stored = StoredMessage::of(&topic.stream, queue, offset, &message.record);
         if !pop.filter.matches(&stored.message) {
             client.shared.count(Counter::Filtered);
             settle(offset, AckOutcome::Processed);
-            has_skipped = true;
-        } else if record.deliveries > group.settings.max_retries + 1 {
+            taken.has_skipped = true;
+        } else if record.deliveries > deliveries_max {
             exhausted.push(stored);
         } else {
+            // A delayed retry replaces the invisibility time that the consumer applies by itself.
             let invisible_ms = pop.invisible_ms.unwrap_or(LEASE_MS);
             if group.ack_wait_ms.get(queue as usize) != Some(&invisible_ms) {
                 settle(offset, AckOutcome::Retry(invisible_ms));
@@ -318,16 +346,19 @@ async fn take(
                 pop.invisible_ms.map_or(0, |ms| now.unix_ms.saturating_add_unsigned(ms));
             let receipt = Receipt { queue, offset, expires_ms };
             let _charge = client.charge(message.memory());
-            found.push(Popped { stored, attempt: record.deliveries, receipt, _charge });
+            taken.messages.push(Popped { stored, attempt: record.deliveries, receipt, _charge });
         }
     }
     drop(output);
-    if is_next_too_large && found.is_empty() && exhausted.is_empty() && !has_skipped {
+    taken.has_skipped |= !exhausted.is_empty();
+
+    // A message above the size limit would block the queue, so it is taken alone.
+    if is_next_too_large && taken.messages.is_empty() && !taken.has_skipped {
         let single = Pop { messages_max: 1, bytes_max: None, ..*pop };
         return Box::pin(take(client, &single, group, queue, Duration::ZERO)).await;
     }
+
     for StoredMessage { message, offset, .. } in exhausted {
-        has_skipped = true;
         // After a failure, the message returns at the end of its invisibility time.
         match Box::pin(produce::dead_letter(client, &group.name, &topic.name, message)).await {
             Ok(()) => settle(offset, AckOutcome::Processed),
@@ -337,13 +368,23 @@ async fn take(
             )),
         }
     }
-    for popped in found.iter().filter(|_| pop.invisible_ms.is_none()) {
-        if client.leases.hold(client, name.clone(), popped.receipt.offset) {
-            let own = client.clone();
-            client.spawn(async move { own.leases.renew(&own).await });
+
+    if pop.invisible_ms.is_none() {
+        keep_invisible(client, &name, &taken.messages);
+    }
+    Ok(taken)
+}
+
+/// Renews the invisibility time of messages while the connection is open.
+fn keep_invisible(client: &Arc<Client>, consumer: &ConsumerName, messages: &[Popped]) {
+    for popped in messages {
+        let must_start_renewal =
+            client.leases.hold(client, consumer.clone(), popped.receipt.offset);
+        if must_start_renewal {
+            let holder = client.clone();
+            client.spawn(async move { holder.leases.renew(&holder).await });
         }
     }
-    Ok((found, has_skipped))
 }
 
 /// Settles a delivery, and waits until that is durable.
@@ -356,7 +397,7 @@ async fn settle(
 ) -> Result<()> {
     let name = consumer(group, topic, receipt.queue);
     client.leases.remove(name.clone(), receipt.offset);
-    let settled = client.call(settle_request(name, receipt.offset, outcome, true)).await;
+    let settled = client.call(settle_request(name, receipt.offset, outcome)).await;
     settled.map(drop).map_err(|error| failed(client, group, topic, &error))
 }
 

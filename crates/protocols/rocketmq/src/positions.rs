@@ -21,6 +21,15 @@ use crate::topic::Topic;
 /// The metadata that marks the shared consumers of this protocol.
 pub const METADATA: &[u8] = br#"{"description":"RocketMQ consumer group"}"#;
 
+/// The sender of a commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Committer {
+    /// A consumer of the group.
+    Member,
+    /// A client that has not joined the group, such as a tool.
+    NonMember,
+}
+
 /// A queue of a topic, as one group consumes it.
 pub(crate) struct GroupQueue<'a, B = Client> {
     pub(crate) client: &'a B,
@@ -126,7 +135,7 @@ impl<B: Broker> GroupQueue<'_, B> {
 impl GroupQueue<'_> {
     /// Stores the offset of the group. The client must be able to read the whole topic. A member
     /// repeats its offset every few seconds, which does not move the other consumers back.
-    pub(crate) async fn commit(&self, offset: u64, is_member: bool) -> Result<()> {
+    pub(crate) async fn commit(&self, offset: u64, committer: Committer) -> Result<()> {
         let Self { client, group, topic, queue } = *self;
         let ((), tail) = tokio::try_join!(
             pull::authorize_all_messages(client, topic),
@@ -141,19 +150,29 @@ impl GroupQueue<'_> {
             );
             return Err(Error::invalid(Argument::Other, message));
         }
+
         let shared = self.shared().await?;
-        let is_ahead = shared.as_ref().is_some_and(|it| is_passed(it, offset));
-        let is_behind = shared.is_some_and(|it| offset < first_unsettled(&it));
-        let moves_back = is_behind && !(is_member && self.committed().await? == Some(offset));
+        let moves_shared = match &shared {
+            Some(status) if offset < first_unsettled(status) => {
+                let is_repeated =
+                    committer == Committer::Member && self.committed().await? == Some(offset);
+                !is_repeated
+            }
+            Some(status) => is_passed(status, offset),
+            None => false,
+        };
+
         let commit = Command::Commit(self.key(), offset);
         let is_stored: bool = commands::for_group(client.broker(), group, &commit).await?;
         // The coordinator ignores commits until a consumer has learned of a reset.
-        if !is_stored
-            || !(is_ahead || moves_back)
-            || self.committed().await?.is_some_and(|it| it != offset)
-        {
+        if !is_stored || !moves_shared {
             return Ok(());
         }
+        let is_superseded = self.committed().await?.is_some_and(|stored| stored != offset);
+        if is_superseded {
+            return Ok(());
+        }
+
         self.move_shared(offset).await?;
         // A concurrent reset can have moved the shared consumer first.
         match self.committed().await? {
@@ -171,22 +190,26 @@ pub(crate) async fn reset(
     offsets: &[(u32, u64)],
 ) -> Result<()> {
     pull::authorize_all_messages(client, topic).await?;
-    let at = |queue| GroupQueue { client, group, topic, queue };
+    let group_queue = |queue| GroupQueue { client, group, topic, queue };
+
     // Classic members ask for their position as soon as they learn of the reset. A shared consumer
     // that is still ahead then would make them skip messages.
     let members: Vec<String> = commands::for_group(client, group, &Command::Members).await?;
     if !members.is_empty() {
         for &(queue, offset) in offsets {
-            if at(queue).shared().await?.is_some_and(|it| offset < first_unsettled(&it)) {
-                at(queue).move_shared(offset).await?;
+            let shared = group_queue(queue).shared().await?;
+            if shared.is_some_and(|status| offset < first_unsettled(&status)) {
+                group_queue(queue).move_shared(offset).await?;
             }
         }
     }
-    let rows = offsets.iter().map(|(queue, offset)| (at(*queue).key(), *offset)).collect();
+
+    let rows = offsets.iter().map(|(queue, offset)| (group_queue(*queue).key(), *offset)).collect();
     commands::for_group::<()>(client, group, &Command::Reset(rows)).await?;
+
     for &(queue, offset) in offsets {
-        if at(queue).shared().await?.is_some() {
-            at(queue).move_shared(offset).await?;
+        if group_queue(queue).shared().await?.is_some() {
+            group_queue(queue).move_shared(offset).await?;
         }
     }
     Ok(())

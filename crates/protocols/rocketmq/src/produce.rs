@@ -55,13 +55,14 @@ pub(crate) fn check(client: &Client, message: &Message, max_delay_ms: u64) -> Re
         );
         return Err(Error::invalid(Argument::DeliveryTime, message));
     }
+
     let limits = &client.peer.node.limits;
     if message.body.len() > limits.max_message_bytes {
         return Err(oversized(client, limits.message_limit()));
     }
-    if prost::Message::encoded_len(message) - message.body.len() > PROPERTIES_BYTES_MAX
-        || message.properties.len() > limits.max_headers
-    {
+
+    let properties_bytes = prost::Message::encoded_len(message) - message.body.len();
+    if properties_bytes > PROPERTIES_BYTES_MAX || message.properties.len() > limits.max_headers {
         let message =
             format!("the properties exceed {PROPERTIES_BYTES_MAX} bytes or limits.max_headers");
         return Err(Error::invalid(Argument::PropertiesSize, message));
@@ -142,6 +143,7 @@ pub(crate) async fn send_delayed(
     publish(client, topic, Some(queue), message).await.map(drop)
 }
 
+/// Publishes a message to the subject of a topic. Returns its offset, or 0 if it is delayed.
 async fn publish(
     client: &Client,
     topic: &Topic,
@@ -153,9 +155,11 @@ async fn publish(
         // The broker accepts a delayed message for any subject, and `topic` comes from a cache.
         find_queue(client, topic, &message).await?;
     }
+
     let publish = Publish::new(address(topic)?, message.into_record());
     let extras = PublishExtras { delay_ms, delayed_partition, ..PublishExtras::default() }.into();
     let publish = Publish { extras, ..publish };
+
     match client.call(Call::publish_captured(publish)).await {
         Ok(Some(stored)) => Ok(stored.offset),
         Ok(None) if delay_ms > 0 => Ok(0),
@@ -204,6 +208,7 @@ pub(crate) async fn dead_letter(
     message.system.original_topic.get_or_insert_with(|| from.to_owned());
     message.system.deliver_at_ms = None;
     message.system.delay_level = None;
+
     let id = message.id.clone();
     send(client, &topic, message).await?;
     client.shared.count(Counter::DeadLettered);

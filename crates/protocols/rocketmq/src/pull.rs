@@ -78,27 +78,26 @@ pub(crate) async fn tail(
     topic: &Topic,
     from: StartPosition,
 ) -> Result<TailBatch> {
-    struct Reader<'a>(&'a Connection, Option<u32>);
-    impl Drop for Reader<'_> {
+    /// Cancels the request if the future is dropped before the reply.
+    struct CancelOnDrop<'a> {
+        connection: &'a Connection,
+        subscription: Option<u32>,
+    }
+    impl Drop for CancelOnDrop<'_> {
         fn drop(&mut self) {
-            self.1.into_iter().for_each(|number| {
-                self.0.send_oneway(Request::Session(SessionRequest::Unsubscribe(number)))
-            });
+            if let Some(number) = self.subscription {
+                self.connection.send_oneway(Request::Session(SessionRequest::Unsubscribe(number)));
+            }
         }
     }
+
     let number = connection.next_subscription();
     let filter = Filter::everything(WildcardScope::All);
-    let mut reader = Reader(connection, Some(number));
-    let reply = connection
-        .call(Call::tail(Tail {
-            number,
-            stream: topic.stream_ref(),
-            filter,
-            from,
-            known_partitions: None,
-        }))
-        .await;
-    reader.1.take();
+    let request = Tail { number, stream: topic.stream_ref(), filter, from, known_partitions: None };
+
+    let mut pending = CancelOnDrop { connection, subscription: Some(number) };
+    let reply = connection.call(Call::tail(request)).await;
+    pending.subscription.take();
     reply.map_err(|error| failed(topic, &error))
 }
 
@@ -107,8 +106,10 @@ pub(crate) async fn tail(
 pub(crate) async fn pull(client: &Client, pull: &Pull<'_>) -> Result<(Vec<StoredMessage>, u64)> {
     let Pull { group, topic, queue, mut offset, .. } = *pull;
     let key = (group.to_owned(), topic.name.clone(), queue);
+    // The rest of the last read is useful only if this pull continues where the last one ended.
     let ahead = lock(&client.cache).read_ahead.remove(client.now(), &key);
     let mut ahead = ahead.filter(|ahead| ahead.from == offset).unwrap_or_default();
+
     let mut found = Vec::new();
     while found.is_empty() {
         if ahead.messages.is_empty() {
@@ -121,25 +122,23 @@ pub(crate) async fn pull(client: &Client, pull: &Pull<'_>) -> Result<(Vec<Stored
             ahead.end = batch.next_offsets.first().ok_or_else(Error::internal)?.offset;
             ahead.messages = batch.messages.into();
         }
+
         while found.len() < pull.messages_max
-            && let Some((at, message)) = ahead.messages.pop_front()
+            && let Some((position, message)) = ahead.messages.pop_front()
         {
-            let stored = StoredMessage::of(&topic.stream, queue, at.offset, &message.record);
+            let stored = StoredMessage::of(&topic.stream, queue, position.offset, &message.record);
             match pull.filter.matches(&stored.message) {
                 true => found.push(stored),
                 false => client.shared.count(Counter::Filtered),
             }
         }
-        offset = ahead.messages.front().map_or(ahead.end, |(at, _)| at.offset);
+        offset = ahead.messages.front().map_or(ahead.end, |(position, _)| position.offset);
     }
+
     if !ahead.messages.is_empty() && client.memory() < READ_AHEAD_BYTES_MAX {
         let bytes = ahead.messages.iter().map(|(_, message)| message.memory()).sum();
-        lock(&client.cache).read_ahead.insert(
-            client,
-            key,
-            ReadAhead { from: offset, ..ahead },
-            bytes,
-        );
+        ahead.from = offset;
+        lock(&client.cache).read_ahead.insert(client, key, ahead, bytes);
     }
     Ok((found, offset))
 }
@@ -160,13 +159,11 @@ pub(crate) async fn get(
         Err(RequestError::NotFound | RequestError::OutOfRange) => None,
         Err(error) => return Err(failed(topic, &error)),
     };
-    let missing = || {
-        Error::new(
-            ErrorKind::NotFound,
-            format!("queue {queue} of topic {} has no message at offset {offset}", topic.name),
-        )
+
+    let Some(found) = found else {
+        let message =
+            format!("queue {queue} of topic {} has no message at offset {offset}", topic.name);
+        return Err(Error::new(ErrorKind::NotFound, message));
     };
-    found
-        .map(|found| StoredMessage::of(&topic.stream, queue, offset, &found.record))
-        .ok_or_else(missing)
+    Ok(StoredMessage::of(&topic.stream, queue, offset, &found.record))
 }

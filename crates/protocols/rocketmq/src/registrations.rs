@@ -73,16 +73,26 @@ async fn register(
     Ok(())
 }
 
-/// Adds a client to a group. A client that divides the queues itself `rebalances`.
+/// The way in which a member shares a topic with the others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Balancing {
+    /// The members divide the queues, as classic clients do.
+    ByQueue,
+    /// The broker divides the messages.
+    ByMessage,
+}
+
+/// Adds a client to a group.
 pub(crate) async fn join(
     client: &Client,
     group: &str,
     id: &str,
-    rebalances: bool,
+    balancing: Balancing,
     details: Option<ClientDetails>,
 ) -> Result<()> {
     let group = group.to_owned();
     let id = id.to_owned();
+    let rebalances = balancing == Balancing::ByQueue;
     register(client, Registration::Member { group, client: id, rebalances }, details).await
 }
 
@@ -96,19 +106,20 @@ pub(crate) async fn leave(client: &Client, group: &str, id: &str) -> Result<()> 
     commands::for_group(client.broker(), group, &Command::Leave { client: id.to_owned() }).await
 }
 
-/// Starts or stops the checks of an owner's transactions on this connection.
-pub(crate) async fn set_producer(
+/// Starts the checks of an owner's transactions on this connection.
+pub(crate) async fn add_producer(
     client: &Client,
     owner: &str,
-    is_active: bool,
     details: Option<ClientDetails>,
 ) -> Result<()> {
+    register(client, Registration::Producer { owner: owner.to_owned() }, details).await
+}
+
+/// Stops the checks of an owner's transactions on this connection.
+pub(crate) async fn remove_producer(client: &Client, owner: &str) -> Result<()> {
     let producer = Registration::Producer { owner: owner.to_owned() };
-    if is_active {
-        return register(client, producer, details).await;
-    }
     lock(&client.registrations.accepted).remove(&producer);
-    let command = Command::Produce { owner: owner.to_owned(), is_active, details };
+    let command = Command::Produce { owner: owner.to_owned(), is_active: false, details: None };
     commands::for_connection(client.broker(), &command).await
 }
 
@@ -129,21 +140,26 @@ pub(crate) fn restore(client: &Arc<Client>) {
     if lock(&client.registrations.accepted).is_empty() {
         return;
     }
-    let own = client.clone();
-    client.spawn(async move {
-        let _restoring = own.registrations.restoring.lock().await;
-        let all: Vec<_> = lock(&own.registrations.accepted)
-            .iter()
-            .map(|(one, (details, _))| (one.clone(), details.clone()))
-            .collect();
-        let sends = all.iter().map(|(one, details)| one.send(&own, details.clone()));
-        let results = join_all(sends).await;
-        if let Some(error) = results.into_iter().find_map(Result::err) {
-            own.warn(format_args!(
-                "failed to register a client with the next leader: {error}; its next heartbeat or the \
-                 next change of the leader repeats that"
-            ));
-        }
-        own.sleep(REJOIN_TIME).await;
-    });
+    client.spawn(register_again(client.clone()));
+}
+
+async fn register_again(client: Arc<Client>) {
+    let _restoring = client.registrations.restoring.lock().await;
+    let accepted: Vec<_> = lock(&client.registrations.accepted)
+        .iter()
+        .map(|(registration, (details, _))| (registration.clone(), details.clone()))
+        .collect();
+
+    let sends =
+        accepted.iter().map(|(registration, details)| registration.send(&client, details.clone()));
+    let results = join_all(sends).await;
+    if let Some(error) = results.into_iter().find_map(Result::err) {
+        client.warn(format_args!(
+            "failed to register a client with the next leader: {error}; its next heartbeat or the \
+             next change of the leader repeats that"
+        ));
+    }
+
+    // The lock keeps `members` waiting while the other connections join again.
+    client.sleep(REJOIN_TIME).await;
 }

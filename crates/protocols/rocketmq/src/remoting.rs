@@ -49,6 +49,8 @@ const REQUESTS_MAX: usize = 4096;
 const FIRST_BODY_BYTES_MAX: usize = 4 << 20;
 /// The number of requests with wrong credentials after which a connection is closed.
 const FAILED_LOGINS_MAX: u32 = 10;
+/// The approximate memory of a request's field beyond its name and value, in bytes.
+const FIELD_BYTES: usize = 128;
 /// The codes of the requests that the server sends.
 const CHECK_TRANSACTION_STATE: i32 = 39;
 const NOTIFY_CONSUMER_IDS_CHANGED: i32 = 40;
@@ -108,6 +110,7 @@ struct Caller {
 struct Frames(Arc<Caller>);
 
 impl FrontEnd for Frames {
+    /// Returns `false` if the rest of the input must wait for running requests to end.
     fn on_bytes(
         &mut self,
         input: &mut BytesMut,
@@ -116,27 +119,21 @@ impl FrontEnd for Frames {
         let client = &self.0.client;
         let limits = &client.peer.node.limits;
         let is_trusted = client.is_trusted();
-        let body_max = limits.max_message_bytes.min(if is_trusted {
-            usize::MAX
+        let body_max = if is_trusted {
+            limits.max_message_bytes
         } else {
-            FIRST_BODY_BYTES_MAX
-        });
+            limits.max_message_bytes.min(FIRST_BODY_BYTES_MAX)
+        };
         // Until a client has authenticated, it has one request at a time.
         let requests_max = if is_trusted { REQUESTS_MAX } else { 1 };
+
         while !input.is_empty() {
             if tasks >= requests_max || client.memory() > limits.max_request_bytes {
                 return Ok(false);
             }
             match Command::decode(input, body_max + HEADER_BYTES_MAX) {
                 Ok(Some(request)) if request.flag & RESPONSE == 0 => {
-                    let fields =
-                        request.fields.iter().map(|(name, value)| 128 + name.len() + value.len());
-                    let charge = client.charge(request.body.len() + fields.sum::<usize>());
-                    let caller = self.0.clone();
-                    client.spawn(async move {
-                        answer(&caller, request).await;
-                        drop(charge);
-                    });
+                    spawn_request(&self.0, request);
                     tasks += 1;
                 }
                 Ok(Some(response)) => relay::on_response(&self.0, response),
@@ -153,6 +150,18 @@ impl FrontEnd for Frames {
     }
 }
 
+/// Starts the task that answers a request. The request is charged until the task ends.
+fn spawn_request(caller: &Arc<Caller>, request: Command) {
+    let client = &caller.client;
+    let fields = request.fields.iter().map(|(name, value)| FIELD_BYTES + name.len() + value.len());
+    let charge = client.charge(request.body.len() + fields.sum::<usize>());
+    let caller = caller.clone();
+    client.spawn(async move {
+        answer(&caller, request).await;
+        drop(charge);
+    });
+}
+
 fn write(client: &Client, command: Command) {
     let mut buffers = client.buffers();
     command.encode_head(&mut buffers.output);
@@ -166,15 +175,17 @@ async fn answer(caller: &Arc<Caller>, request: Command) {
     let result = match authenticate(&caller.client, &request).await {
         Ok(()) => dispatch(caller, &request).await,
         Err(error) => {
-            if error.kind == ErrorKind::Unauthenticated
-                && caller.failed_logins.fetch_add(1, Ordering::Relaxed) >= FAILED_LOGINS_MAX - 1
-            {
-                let reason = format!("authentication has failed {FAILED_LOGINS_MAX} times");
-                caller.client.close(Close::Rejected(reason));
+            if error.kind == ErrorKind::Unauthenticated {
+                let failures = caller.failed_logins.fetch_add(1, Ordering::Relaxed) + 1;
+                if failures >= FAILED_LOGINS_MAX {
+                    let reason = format!("authentication has failed {FAILED_LOGINS_MAX} times");
+                    caller.client.close(Close::Rejected(reason));
+                }
             }
             Err(error)
         }
     };
+
     if request.flag & ONEWAY == 0 {
         let response = result.unwrap_or_else(convert::failure);
         let Command { opaque, is_binary, .. } = request;
@@ -195,6 +206,7 @@ async fn authenticate(client: &Client, request: &Command) -> Result<()> {
     if key.is_empty() && client.is_anonymous() {
         return Ok(());
     }
+
     let signature = (!key.is_empty()).then(|| {
         let fields = request.fields.iter().filter(|(name, _)| *name != "Signature");
         let mut content: Vec<u8> = fields.flat_map(|(_, value)| value.bytes()).collect();
@@ -243,8 +255,11 @@ async fn dispatch(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
 /// Executes a request of an operator's tool. It can read much and have a large response, so a
 /// connection executes one at a time, and only while its peer reads the responses.
 async fn inspect(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
-    let (client, _turn) = (&caller.client, caller.inspection.lock().await);
+    let client = &caller.client;
+    let _turn = caller.inspection.lock().await;
     client.check_output()?;
+
+    // The codes are those of Apache RocketMQ's `RequestCode`.
     let response = match request.code {
         12 => query::by_key(client, request).await,
         21 => admin::topic_configs(client).await,
@@ -271,25 +286,28 @@ async fn inspect(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
             format!("request code {other} is not supported"),
         )),
     }?;
+
     Ok(Command { body: client.track_output(response.body.into()), ..response })
 }
 
 /// Makes sure that the coordinator's events reach the client.
 fn start_callbacks(caller: &Arc<Caller>) {
-    let own = caller.clone();
-    events::start(&caller.client, move |callback| {
-        let client = &own.client;
-        let request = match callback {
-            Callback::Rebalance(group) => {
-                Command::new(NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group)
-            }
-            Callback::Check(half) => {
-                Command { code: CHECK_TRANSACTION_STATE, ..producer::check_request(client, &half) }
-            }
-            Callback::Reset(group) => return consumer::on_reset(&own, group),
-            Callback::Question { token, frame } => return relay::on_question(&own, token, frame),
-            Callback::Answer { token, frame } => return relay::on_answer(&own, token, frame),
-        };
-        write(client, Command { flag: ONEWAY, ..request });
+    let client = &caller.client;
+    let caller = caller.clone();
+    events::start(client, move |callback| match callback {
+        Callback::Rebalance(group) => {
+            let request = Command::new(NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group);
+            write(&caller.client, Command { flag: ONEWAY, ..request });
+        }
+        Callback::Check(half) => {
+            let request = producer::check_request(&caller.client, &half);
+            write(
+                &caller.client,
+                Command { code: CHECK_TRANSACTION_STATE, flag: ONEWAY, ..request },
+            );
+        }
+        Callback::Reset(group) => consumer::on_reset(&caller, group),
+        Callback::Question { token, frame } => relay::on_question(&caller, token, frame),
+        Callback::Answer { token, frame } => relay::on_answer(&caller, token, frame),
     });
 }

@@ -68,26 +68,31 @@ impl Search<'_> {
         Ok((found, ended.is_some()))
     }
 
+    /// Searches the queues in turns, until there are enough results or no offsets are left.
     async fn collect(&self, client: &Client, found: &mut Vec<StoredMessage>) -> Result<()> {
-        let mut rest = VecDeque::new();
+        let mut unsearched = VecDeque::new();
         for queue in 0..self.topic.queues {
-            let at = |ms| topic::locate(client.broker(), &self.topic.stream, queue, ms);
-            let Range { start, end } = self.stored_ms;
+            let offset_at =
+                |ms| topic::locate(client.broker(), &self.topic.stream, queue, Position::Time(ms));
             let (start, end) =
-                tokio::try_join!(at(Position::Time(start)), at(Position::Time(end)))?;
-            rest.push_back((queue, start..end));
+                tokio::try_join!(offset_at(self.stored_ms.start), offset_at(self.stored_ms.end))?;
+            unsearched.push_back((queue, start..end));
         }
+
         let is_forward = self.criterion == Criterion::Id;
         let enough = if is_forward { 1 } else { self.messages_max.clamp(1, RESULTS_MAX) };
-        while !rest.is_empty() && found.len() < enough {
-            for (queue, offsets) in &mut rest {
+        while !unsearched.is_empty() && found.len() < enough {
+            for (queue, offsets) in &mut unsearched {
                 let length = offsets.end.saturating_sub(offsets.start).min(STEP_OFFSETS.into());
                 let start = if is_forward { offsets.start } else { offsets.end - length };
-                *offsets =
-                    if is_forward { start + length..offsets.end } else { offsets.start..start };
+                if is_forward {
+                    offsets.start += length;
+                } else {
+                    offsets.end -= length;
+                }
                 self.step(client, *queue, start..start + length, found).await?;
             }
-            rest.retain(|(_, offsets)| !offsets.is_empty());
+            unsearched.retain(|(_, offsets)| !offsets.is_empty());
         }
         Ok(())
     }
@@ -103,25 +108,35 @@ impl Search<'_> {
         while !offsets.is_empty() {
             let records = self.read(client, queue, &offsets).await?;
             offsets.start = records.last().map_or(offsets.end, |last| last.offset + 1);
-            for one in records.iter().filter(|one| one.offset < offsets.end) {
-                let mut stored =
-                    StoredMessage::of(&self.topic.stream, queue, one.offset, &one.record);
+
+            for candidate in records.iter().filter(|record| record.offset < offsets.end) {
+                let mut stored = StoredMessage::of(
+                    &self.topic.stream,
+                    queue,
+                    candidate.offset,
+                    &candidate.record,
+                );
                 if self.matches(&stored.message) && self.stored_ms.contains(&stored.stored_ms) {
                     // The body would keep the memory of the whole read.
                     stored.message.body = stored.message.body.to_vec().into();
                     found.push(stored);
                 }
             }
-            found.sort_by_key(|stored| Reverse((stored.stored_ms, stored.offset)));
-            let mut bytes = 0;
-            let fitting = found.iter().take_while(|stored| {
-                bytes += prost::Message::encoded_len(&stored.message);
-                bytes <= RESULT_BYTES_MAX
-            });
-            let count = fitting.count().min(self.messages_max).clamp(1, RESULTS_MAX);
-            found.truncate(count);
+            self.keep_newest(found);
         }
         Ok(())
+    }
+
+    /// Sorts the results, newest first, and cuts them to the limits on their number and size.
+    fn keep_newest(&self, found: &mut Vec<StoredMessage>) {
+        found.sort_by_key(|stored| Reverse((stored.stored_ms, stored.offset)));
+        let mut bytes = 0;
+        let fitting = found.iter().take_while(|stored| {
+            bytes += prost::Message::encoded_len(&stored.message);
+            bytes <= RESULT_BYTES_MAX
+        });
+        let count = fitting.count().min(self.messages_max).clamp(1, RESULTS_MAX);
+        found.truncate(count);
     }
 
     async fn read(
@@ -140,6 +155,7 @@ impl Search<'_> {
             max_bytes: READ_BYTES,
             direct: false,
         };
+
         match client.call(Call::get_records(get)).await {
             Ok(found) => Ok(found.records),
             Err(RequestError::OutOfRange) => Ok(Vec::new()),

@@ -65,23 +65,33 @@ impl<F: FrontEnd> TaskSession<F> {
         }
     }
 
+    /// Passes the peer's bytes to the front end, and pauses reading if it cannot take all of them.
+    fn feed(&mut self, bytes: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
+        let mut last_unread = None;
+        while !self.front_end.on_bytes(bytes, self.tasks.len())? {
+            if last_unread == Some(bytes.len()) {
+                out.pause();
+                break;
+            }
+            last_unread = Some(bytes.len());
+            // Tasks that end without waiting make room for more at once.
+            self.run_tasks();
+        }
+        Ok(())
+    }
+
+    /// Passes an input to the tasks that wait for it.
     fn accept(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         match input {
             Input::Opened => {}
             Input::Bytes(bytes) => {
                 self.last_input = now.instant;
-                // Tasks that end without waiting make room for more at once.
-                let mut before = usize::MAX;
-                while !self.front_end.on_bytes(bytes, self.tasks.len())? {
-                    if std::mem::replace(&mut before, bytes.len()) == bytes.len() {
-                        out.pause();
-                        break;
-                    }
-                    self.run_tasks();
-                }
+                self.feed(bytes, out)?;
             }
-            // After a failover, the client gets an error on which it sends the request again.
+
             Input::Notice(Notice::Interrupted) => self.on_interrupted(),
+            // An unknown outcome closes the connection, except after a failover. The client then
+            // gets an error on which it sends the request again.
             Input::Reply(_, Reply::Error(RequestError::UnknownOutcome))
                 if self.client.was_interrupted.get().is_none() =>
             {
@@ -94,10 +104,14 @@ impl<F: FrontEnd> TaskSession<F> {
                     .for_each(|delivery| self.client.inbox.deliver(&self.client, delivery));
             }
             Input::Notice(notice) => self.on_notice(&notice)?,
+
             Input::Timeout if self.expires_at() <= now.instant => return Err(Close::Timeout),
             Input::Timeout => {
                 let timers = &mut self.client.buffers().timers;
-                while timers.first_key_value().is_some_and(|((at, _), _)| *at <= now.instant) {
+                while timers
+                    .first_key_value()
+                    .is_some_and(|((deadline, _), _)| *deadline <= now.instant)
+                {
                     // Dropping the sender ends the sleep.
                     timers.pop_first();
                 }
@@ -180,6 +194,7 @@ impl<F: FrontEnd> Session for TaskSession<F> {
         self.client.buffers().now = now;
         let result = self.accept(now, input, out);
         self.run_tasks();
+
         let mut buffers = self.client.buffers();
         out.requests.extend(self.client.calls.take_requests());
         buffers.chunks.drain(..).for_each(|chunk| out.frame(&chunk));
@@ -189,6 +204,7 @@ impl<F: FrontEnd> Session for TaskSession<F> {
             out.buffer().extend_from_slice(&buffers.output);
             buffers.output.clear();
         }
+
         if buffers.input.is_empty() {
             buffers.input = BytesMut::new();
         }

@@ -66,9 +66,10 @@ impl Shared {
     }
 
     /// Returns the name, the description and the value of each counter.
-    pub fn counters(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
+    pub fn counters(&self) -> impl Iterator<Item = broker_api::ProtocolCounter> {
         let values = self.counters.iter().map(|value| value.load(Ordering::Relaxed));
-        COUNTERS.into_iter().zip(values).map(|((name, help), value)| (name, help, value))
+        let readings = COUNTERS.into_iter().zip(values);
+        readings.map(|((name, help), value)| broker_api::ProtocolCounter { name, help, value })
     }
 
     pub(crate) fn settings(&self) -> &Settings {

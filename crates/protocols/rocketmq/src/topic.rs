@@ -118,6 +118,7 @@ pub(crate) fn stream_of(name: &str) -> Result<(Bytes, Subject)> {
     let invalid = |reason: &dyn Display| {
         Error::invalid(Argument::Topic, format!("invalid topic name {name}: {reason}"))
     };
+
     let subject = if let Some(levels) = name.strip_prefix(SUBJECT_PREFIX) {
         stream_name::parse(levels.replace('%', ".").as_bytes())
     } else if let Some((kind, group)) = split_system_topic(name) {
@@ -129,11 +130,13 @@ pub(crate) fn stream_of(name: &str) -> Result<(Bytes, Subject)> {
     if subject.is_inbox() {
         return Err(invalid(&"no stream can store the messages of an inbox"));
     }
+
     let stream = stream_name::to_bytes(&subject)
         .map_err(|error| invalid(&format_args!("the name of its stream would be {error}")))?;
+    // A subject has only one topic, so every other spelling is rejected.
     match topic_of(&subject) {
-        Some(own) if own == name => Ok((stream, subject)),
-        Some(own) => Err(invalid(&format_args!("use the name {own} for this subject"))),
+        Some(canonical) if canonical == name => Ok((stream, subject)),
+        Some(canonical) => Err(invalid(&format_args!("use the name {canonical} for this subject"))),
         None => Err(invalid(&"a subject that starts with $ is private to its protocol")),
     }
 }
@@ -145,7 +148,10 @@ fn split_system_topic(name: &str) -> Option<(&'static str, &str)> {
 
 /// Returns the topic of a subject, or `None` if the subject is private or too long.
 pub fn topic_of(subject: &Subject) -> Option<String> {
-    let stream = stream_name::to_bytes(subject).ok().filter(|_| !subject.is_private())?;
+    let stream = stream_name::to_bytes(subject).ok()?;
+    if subject.is_private() {
+        return None;
+    }
     let prefixed = || format!("{SUBJECT_PREFIX}{}", String::from_utf8_lossy(&stream));
     let name = native_name(subject).unwrap_or_else(|| prefixed().replace('.', "%"));
     is_name(&name).then_some(name)
@@ -194,6 +200,7 @@ pub(crate) async fn open(client: &Client, name: &str, create: Option<u32>) -> Re
     if let Some(topic) = known {
         return Ok(topic);
     }
+
     let topic = match (Box::pin(inspect(client, name)).await, create) {
         (Err(error), Some(queues)) if error.kind == ErrorKind::TopicNotFound => {
             Box::pin(declare(client, name, queues)).await?;
@@ -201,6 +208,7 @@ pub(crate) async fn open(client: &Client, name: &str, create: Option<u32>) -> Re
         }
         (found, _) => found?,
     };
+
     let topic = Arc::new(topic);
     let bytes = topic.settings.stored.len();
     lock(&client.cache).topics.insert(client, name.to_owned(), topic.clone(), bytes);
@@ -229,12 +237,15 @@ pub(crate) async fn inspect(client: &impl Broker, name: &str) -> Result<Topic> {
     let failed = |error| Error::rejected(format_args!("find topic {name}"), &error);
     let page = client.call(request).await.map_err(failed)?;
     let declaration = &page.partitions.first().ok_or_else(Error::internal)?.declaration;
+
+    // If the stream captures a single subject, producers publish to that one, whatever its name.
     let subject = match &declaration.filters[..] {
         [only] => only.as_literal().unwrap_or(subject),
         _ => subject,
     };
     let is_writable =
         !subject.is_private() && declaration.filters.iter().any(|filter| filter.matches(&subject));
+
     let key = String::from_utf8_lossy(&stream).into_owned();
     let settings = settings(client, Some(key)).await?.into_values().next().unwrap_or_default();
     Ok(Topic {
@@ -267,6 +278,7 @@ async fn declare(client: &Client, name: &str, queues: u32) -> Result<bool> {
         },
         ..StreamDeclaration::default()
     };
+
     match client.call(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await {
         Ok(_) => Ok(true),
         Err(RequestError::Exists) => Ok(false),
@@ -289,19 +301,23 @@ pub(crate) async fn put(
     settings: TopicSettings,
 ) -> Result<()> {
     let mut old = TopicSettings::default();
-    if !declare(client, name, queues).await? {
+    let is_created = declare(client, name, queues).await?;
+    if !is_created {
         let topic = inspect(client, name).await?;
         old.clone_from(&topic.settings);
         if queues < topic.queues {
             let message =
                 format!("topic {name} has {} queues, and queues cannot be removed", topic.queues);
             return Err(Error::new(ErrorKind::Conflict, message));
-        } else if queues > topic.queues || settings != old {
+        }
+
+        if queues > topic.queues || settings != old {
             // A request that adds no queue only checks the permission to alter the stream.
             let dry_run = queues == topic.queues;
             let add = AddPartitions { stream: topic.stream_ref(), total: queues, dry_run };
             match client.call(Request::Stream(StreamRequest::AddPartitions(add))).await {
                 Ok(_) => {}
+                // The broker rejects the unchanged number only after it has checked the permission.
                 Err(RequestError::InvalidNumber) if dry_run => {}
                 Err(error) => {
                     return Err(Error::rejected(format_args!("change topic {name}"), &error));
@@ -309,8 +325,10 @@ pub(crate) async fn put(
             }
         }
     }
+
     if settings != old {
-        let stream = String::from_utf8_lossy(&stream_of(name)?.0).into_owned();
+        let (stream, _) = stream_of(name)?;
+        let stream = String::from_utf8_lossy(&stream).into_owned();
         let configure = Command::ConfigureTopic { stream, settings };
         commands::for_connection::<()>(client.broker(), &configure).await?;
     }
@@ -325,6 +343,7 @@ pub(crate) async fn delete(client: &Client, name: &str) -> Result<()> {
     let stream = match inspect(client, name).await {
         Err(error) if error.kind == ErrorKind::TopicNotFound => return Ok(()),
         Err(error) if error.kind == ErrorKind::Denied => {
+            // This makes the audit log name the deletion, and not only the lookup.
             let attempt = ApiCall::Attempt(Action::Delete, StreamRef::Name(stream_of(name)?.0));
             let _denied = client.call(Request::Read(ReadRequest::ApiCall(attempt))).await;
             return Err(error);
@@ -337,7 +356,8 @@ pub(crate) async fn delete(client: &Client, name: &str) -> Result<()> {
 
 /// Returns the topics that the client can describe.
 pub(crate) async fn list(client: &Client) -> Result<Vec<ListedTopic>> {
-    let reply = client.call(Call::describe_streams(None, false)).await;
+    let create = false;
+    let reply = client.call(Call::describe_streams(None, create)).await;
     let streams = reply.map_err(|error| Error::rejected(format_args!("list topics"), &error))?;
     let streams = streams.iter().filter(|stream| !stream.internal);
     let topics = streams.filter_map(|listed| {

@@ -22,6 +22,8 @@ use crate::topic::{self, Topic};
 
 /// The time after which a transaction is first checked, in milliseconds, as in Apache RocketMQ.
 const FIRST_CHECK_MS: i64 = 6_000;
+/// The earliest first check that a producer can ask for, in milliseconds.
+const FIRST_CHECK_MS_MIN: i64 = 1_000;
 /// The latest first check that a producer can ask for, in milliseconds.
 const FIRST_CHECK_MS_MAX: i64 = 24 * 3_600_000;
 /// The number of checks without an outcome after which a half message is discarded.
@@ -66,12 +68,15 @@ pub(crate) async fn begin(
         topic::forget(client, &topic.name);
         return Err(produce::oversized(client, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
     }
-    // This request checks the permission that the commit needs.
-    let queue = queue.unwrap_or(produce::find_queue(client, topic, &message).await?);
+
+    // This request checks the permission that the commit needs, so a given queue does not skip it.
+    let chosen_queue = produce::find_queue(client, topic, &message).await?;
+    let queue = queue.unwrap_or(chosen_queue);
+
     // Clients read the id as a positive 64-bit number.
     let id = u64::try_from(client.random() >> 65).unwrap_or_default();
-    let due_ms =
-        client.now().unix_ms.saturating_add(check_after_ms.unwrap_or(FIRST_CHECK_MS).max(1_000));
+    let check_after_ms = check_after_ms.unwrap_or(FIRST_CHECK_MS).max(FIRST_CHECK_MS_MIN);
+    let due_ms = client.now().unix_ms.saturating_add(check_after_ms);
     let open = Transaction {
         topic: topic.name.clone(),
         queue: Queue::new(&topic.stream, queue),
@@ -80,22 +85,24 @@ pub(crate) async fn begin(
         is_committed: false,
     };
     let begin = Command::Begin(id, open);
+
     // The index comes first, so that no half message is stored without being checked.
     commands::for_connection::<()>(client.broker(), &begin).await.inspect_err(|error| {
         client.shared.count(Counter::Refused);
         client.warn(format_args!("failed to begin a transaction: {error}"));
     })?;
+
     let value = Some(message.encode_to_vec().into());
     let checkpoint = Checkpoint {
         key: checkpoint_key(id),
         value,
+        // The checkpoint must not exist yet.
         expected_version: Some(0),
         is_on_disk: true,
         entries: Vec::new(),
     };
-    if let Err(error) =
-        client.call(produce::write_request(topic, queue, Vec::new(), Some(checkpoint))?).await
-    {
+    let write = produce::write_request(topic, queue, Vec::new(), Some(checkpoint))?;
+    if let Err(error) = client.call(write).await {
         forget(client, id).await;
         return Err(produce::failed(client, topic, &error));
     }
@@ -122,6 +129,7 @@ async fn read(client: &Client, id: u64, open: &Transaction) -> Result<Option<Hal
         .await;
     let found = reply.map_err(|error| produce::failed(client, &topic, &error))?;
     let Some(found) = found else { return Ok(None) };
+
     let message = Message::decode(found.value).map_err(|_| Error::internal())?;
     let stored = StoredMessage { stored_ms: message.system.born_ms, message, queue, offset: 0 };
     Ok(Some(HalfMessage { id, topic, stored }))
@@ -135,6 +143,7 @@ async fn resolve(
 ) -> Result<()> {
     let messages =
         if matches!(outcome, Counter::Committed) { vec![stored.message] } else { Vec::new() };
+    // The write deletes the checkpoint of `begin`, and fails if another request has done that.
     let checkpoint = Checkpoint {
         key: checkpoint_key(id),
         value: None,
@@ -142,10 +151,9 @@ async fn resolve(
         is_on_disk: true,
         entries: Vec::new(),
     };
-    match client
-        .call(produce::write_request(&topic, stored.queue, messages, Some(checkpoint))?)
-        .await
-    {
+
+    let write = produce::write_request(&topic, stored.queue, messages, Some(checkpoint))?;
+    match client.call(write).await {
         Ok(_) => client.shared.count(outcome),
         Err(RequestError::Stream(StreamViolation::WrongCheckpoint)) => {
             return Err(Error::invalid(
@@ -155,6 +163,7 @@ async fn resolve(
         }
         Err(error) => return Err(produce::failed(client, &topic, &error)),
     }
+
     forget(client, id).await;
     Ok(())
 }
@@ -168,6 +177,7 @@ pub(crate) async fn end(client: &Client, id: u64, commits: bool) -> Result<()> {
     if !commits && !open.is_committed {
         return resolve(client, half, Counter::RolledBack).await;
     }
+
     let committed = resolve(client, half, Counter::Committed).await;
     if committed.is_err() && !open.is_committed {
         // A classic producer gets no response, so the outcome must not be forgotten.
@@ -204,6 +214,7 @@ pub(crate) async fn check(
         Ok(None) => commands::for_connection(client.broker(), &Command::Forget(id)).await,
         Err(error) => Err(error),
     };
+
     if let Err(error) = result {
         client.warn(format_args!("failed to check a transaction: {error}"));
     }

@@ -34,26 +34,32 @@ pub(crate) async fn any_available(
     consumers: Vec<ConsumerName>,
 ) -> Option<u32> {
     let mut waits = Vec::new();
-    let mut is_complete = true;
+    let mut must_poll = false;
     for consumer in consumers {
         let queue = consumer.partition;
         match join(client, consumer) {
             Some(mut wait) => waits.push(Box::pin(async move {
+                // Nothing is sent on the channel, so this returns when it closes.
                 let _ = wait.changed().await;
                 queue
             })),
-            None => is_complete = false,
+            None => must_poll = true,
         }
     }
     let _charge = client.charge(waits.len() * SHARE_BYTES);
+
     if waits.is_empty() {
         client.sleep(POLL_INTERVAL).await;
         return None;
     }
-    let any = async { select_all(waits).await.0 };
-    match is_complete {
-        true => Some(any.await),
-        false => client.until(client.now().instant + POLL_INTERVAL, any).await,
+    let first_ready = async {
+        let (queue, ..) = select_all(waits).await;
+        queue
+    };
+    if must_poll {
+        client.until(client.now().instant + POLL_INTERVAL, first_ready).await
+    } else {
+        Some(first_ready.await)
     }
 }
 
@@ -63,16 +69,18 @@ fn join(client: &Arc<Client>, consumer: ConsumerName) -> Option<watch::Receiver<
     if waits.len() >= WAITS_MAX || waits.contains_key(&consumer) {
         return waits.get(&consumer).cloned();
     }
+
     let (sender, wait) = watch::channel(());
-    let own = client.clone();
+    let waiter = client.clone();
     waits.insert(consumer.clone(), wait.clone());
     client.spawn(async move {
         let request =
             consumer_request(consumer.clone(), ConsumerOperation::AwaitAvailable(WAIT_MS));
-        if own.call(request).await.is_err() {
-            own.sleep(POLL_INTERVAL).await;
+        if waiter.call(request).await.is_err() {
+            // Without a pause, the waiting requests would repeat the failure at once.
+            waiter.sleep(POLL_INTERVAL).await;
         }
-        lock(&own.waits.0).remove(&consumer);
+        lock(&waiter.waits.0).remove(&consumer);
         drop(sender);
     });
     Some(wait)

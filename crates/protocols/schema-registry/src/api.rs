@@ -1,15 +1,17 @@
 //! The REST API of Confluent Schema Registry, version 1, as a function of a request and a state.
 
+mod messages;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use broker_api::{CoordinatorCommand, Operation};
-use model::limits::Limits;
+use broker_api::Operation;
 use model::reached_limits;
 use percent_encoding::percent_decode_str;
 use security::Action;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub use self::messages::{ApiError, ApiRequest, Outcome};
 use crate::context::{self, ALL_CONTEXTS, DEFAULT_CONTEXT, context_of};
 use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX};
 use crate::job::{Analysis, AnalysisJob, SOURCES_BYTES_MAX};
@@ -37,59 +39,6 @@ pub type Access<'a> = &'a dyn Fn(Action, &str) -> bool;
 /// Runs a job within limits. Only requests with the method `POST` call it.
 pub type Analyzer<'a> = &'a dyn Fn(AnalysisJob) -> std::result::Result<Analysis, ApiError>;
 
-/// An HTTP request.
-#[derive(Clone, Copy, Debug)]
-pub struct ApiRequest<'a> {
-    /// The method in capitals.
-    pub method: &'a str,
-    /// The path below the registry's prefix, percent-encoded.
-    pub path: &'a str,
-    /// The query string without `?`.
-    pub query: &'a str,
-    /// The body.
-    pub body: &'a [u8],
-    /// The current limits of the node.
-    pub limits: &'a Limits,
-}
-
-/// A successful response.
-#[derive(Debug)]
-pub struct Outcome {
-    /// The body.
-    pub body: String,
-    /// The command that must succeed before the body is sent.
-    pub write: Option<CoordinatorCommand>,
-}
-
-/// A failed request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ApiError {
-    /// Confluent's error code. Its first three digits are the HTTP status.
-    pub code: u32,
-    /// The explanation.
-    pub message: String,
-    /// The action that the caller lacks the permission for, as the audit log names it.
-    pub denied_action: Option<String>,
-}
-
-impl ApiError {
-    /// Creates an error from Confluent's code and an explanation.
-    pub fn new(code: u32, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), denied_action: None }
-    }
-
-    fn denied(action: Action, name: &str) -> Self {
-        let action = format!("{} schema {name}", action.as_str());
-        let message = format!("permission denied: cannot {action}");
-        Self { code: 40301, message, denied_action: Some(action) }
-    }
-
-    /// Returns the error for a schema that is invalid or exceeds a limit.
-    pub fn invalid_schema(reason: impl std::fmt::Display) -> Self {
-        Self::new(42201, format!("Invalid schema: {reason}"))
-    }
-}
-
 type Result<T> = std::result::Result<T, ApiError>;
 
 fn error<T>(code: u32, message: impl Into<String>) -> Result<T> {
@@ -112,6 +61,27 @@ fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
+/// Selects whether a lookup sees soft-deleted versions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Deleted {
+    Included,
+    Excluded,
+}
+
+impl From<bool> for Deleted {
+    fn from(is_included: bool) -> Self {
+        if is_included { Self::Included } else { Self::Excluded }
+    }
+}
+
+/// Returns the versions of a subject with their numbers, in ascending order.
+fn versions_of(
+    subject: &Subject,
+    deleted: Deleted,
+) -> impl DoubleEndedIterator<Item = (u32, Version)> {
+    subject.list(deleted == Deleted::Included)
+}
+
 /// The body of a request that has a schema.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -125,6 +95,13 @@ struct SchemaBody {
     rule_set: Value,
     id: Option<i32>,
     version: Option<i32>,
+}
+
+/// The schema of a request, with the id and the version number that it asks for.
+struct GivenSchema {
+    definition: Definition,
+    wanted_id: Option<u32>,
+    wanted_version: Option<u32>,
 }
 
 /// Executes a request.
@@ -141,6 +118,8 @@ pub fn execute(
     let mut path: Vec<String> =
         request.path.split('/').filter(|segment| !segment.is_empty()).map(percent_decode).collect();
     let mut api = Api { state, request, access, analyzer, context: String::new() };
+
+    // Any path can follow the prefix `contexts/NAME`.
     if let [first, segment, rest @ ..] = &path[..]
         && first == "contexts"
     {
@@ -153,6 +132,8 @@ pub fn execute(
         }
         path.drain(..2);
     }
+
+    // The handlers get the subject of the path with its context.
     let subject_index = match path.first().map(String::as_str) {
         Some("subjects" | "config" | "mode") => 1,
         Some("compatibility") => 2,
@@ -161,8 +142,9 @@ pub fn execute(
     if let Some(name) = path.get_mut(subject_index) {
         *name = api.qualify(&api.context, name);
     }
+
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let deleted = api.flag("deleted");
+    let deleted = api.flag("deleted").into();
     match (request.method, &path[..]) {
         ("GET", []) => respond(json!({})),
         ("GET", ["contexts"]) => api.list_contexts(),
@@ -179,7 +161,9 @@ pub fn execute(
             match rest {
                 [] => respond(api.describe(version, Some((name, number)))?),
                 ["schema"] => api.text(version),
-                ["referencedby"] => api.respond_with_page(api.referrers(name, number, false)),
+                ["referencedby"] => {
+                    api.respond_with_page(api.referrers(name, number, Deleted::Excluded))
+                }
                 _ => error(404, "path not found"),
             }
         }
@@ -271,11 +255,12 @@ impl<'a> Api<'a> {
                 (Some(context.to_owned()), prefix.to_owned())
             }
         };
+
         let access = self.access;
         let all = self.state.subjects.iter().map(|(name, subject)| (name, &**subject));
         all.filter(move |(name, _)| {
-            let (own, rest) = context::split(name);
-            context.as_ref().is_none_or(|context| context == own)
+            let (subject_context, rest) = context::split(name);
+            context.as_ref().is_none_or(|context| context == subject_context)
                 && rest.starts_with(&prefix)
                 && access(Action::Describe, name)
         })
@@ -285,17 +270,18 @@ impl<'a> Api<'a> {
         let deleted = self.flag("deleted");
         let only_deleted = self.flag("deletedOnly");
         let all = self.subjects(if self.context.is_empty() { ALL_CONTEXTS } else { "" });
-        let listed = all.filter(|(_, subject)| match subject.list(false).next() {
-            Some(_) => !only_deleted,
-            None => (deleted || only_deleted) && !subject.versions.is_empty(),
-        });
+        let listed =
+            all.filter(|(_, subject)| match versions_of(subject, Deleted::Excluded).next() {
+                Some(_) => !only_deleted,
+                None => (deleted || only_deleted) && !subject.versions.is_empty(),
+            });
         self.respond_with_page(listed.map(|(name, _)| name))
     }
 
     fn list_versions(&self, name: &str) -> Result<Outcome> {
         let only_deleted = self.flag("deletedOnly");
-        let deleted = only_deleted || self.flag("deleted");
-        let all = self.subject(name, deleted)?.list(deleted);
+        let deleted = Deleted::from(only_deleted || self.flag("deleted"));
+        let all = versions_of(self.subject(name, deleted)?, deleted);
         let listed = all.filter(|(_, version)| version.is_deleted || !only_deleted);
         self.respond_with_page(listed.map(|(number, _)| number))
     }
@@ -310,18 +296,18 @@ impl<'a> Api<'a> {
         self.respond_with_page(BTreeSet::from_iter(contexts.filter(|it| it.starts_with(&prefix))))
     }
 
-    fn subject(&self, name: &str, deleted: bool) -> Result<&'a Subject> {
+    /// Returns a subject that has a version and that the caller can describe.
+    fn subject(&self, name: &str, deleted: Deleted) -> Result<&'a Subject> {
         self.require(Action::Describe, name)?;
-        match self.state.subjects.get(name).filter(|subject| subject.list(deleted).next().is_some())
-        {
-            Some(subject) => Ok(subject),
-            None => error(40401, format!("Subject '{name}' not found.")),
+        match self.state.subjects.get(name) {
+            Some(subject) if versions_of(subject, deleted).next().is_some() => Ok(subject),
+            Some(_) | None => error(40401, format!("Subject '{name}' not found.")),
         }
     }
 
     /// Returns a version with its number.
-    fn version(&self, name: &str, version: &str, deleted: bool) -> Result<(u32, Version)> {
-        let mut versions = self.subject(name, deleted)?.list(deleted);
+    fn version(&self, name: &str, version: &str, deleted: Deleted) -> Result<(u32, Version)> {
+        let mut versions = versions_of(self.subject(name, deleted)?, deleted);
         let found = match (version, version.parse::<u32>()) {
             ("latest" | "-1", _) => versions.next_back(),
             (_, Ok(number @ 1..)) => versions.find(|(version, _)| *version == number),
@@ -356,19 +342,24 @@ impl<'a> Api<'a> {
         let definition = self.definition(version)?;
         let mut body = json!({ "schema": self.shown(definition) });
         if let Some((subject, number)) = place {
-            (body["subject"], body["version"], body["id"]) =
-                (subject.into(), number.into(), version.id.into());
+            body["subject"] = subject.into();
+            body["version"] = number.into();
+            body["id"] = version.id.into();
         }
+
         let references: Vec<_> =
             definition.references.iter().map(|(reference, _)| reference).collect();
-        let optional = [
-            ("schemaType", json!((definition.format != Format::Avro).then_some(definition.format))),
-            ("references", json!((!references.is_empty()).then_some(references))),
-            ("metadata", definition.metadata.clone()),
-            ("ruleSet", definition.rule_set.clone()),
-        ];
-        for (name, value) in optional.into_iter().filter(|(_, value)| !value.is_null()) {
-            body[name] = value;
+        if definition.format != Format::Avro {
+            body["schemaType"] = json!(definition.format);
+        }
+        if !references.is_empty() {
+            body["references"] = json!(references);
+        }
+        if !definition.metadata.is_null() {
+            body["metadata"] = definition.metadata.clone();
+        }
+        if !definition.rule_set.is_null() {
+            body["ruleSet"] = definition.rule_set.clone();
         }
         Ok(body)
     }
@@ -384,11 +375,13 @@ impl<'a> Api<'a> {
             let skipped = subject.list(deleted).count().saturating_sub(count);
             subject.list(deleted).skip(skipped).map(move |(number, it)| (name, number, it))
         });
+
         let mut listed = Vec::new();
         let mut bytes = 0;
         for (name, number, version) in self.page(all) {
-            listed.push(self.describe(version, Some((name, number)))?);
-            bytes += listed.last().map_or(0, |item| item.to_string().len());
+            let item = self.describe(version, Some((name, number)))?;
+            bytes += item.to_string().len();
+            listed.push(item);
             if bytes > LISTING_BYTES_MAX {
                 return error(422, "the listing exceeds 8 MiB; use offset and limit");
             }
@@ -402,6 +395,8 @@ impl<'a> Api<'a> {
     fn resolve_id(&self, id: u32) -> Option<Version> {
         let hint = self.qualify(&self.context, &self.parameter("subject").unwrap_or_default());
         let context = context_of(&hint);
+
+        // The lowest rank wins. Only the versions of the default context have no separate key.
         let rank = |name: &str, version: Version| match context {
             _ if name == hint => Some(0),
             "" if context::split(name).1 == hint
@@ -413,24 +408,29 @@ impl<'a> Api<'a> {
             "" => version.key.is_none().then_some(2),
             _ => (context_of(name) == context).then_some(2),
         };
+
         let uses = self.state.versions(true).filter(|(_, _, version)| version.id == id);
         let ranked = uses.filter_map(|(name, _, version)| Some((rank(name, version)?, version)));
         ranked.min_by_key(|(rank, _)| *rank).map(|(_, version)| version)
     }
 
+    /// Serves the paths below `schemas/ids/ID`.
     fn by_id(&self, id: &str, rest: &[&str]) -> Result<Outcome> {
+        // No schema has the id 0, so a malformed id is not found.
         let id = id.parse().unwrap_or(0);
         let found = self.resolve_id(id);
-        let uses = |deleted| {
-            self.state.versions(deleted).filter(|(name, _, version)| {
+        let visible_uses = |deleted: Deleted| {
+            self.state.versions(deleted == Deleted::Included).filter(|(name, _, version)| {
                 found.is_some_and(|found| found.key() == version.key())
                     && (self.access)(Action::Describe, name)
             })
         };
-        let Some((_, _, version)) = uses(true).next() else {
+        // A caller can read a schema only through a subject that uses it.
+        let Some((_, _, version)) = visible_uses(Deleted::Included).next() else {
             return error(40403, format!("Schema {id} not found"));
         };
-        let uses = uses(self.flag("deleted"));
+
+        let uses = visible_uses(self.flag("deleted").into());
         match rest {
             [] => respond(self.describe(version, None)?),
             ["schema"] => self.text(version),
@@ -445,7 +445,7 @@ impl<'a> Api<'a> {
     }
 
     /// Returns the ids of the schemas that refer to a version.
-    fn referrers(&self, name: &str, number: u32, with_deleted: bool) -> BTreeSet<u32> {
+    fn referrers(&self, name: &str, number: u32, deleted: Deleted) -> BTreeSet<u32> {
         let refers = |(reference, _): &(Reference, u32)| {
             reference.version == i64::from(number) && self.qualify("", &reference.subject) == name
         };
@@ -455,12 +455,13 @@ impl<'a> Api<'a> {
         if keys.is_empty() {
             return keys;
         }
-        let versions = self.state.versions(with_deleted).map(|(_, _, version)| version);
+        let versions =
+            self.state.versions(deleted == Deleted::Included).map(|(_, _, version)| version);
         versions.filter(|version| keys.contains(&version.key())).map(|version| version.id).collect()
     }
 
-    /// Returns the schema that the body has for a subject, with the id and version that it asks for.
-    fn given(&self, name: &str) -> Result<(Definition, Option<u32>, Option<u32>)> {
+    /// Parses the schema that the body has for a subject, and resolves its references.
+    fn given(&self, name: &str) -> Result<GivenSchema> {
         let too_large = || ApiError::invalid_schema("the limits are 256 KiB and 64 references");
         if self.request.body.len() > 2 * SCHEMA_BYTES_MAX {
             return Err(too_large());
@@ -471,12 +472,14 @@ impl<'a> Api<'a> {
         if given.len() > IMPORTS_MAX {
             return Err(too_large());
         }
+
         let mut references = Vec::new();
         for reference in given {
             let mut subject = self.qualify(context_of(name), &reference.subject);
             self.require(Action::Describe, &subject)?;
             // A soft-deleted version of another registry can refer to a soft-deleted one.
-            let found = self.version(&subject, &reference.version.to_string(), self.flag("import"));
+            let deleted = Deleted::from(self.flag("import"));
+            let found = self.version(&subject, &reference.version.to_string(), deleted);
             let (number, version) = found
                 .or_else(|cause| error(42201, format!("Invalid reference: {}", cause.message)))?;
             // A client resolves a name without a context in the context of the referring schema.
@@ -486,20 +489,22 @@ impl<'a> Api<'a> {
             let reference = Reference { subject, version: number.into(), ..reference };
             references.push((reference, version.key()));
         }
-        let format = body.schema_type.unwrap_or_default();
-        let metadata = body.metadata;
-        let rule_set = body.rule_set;
+
         let definition = Definition {
-            format,
+            format: body.schema_type.unwrap_or_default(),
             text: body.schema,
             references,
-            metadata,
-            rule_set,
+            metadata: body.metadata,
+            rule_set: body.rule_set,
             ..Definition::default()
         };
         let positive =
             |number: Option<i32>| number.filter(|number| *number > 0).map(i32::unsigned_abs);
-        Ok((definition, positive(body.id), positive(body.version)))
+        Ok(GivenSchema {
+            definition,
+            wanted_id: positive(body.id),
+            wanted_version: positive(body.version),
+        })
     }
 
     fn normalizes(&self, name: &str) -> bool {
@@ -507,22 +512,29 @@ impl<'a> Api<'a> {
     }
 
     /// Returns the version of a subject that is closest to a definition, among those that equal it.
-    fn find(&self, name: &str, new: &Definition, deleted: bool) -> Result<Option<(u32, Version)>> {
+    fn find(
+        &self,
+        name: &str,
+        new: &Definition,
+        deleted: Deleted,
+    ) -> Result<Option<(u32, Version)>> {
+        let Some(subject) = self.state.subjects.get(name) else { return Ok(None) };
         let normalize = self.normalizes(name);
         let mut equal = BTreeMap::new();
-        for (number, version) in
-            self.state.subjects.get(name).iter().flat_map(|it| it.list(deleted))
-        {
+        for (number, version) in versions_of(subject, deleted) {
             let stored = self.definition(version)?;
-            equal.extend(stored.likeness(new, normalize).map(|it| (it, (number, version))));
+            if let Some(likeness) = stored.likeness(new, normalize) {
+                equal.insert(likeness, (number, version));
+            }
         }
         Ok(equal.into_values().next_back())
     }
 
     fn look_up(&self, name: &str) -> Result<Outcome> {
-        let deleted = self.flag("deleted");
+        let deleted = Deleted::from(self.flag("deleted"));
         self.subject(name, deleted)?;
-        let mut definition = self.given(name)?.0;
+        let mut definition = self.given(name)?.definition;
+        // Only the same text is found without an analysis.
         if self.find(name, &definition, deleted)?.is_none() {
             self.analyze(name, &mut definition, &[])?;
         }
@@ -539,11 +551,18 @@ impl<'a> Api<'a> {
     /// Returns the versions that the compatibility level names, among all or `only` one.
     fn compared(&self, name: &str, only: Option<(u32, Version)>) -> Vec<(u32, Version)> {
         let level = self.state.level(name);
-        let count =
-            if level.ends_with("TRANSITIVE") { usize::MAX } else { usize::from(level != "NONE") };
-        let all =
-            self.state.subjects.get(name).into_iter().flat_map(|subject| subject.list(false).rev());
-        let mut versions: Vec<_> = only.map_or_else(|| all.collect(), |one| vec![one]);
+        let count = if level.ends_with("TRANSITIVE") {
+            usize::MAX
+        } else if level == "NONE" {
+            0
+        } else {
+            1
+        };
+        let mut versions = match (only, self.state.subjects.get(name)) {
+            (Some(version), _) => vec![version],
+            (None, Some(subject)) => versions_of(subject, Deleted::Excluded).rev().collect(),
+            (None, None) => Vec::new(),
+        };
         versions.truncate(count);
         versions
     }
@@ -558,6 +577,7 @@ impl<'a> Api<'a> {
         let source = |definition: &Definition| {
             self.state.source(definition).map_err(ApiError::invalid_schema)
         };
+
         let mut versions = Vec::new();
         let mut bytes = 0;
         for &(number, version) in compared {
@@ -572,29 +592,33 @@ impl<'a> Api<'a> {
             }
             versions.push((number, old));
         }
+
         let level = self.state.level(name).to_owned();
         let normalize = self.normalizes(name);
         let is_import = self.flag("import");
         let job = AnalysisJob { schema: source(new)?, is_import, normalize, level, versions };
         let analysis = (self.analyzer)(job)?;
+
         new.canonical = analysis.canonical;
         new.forms = Some(analysis.forms);
         new.estimate_memory(analysis.validator_bytes);
         Ok(analysis.incompatibility)
     }
 
+    /// Tests whether the schema of the body is compatible with a subject, or with one version of
+    /// it.
     fn test(&self, name: &str, version: Option<&str>) -> Result<Outcome> {
         self.require(Action::Describe, name)?;
-        let only = match version.map(|version| self.version(name, version, false)) {
+        let only = match version.map(|version| self.version(name, version, Deleted::Excluded)) {
             // Any schema is compatible with a subject that has no version yet.
             Some(Err(failed)) if failed.code == 40401 && version == Some("latest") => None,
             found => found.transpose()?,
         };
-        let messages = Vec::from_iter(self.analyze(
-            name,
-            &mut self.given(name)?.0,
-            &self.compared(name, only),
-        )?);
+
+        let mut definition = self.given(name)?.definition;
+        let incompatibility = self.analyze(name, &mut definition, &self.compared(name, only))?;
+        let messages = Vec::from_iter(incompatibility);
+
         let mut body = json!({ "is_compatible": messages.is_empty() });
         if self.flag("verbose") {
             body["messages"] = messages.into();
@@ -637,29 +661,37 @@ impl<'a> Api<'a> {
         })
     }
 
+    /// Adds the schema of the body to a subject unless it is there already, and answers with its
+    /// id.
     fn register(&self, name: &str) -> Result<Outcome> {
         let mut subject = self.editable(Action::Alter, name)?;
         let context = context_of(name);
         if context == name {
             return error(42208, "invalid subject: the name of a context must be followed by one");
         }
-        let (mut definition, wanted_id, wanted_version) = self.given(name)?;
+        let GivenSchema { mut definition, wanted_id, wanted_version } = self.given(name)?;
+
         // A schema that was deleted and registered again has two versions with one id.
         let is_new_version = self.flag("import")
             && wanted_version.is_some_and(|number| !subject.versions.contains_key(&number));
-        let existing = |definition: &Definition| -> Result<Option<u32>> {
-            let found = self.find(name, definition, false)?.map(|(_, version)| version.id);
+        let existing_id = |definition: &Definition| -> Result<Option<u32>> {
+            let found =
+                self.find(name, definition, Deleted::Excluded)?.map(|(_, version)| version.id);
             Ok(found.filter(|id| !is_new_version && wanted_id.is_none_or(|wanted| wanted == *id)))
         };
         // Serializers register the same text at every start, which needs no job.
-        let incompatibility = match (existing(&definition)?, wanted_id) {
-            (Some(_), _) => None,
-            (None, Some(_)) => self.analyze(name, &mut definition, &[])?,
-            (None, None) => self.analyze(name, &mut definition, &self.compared(name, None))?,
-        };
-        if let Some(id) = existing(&definition)? {
+        if let Some(id) = existing_id(&definition)? {
             return respond(json!({ "id": id }));
         }
+
+        // Only an import has an id, and it need not be compatible.
+        let compared = if wanted_id.is_some() { Vec::new() } else { self.compared(name, None) };
+        let incompatibility = self.analyze(name, &mut definition, &compared)?;
+        // After the analysis, other spellings of the schema are found too.
+        if let Some(id) = existing_id(&definition)? {
+            return respond(json!({ "id": id }));
+        }
+
         self.check_writable(name)?;
         let is_import = self.mode(name) == "IMPORT" || self.flag("import");
         if is_import != wanted_id.is_some() {
@@ -676,20 +708,43 @@ impl<'a> Api<'a> {
                 ),
             );
         }
+
         let (version, mut rows) = self.assign_id(name, &definition, wanted_id)?;
+        let number = self.assign_number(&subject, if is_import { wanted_version } else { None })?;
+
+        // A version can stand in for the subject of the same name in the default context, but only
+        // if its author could alter that subject too.
+        let (_, unqualified_name) = context::split(name);
+        let is_confined = !(self.access)(Action::Alter, unqualified_name);
+        subject.versions.insert(number, Version { is_confined, ..version });
+        rows.push(subject.row(name));
+        self.write(name, Operation::AlterSchema, &rows, &json!({ "id": version.id }))
+    }
+
+    /// Returns the number for a new version of a subject, which is the wanted or the next one.
+    fn assign_number(&self, subject: &Subject, wanted: Option<u32>) -> Result<u32> {
         let next = subject.versions.keys().next_back().map_or(1, |last| last + 1);
-        let number = wanted_version.filter(|_| is_import).unwrap_or(next);
+        let number = wanted.unwrap_or(next);
         if subject.versions.contains_key(&number) {
             return error(42205, format!("version {number} belongs to another schema"));
         } else if i32::try_from(number).is_err() {
             return error(42205, format!("version {number} exceeds 2,147,483,647"));
         }
+
         let max = self.request.limits.max_schema_versions;
         check_limit("versions per schema subject", subject.versions.len(), max)?;
-        let is_confined = !(self.access)(Action::Alter, context::split(name).1);
-        subject.versions.insert(number, Version { is_confined, ..version });
-        rows.push(subject.row(name));
-        self.write(name, Operation::AlterSchema, &rows, &json!({ "id": version.id }))
+        Ok(number)
+    }
+
+    /// Returns the ids that a context uses, each with a new version for its schema.
+    fn assigned_ids(&self, context: &str) -> BTreeMap<u32, Version> {
+        if context.is_empty() {
+            let schemas = self.state.schemas.range(..FIRST_CONTEXT_KEY);
+            return schemas.map(|(id, _)| (*id, new_version(*id, *id))).collect();
+        }
+        let subjects = self.state.in_context(context);
+        let versions = subjects.flat_map(|(_, subject)| versions_of(subject, Deleted::Included));
+        versions.map(|(_, version)| (version.id, new_version(version.id, version.key()))).collect()
     }
 
     /// Returns the version for a definition in the context of a subject, and the rows that store the
@@ -703,20 +758,8 @@ impl<'a> Api<'a> {
         let state = self.state;
         let context = context_of(name);
         let normalize = self.normalizes(name);
-        let version = |id, key| {
-            let key = (key != id).then_some(key);
-            Version { id, key, is_deleted: false, is_confined: false }
-        };
-        let assigned: BTreeMap<u32, Version> = if context.is_empty() {
-            state
-                .schemas
-                .range(..FIRST_CONTEXT_KEY)
-                .map(|(id, _)| (*id, version(*id, *id)))
-                .collect()
-        } else {
-            let all = state.in_context(context).flat_map(|(_, subject)| subject.list(true));
-            all.map(|(_, it)| (it.id, version(it.id, it.key()))).collect()
-        };
+        let assigned = self.assigned_ids(context);
+
         if let Some(taken) = wanted_id.and_then(|id| assigned.get(&id)) {
             let stored = self.definition(*taken)?;
             return match stored.likeness(new, normalize) {
@@ -724,6 +767,8 @@ impl<'a> Api<'a> {
                 None => error(42205, format!("id {} belongs to another schema", taken.id)),
             };
         }
+
+        // The closest equal schema is reused. The reverse order makes the lowest id win a tie.
         let equal = assigned.values().rev().filter_map(|known| {
             let stored = state.schemas.get(&known.key())?;
             Some((stored.likeness(new, normalize)?, *known))
@@ -733,27 +778,34 @@ impl<'a> Api<'a> {
         {
             return Ok((known, Vec::new()));
         }
+
         check_limit("schemas per tenant", state.schemas.len(), self.request.limits.max_schemas)?;
+        // The counter of a named context is stored like a subject with the name of the context.
         let mut entry =
-            state.subjects.get(context).map(|it| Subject::clone(it)).unwrap_or_default();
-        let last_id = if context.is_empty() { state.last_id } else { entry.last_id.unwrap_or(0) };
-        let last_id = assigned.keys().next_back().map_or(last_id, |id| last_id.max(*id));
+            state.subjects.get(context).map(|entry| Subject::clone(entry)).unwrap_or_default();
+        let counter = if context.is_empty() { state.last_id } else { entry.last_id.unwrap_or(0) };
+        let highest_in_use = assigned.keys().next_back().copied().unwrap_or(0);
+        let last_id = counter.max(highest_in_use);
         let id = wanted_id.unwrap_or(last_id + 1);
         if id.max(state.context_keys + 1) >= FIRST_CONTEXT_KEY {
             return error(42205, "the ids have reached 2,147,483,647");
         }
+
+        // Row `n` has the last id of the default context, row `k` counts the keys of all other
+        // contexts, and row `iKEY` has a definition.
         let (key, mut rows) = if context.is_empty() {
             (id, vec![("n".to_owned(), Some(id.max(last_id).to_string()))])
         } else {
             if !state.subjects.contains_key(context) {
-                self.check_subject_limit(1 + usize::from(!state.subjects.contains_key(name)))?;
+                let added = if state.subjects.contains_key(name) { 1 } else { 2 };
+                self.check_subject_limit(added)?;
             }
             entry.last_id = Some(id.max(last_id));
             let count = ("k".to_owned(), Some((state.context_keys + 1).to_string()));
             (FIRST_CONTEXT_KEY + state.context_keys, vec![count, entry.row(context)])
         };
         rows.push((format!("i{key}"), serde_json::to_string(new).ok()));
-        Ok((version(id, key), rows))
+        Ok((new_version(id, key), rows))
     }
 
     /// Removes the settings and the id counter of a context that has no versions.
@@ -768,6 +820,7 @@ impl<'a> Api<'a> {
             let advice = "delete its subjects permanently first";
             return error(42211, format!("context {context} is not empty; {advice}"));
         }
+
         let names = self.state.in_context(context).map(|(name, _)| name);
         match Vec::from_iter(names.map(|name| Subject::default().row(name))) {
             rows if rows.is_empty() => respond(json!({})),
@@ -781,16 +834,22 @@ impl<'a> Api<'a> {
         let is_permanent = self.flag("permanent");
         let mut chosen: Vec<(u32, Version)> = match version {
             Some(version) => {
-                vec![self.version(name, version, is_permanent || version != "latest")?]
+                // A soft deletion of `latest` means the latest version that is not deleted yet.
+                let deleted = Deleted::from(is_permanent || version != "latest");
+                vec![self.version(name, version, deleted)?]
             }
-            None => self.subject(name, true)?.list(true).collect(),
+            None => {
+                versions_of(self.subject(name, Deleted::Included)?, Deleted::Included).collect()
+            }
         };
         self.check_writable(name)?;
+
         let is_active = |(_, version): &(u32, Version)| !version.is_deleted;
-        let code = if version.is_some() { 40406 } else { 40404 };
+        let already_deleted_code = if version.is_some() { 40406 } else { 40404 };
+        let not_deleted_code = if version.is_some() { 40407 } else { 40405 };
         if is_permanent && chosen.iter().any(is_active) {
             return error(
-                code + 1,
+                not_deleted_code,
                 format!("Subject '{name}' must be soft-deleted before it is deleted permanently"),
             );
         } else if !is_permanent {
@@ -798,39 +857,50 @@ impl<'a> Api<'a> {
         }
         if chosen.is_empty() {
             return error(
-                code,
+                already_deleted_code,
                 format!(
                     "Subject '{name}' was soft-deleted; set permanent=true to delete it permanently"
                 ),
             );
         }
+
         let mut rows = Vec::new();
-        for (number, chosen) in &chosen {
-            if !self.referrers(name, *number, is_permanent).is_empty() {
+        for (number, target) in &chosen {
+            // A soft-deleted schema prevents only the permanent deletion of its references.
+            if !self.referrers(name, *number, Deleted::from(is_permanent)).is_empty() {
                 return error(
                     42206,
                     format!("other schemas refer to version {number} of subject {name}"),
                 );
             }
-            subject.versions.insert(*number, Version { is_deleted: true, ..*chosen });
             if is_permanent {
                 subject.versions.remove(number);
-                let key = chosen.key();
-                let mut all = self.state.versions(true);
-                let is_shared = all.any(|(other, _, it)| it.key() == key && other != name);
-                let is_unused = !is_shared && subject.list(true).all(|(_, it)| it.key() != key);
-                rows.extend(is_unused.then(|| (format!("i{key}"), None)));
+                if !self.is_in_use(target.key(), name, &subject) {
+                    // This removes the row of the definition.
+                    rows.push((format!("i{}", target.key()), None));
+                }
+            } else {
+                subject.versions.insert(*number, Version { is_deleted: true, ..*target });
             }
         }
-        if subject.list(false).next().is_none() {
+
+        if versions_of(&subject, Deleted::Excluded).next().is_none() {
             subject.compatibility = None;
             subject.mode = None;
             subject.normalize = None;
         }
+
         rows.push(subject.row(name));
         let numbers: Vec<u32> = chosen.iter().map(|(number, _)| *number).collect();
         let body = if version.is_some() { json!(numbers[0]) } else { json!(numbers) };
         self.write(name, Operation::DeleteSchema, &rows, &body)
+    }
+
+    /// Returns `true` if any version, even a soft-deleted one, has the definition with this key
+    /// once `edited` has replaced the subject `name`.
+    fn is_in_use(&self, key: u32, name: &str, edited: &Subject) -> bool {
+        self.state.versions(true).any(|(other, _, version)| version.key() == key && other != name)
+            || versions_of(edited, Deleted::Included).any(|(_, version)| version.key() == key)
     }
 
     /// Reads, sets or removes the mode or the config of a subject or a context, or the global one.
@@ -841,38 +911,50 @@ impl<'a> Api<'a> {
         } else if !name.is_empty() {
             self.require(Action::Describe, name)?;
         }
-        let (kind, missing_code, mut current) = match is_mode {
-            true => ("mode", 40409, json!({ "mode": self.mode(name) })),
-            false => ("config", 40408, json!({ "compatibilityLevel": self.state.level(name) })),
+
+        let mut current = match is_mode {
+            true => json!({ "mode": self.mode(name) }),
+            false => json!({ "compatibilityLevel": self.state.level(name) }),
         };
-        if let Some(normalize) = self.state.inherited(name, |it| it.normalize).filter(|_| !is_mode)
+        if !is_mode && let Some(normalize) = self.state.inherited(name, |subject| subject.normalize)
         {
             current["normalize"] = normalize.into();
         }
-        let has_own = self.state.subjects.get(name).is_some_and(|own| match is_mode {
-            true => own.mode.is_some(),
-            false => own.compatibility.is_some() || own.normalize.is_some(),
+
+        let has_own = self.state.subjects.get(name).is_some_and(|subject| match is_mode {
+            true => subject.mode.is_some(),
+            false => subject.compatibility.is_some() || subject.normalize.is_some(),
         });
+        // Only a subject can lack a setting. A context reports the inherited or the default one.
         let is_known = has_own || context_of(name) == name;
         let mut subject = match method {
             "GET" if is_known || self.flag("defaultToGlobal") => return respond(current),
             "DELETE" if is_known => self.editable(Action::Alter, name)?,
             "PUT" => self.editable(Action::Alter, name)?,
             "GET" | "DELETE" => {
+                let kind = if is_mode { "mode" } else { "config" };
+                let missing_code = if is_mode { 40409 } else { 40408 };
                 return error(missing_code, format!("Subject '{name}' has no {kind} of its own"));
             }
             _ => return error(405, "method not allowed"),
         };
-        match (method, is_mode) {
-            ("PUT", _) => current = change_setting(&mut subject, is_mode, self.request.body)?,
-            (_, true) => subject.mode = None,
-            (_, false) => {
-                subject.compatibility = None;
-                subject.normalize = None;
-            }
+
+        if method == "PUT" {
+            current = change_setting(&mut subject, is_mode, self.request.body)?;
+        } else if is_mode {
+            subject.mode = None;
+        } else {
+            subject.compatibility = None;
+            subject.normalize = None;
         }
         self.write(name, Operation::AlterSchema, &[subject.row(name)], &current)
     }
+}
+
+/// Returns an active version for the definition with this id and key.
+fn new_version(id: u32, key: u32) -> Version {
+    let key = (key != id).then_some(key);
+    Version { id, key, is_deleted: false, is_confined: false }
 }
 
 /// Applies the fields of a body to the mode or the config, and returns them.
@@ -886,6 +968,8 @@ fn change_setting(subject: &mut Subject, is_mode: bool, body: &[u8]) -> Result<V
         let allowed = allowed.join(", ");
         error(code, format!("the body must have only {other}{field}, with one of {allowed}"))
     };
+
+    // A malformed body counts as an empty one, which is rejected at the end.
     let mut given: BTreeMap<String, Value> = serde_json::from_slice(body).unwrap_or_default();
     given.retain(|_, value| !value.is_null());
     for (name, value) in &mut given {

@@ -12,6 +12,8 @@ use crate::format::{DECODED_BYTES_MAX, Steps, TOTAL_BYTES_MAX, parse_json, read_
 
 /// Maximum number of records, enums and fixed types in a schema and its references.
 const NAMED_TYPES_MAX: usize = 500;
+/// Maximum length of the full name of a type in bytes.
+const NAME_BYTES_MAX: usize = 1_024;
 /// The estimated memory of a type, a name or a symbol without its text.
 const STRING_BYTES: usize = 56;
 const PRIMITIVES: [&str; 8] =
@@ -93,18 +95,23 @@ fn qualified(name: &str, namespace: &str) -> String {
 }
 
 impl Builder {
+    /// Builds a type from its JSON form: a list for a union, a name, or an object.
     fn build(&mut self, value: &Value, namespace: &str) -> Result<Type, String> {
         if let Some(branches) = value.as_array() {
             let branches = branches.iter().map(|branch| self.build(branch, namespace));
             return branches.collect::<Result<_, _>>().map(Type::Union);
         }
+
         if let Some(name) = value.as_str() {
-            let primitive =
-                PRIMITIVES.into_iter().find(|primitive| *primitive == name).map(Type::Primitive);
-            let named = || self.by_name.get(&qualified(name, namespace)).or(self.by_name.get(name));
-            let found = primitive.or_else(|| named().map(|index| Type::Named(*index)));
-            return found.ok_or_else(|| format!("unknown type {name:?}"));
+            if let Some(primitive) = PRIMITIVES.into_iter().find(|primitive| *primitive == name) {
+                return Ok(Type::Primitive(primitive));
+            }
+            let index = self.by_name.get(&qualified(name, namespace)).or(self.by_name.get(name));
+            return index
+                .map(|index| Type::Named(*index))
+                .ok_or_else(|| format!("unknown type {name:?}"));
         }
+
         let kind =
             value.get("type").ok_or("a type must be a name, a list or an object with a type")?;
         let built = match kind.as_str() {
@@ -119,17 +126,19 @@ impl Builder {
         })
     }
 
+    /// Declares a record, enum or fixed type, and returns a reference to it.
     fn build_named(&mut self, value: &Value, namespace: &str) -> Result<Type, String> {
         let name = declared_name(value, namespace);
         let name = name.ok_or("a record, enum or fixed type needs a name")?;
         let index = self.named.len();
-        if index >= NAMED_TYPES_MAX || name.len() > 1_024 {
+        if index >= NAMED_TYPES_MAX || name.len() > NAME_BYTES_MAX {
             return Err(format!(
                 "the limits are {NAMED_TYPES_MAX} named types and 1,024 bytes per name"
             ));
         }
+
         self.by_name.insert(name.clone(), index);
-        let namespace = split_name(&name).0;
+        let (namespace, _) = split_name(&name);
         let aliases = strings(&value["aliases"]).map(|alias| qualified(alias, namespace));
         let mut full_names = Vec::new();
         for name in [name.clone()].into_iter().chain(aliases) {
@@ -139,15 +148,17 @@ impl Builder {
             }
             full_names.push(name);
         }
+
+        // A placeholder reserves the index, because the fields can declare further types.
         self.named.push((full_names, Body::Fixed(0)));
         let has_default = |field: &Value| field.get("default").is_some();
-        self.named[index].1 = if value["type"] == "record" || value["type"] == "error" {
-            let fields =
-                value["fields"].as_array().ok_or("a record needs fields")?.iter().map(|field| {
-                    let kind = self.build(&field["type"], namespace)?;
-                    Ok(Field { names: names(field), kind, has_default: has_default(field) })
-                });
-            Body::Record(fields.collect::<Result<_, String>>()?)
+        let body = if value["type"] == "record" || value["type"] == "error" {
+            let mut fields = Vec::new();
+            for field in value["fields"].as_array().ok_or("a record needs fields")? {
+                let kind = self.build(&field["type"], namespace)?;
+                fields.push(Field { names: names(field), kind, has_default: has_default(field) });
+            }
+            Body::Record(fields)
         } else if value["type"] == "enum" {
             let symbols = strings(&value["symbols"]).map(str::to_owned).collect();
             Body::Enum { symbols, has_default: has_default(value) }
@@ -155,6 +166,7 @@ impl Builder {
             let size = value["size"].as_u64().and_then(|size| usize::try_from(size).ok());
             Body::Fixed(size.ok_or("a fixed type needs a size")?)
         };
+        self.named[index].1 = body;
         Ok(Type::Named(index))
     }
 }
@@ -200,50 +212,74 @@ fn normalize_aliases(value: &mut Value, namespace: &str) {
     let aliases: Vec<String> = aliases.collect();
     if let Some(object) = value.as_object_mut() {
         object.remove("aliases");
-        object.extend((!aliases.is_empty()).then(|| ("aliases".to_owned(), aliases.into())));
+        if !aliases.is_empty() {
+            object.insert("aliases".to_owned(), aliases.into());
+        }
     }
 }
 
 /// Gives a valid type one spelling. `declared` has the full names of all named types.
 fn normalize(value: &mut Value, namespace: &str, declared: &BTreeSet<&str>) {
     if let Some(branches) = value.as_array_mut() {
-        return branches.iter_mut().for_each(|branch| normalize(branch, namespace, declared));
-    } else if let Value::String(name) = value {
+        for branch in branches {
+            normalize(branch, namespace, declared);
+        }
+        return;
+    }
+
+    if let Value::String(name) = value {
         let full = qualified(name, namespace);
-        if full.contains('.')
-            && !PRIMITIVES.contains(&name.as_str())
-            && declared.contains(full.as_str())
-        {
+        let is_named_type =
+            !PRIMITIVES.contains(&name.as_str()) && declared.contains(full.as_str());
+        if is_named_type && full.contains('.') {
             *name = full;
         }
         return;
     }
-    let full = declared_name(value, namespace).unwrap_or_default();
+
     let Some(object) = value.as_object_mut() else { return };
-    let inner = match object.get("type").and_then(Value::as_str) {
+    let inner_key = match object.get("type").and_then(Value::as_str) {
         Some("array") => "items",
         Some("map") => "values",
         Some("record" | "error" | "enum" | "fixed") => {
-            let (own, name) = split_name(&full);
-            object.insert("name".to_owned(), name.into());
-            object.remove("namespace");
-            object.extend((own != namespace).then(|| ("namespace".to_owned(), own.into())));
-            for field in
-                object.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten()
-            {
-                normalize_aliases(field, "");
-                let Some(field) = field.as_object_mut() else { continue };
-                field.retain(|key, value| key != "order" || *value != "ascending");
-                field.get_mut("type").into_iter().for_each(|kind| normalize(kind, own, declared));
-            }
-            return normalize_aliases(value, own);
+            normalize_named(value, namespace, declared);
+            return;
         }
         Some(_) | None => "type",
     };
-    object.get_mut(inner).into_iter().for_each(|kind| normalize(kind, namespace, declared));
+    if let Some(inner) = object.get_mut(inner_key) {
+        normalize(inner, namespace, declared);
+    }
+
+    // `{"type": T}` without other attributes is the same as `T`.
     if object.len() == 1 {
         *value = object.remove("type").unwrap_or_default();
     }
+}
+
+/// Gives the declaration of a record, enum or fixed type one spelling. It has a short name, and a
+/// namespace only if that differs from the enclosing one.
+fn normalize_named(value: &mut Value, enclosing_namespace: &str, declared: &BTreeSet<&str>) {
+    let full_name = declared_name(value, enclosing_namespace).unwrap_or_default();
+    let (namespace, name) = split_name(&full_name);
+    let Some(object) = value.as_object_mut() else { return };
+    object.insert("name".to_owned(), name.into());
+    object.remove("namespace");
+    if namespace != enclosing_namespace {
+        object.insert("namespace".to_owned(), namespace.into());
+    }
+
+    for field in object.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten() {
+        normalize_aliases(field, "");
+        let Some(field) = field.as_object_mut() else { continue };
+        // The ascending order is the default.
+        field.retain(|key, value| key != "order" || *value != "ascending");
+        if let Some(kind) = field.get_mut("type") {
+            normalize(kind, namespace, declared);
+        }
+    }
+
+    normalize_aliases(value, namespace);
 }
 
 impl AvroSchema {
@@ -272,6 +308,7 @@ impl AvroSchema {
             simplify(&mut value, checks_defaults);
             fields.push(json!({ "name": format!("f{}", fields.len()), "type": value }));
         }
+
         // In one record, the references are defined before the schema that uses them.
         let all = json!({ "type": "record", "name": "RobustRegistryRoot", "fields": fields });
         apache_avro::Schema::parse_str(&all.to_string()).map_err(|error| error.to_string())?;
@@ -317,25 +354,28 @@ struct Resolution<'a> {
 }
 
 impl Resolution<'_> {
+    /// Checks that each value of the writer's type (`from`) can be read as the reader's (`to`).
     fn check(&mut self, reader: &Type, writer: &Type, depth: usize) -> Result<(), String> {
         self.steps.take(1, depth)?;
         match (reader, writer) {
-            (_, Type::Union(all)) => {
-                all.iter().try_for_each(|branch| self.check(reader, branch, depth + 1))
+            (_, Type::Union(branches)) => {
+                branches.iter().try_for_each(|branch| self.check(reader, branch, depth + 1))
             }
-            (Type::Union(all), _) => {
-                let is_found =
-                    all.iter().any(|branch| self.check(branch, writer, depth + 1).is_ok());
-                is_found
-                    .then_some(())
-                    .ok_or_else(|| "no branch of the reader's union matches".to_owned())
+            (Type::Union(branches), _) => {
+                if branches.iter().any(|branch| self.check(branch, writer, depth + 1).is_ok()) {
+                    Ok(())
+                } else {
+                    Err("no branch of the reader's union matches".to_owned())
+                }
             }
+
             (Type::Decimal(to, _), Type::Decimal(from, _)) if to != from => {
                 // The Java library accepts this, and then reads each number as a different one.
                 Err("the scale of a decimal was changed".to_owned())
             }
             (Type::Decimal(_, to), _) => self.check(to, writer, depth),
             (_, Type::Decimal(_, from)) => self.check(reader, from, depth),
+
             (Type::Primitive(to), Type::Primitive(from)) => match (*from, *to) {
                 ("int", "long" | "float" | "double")
                 | ("long", "float" | "double")
@@ -345,11 +385,16 @@ impl Resolution<'_> {
                 _ if from == to => Ok(()),
                 _ => Err(format!("{from} cannot be read as {to}")),
             },
+
             (Type::Array(to), Type::Array(from)) | (Type::Map(to), Type::Map(from)) => {
                 self.check(to, from, depth + 1)
             }
-            (Type::Named(to), Type::Named(from)) if !self.assumed.insert((*to, *from)) => Ok(()),
             (Type::Named(to), Type::Named(from)) => {
+                // A pair is assumed to resolve during its own check, so that recursive types end.
+                let is_new_pair = self.assumed.insert((*to, *from));
+                if !is_new_pair {
+                    return Ok(());
+                }
                 let result = self.check_named(*to, *from, depth + 1);
                 if result.is_err() {
                     self.assumed.remove(&(*to, *from));
@@ -360,44 +405,69 @@ impl Resolution<'_> {
         }
     }
 
+    /// Checks the reader's named type with the index `to` against the writer's with the index
+    /// `from`.
     fn check_named(&mut self, to: usize, from: usize, depth: usize) -> Result<(), String> {
         let (names, reader) = &self.reader.named[to];
-        let (written, writer) = &self.writer.named[from];
+        let (writer_names, writer) = &self.writer.named[from];
         self.steps.take(names.len(), depth)?;
-        if split_name(&names[0]).1 != split_name(&written[0]).1 && !names.contains(&written[0]) {
-            return Err(format!("the type {} was renamed to {}", written[0], names[0]));
+
+        // The names must be equal without their namespaces, or the reader needs an alias.
+        let writer_name = &writer_names[0];
+        if split_name(&names[0]).1 != split_name(writer_name).1 && !names.contains(writer_name) {
+            return Err(format!("the type {writer_name} was renamed to {}", names[0]));
         }
+
         match (reader, writer) {
             (Body::Record(fields), Body::Record(written)) => {
-                self.steps.take(fields.len() + written.len(), depth)?;
-                let written: BTreeMap<_, _> =
-                    written.iter().map(|field| (field.names.first(), field)).collect();
-                fields.iter().try_for_each(|field| {
-                    let mut found = field.names.iter().filter_map(|name| written.get(&Some(name)));
-                    let result = match found.next() {
-                        Some(old) if found.any(|other| !std::ptr::eq(*other, *old)) => {
-                            Err("its aliases match several of the writer's fields".to_owned())
-                        }
-                        Some(old) => self.check(&field.kind, &old.kind, depth),
-                        None if field.has_default => Ok(()),
-                        None => {
-                            Err("the writer lacks it, and the reader has no default".to_owned())
-                        }
-                    };
-                    result.map_err(|reason| format!("field {}: {reason}", field.names.join("/")))
-                })
+                self.check_fields(fields, written, depth)
             }
+
             (Body::Enum { symbols, has_default }, Body::Enum { symbols: written, .. }) => {
                 self.steps.take(symbols.len() + written.len(), depth)?;
                 let known: BTreeSet<_> = symbols.iter().collect();
-                let missing = written.iter().find(|symbol| !has_default && !known.contains(symbol));
-                missing
-                    .map_or(Ok(()), |symbol| Err(format!("the reader lacks the symbol {symbol}")))
+                match written.iter().find(|symbol| !has_default && !known.contains(symbol)) {
+                    Some(symbol) => Err(format!("the reader lacks the symbol {symbol}")),
+                    None => Ok(()),
+                }
             }
             (Body::Fixed(size), Body::Fixed(written)) if size == written => Ok(()),
             _ => Err(format!("the kind or size of {} differs", names[0])),
         }
     }
+
+    /// Checks that each of the reader's fields can read one written field, or has a default.
+    fn check_fields(
+        &mut self,
+        fields: &[Field],
+        written: &[Field],
+        depth: usize,
+    ) -> Result<(), String> {
+        self.steps.take(fields.len() + written.len(), depth)?;
+        let by_name: BTreeMap<_, _> =
+            written.iter().map(|field| (field.names.first(), field)).collect();
+
+        for field in fields {
+            let mut matching = field.names.iter().filter_map(|name| by_name.get(&Some(name)));
+            let result = match matching.next() {
+                Some(old) if matching.any(|other| !std::ptr::eq(*other, *old)) => {
+                    Err("its aliases match several of the writer's fields".to_owned())
+                }
+                Some(old) => self.check(&field.kind, &old.kind, depth),
+                None if field.has_default => Ok(()),
+                None => Err("the writer lacks it, and the reader has no default".to_owned()),
+            };
+            result.map_err(|reason| format!("field {}: {reason}", field.names.join("/")))?;
+        }
+        Ok(())
+    }
+}
+
+/// The types whose values are encoded as a series of blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Collection {
+    Array,
+    Map,
 }
 
 /// Walks a value in the binary encoding.
@@ -409,6 +479,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Appends text to the JSON form, if the caller has asked for one.
     fn emit<T: std::fmt::Display>(&mut self, text: impl FnOnce() -> T) -> Result<(), String> {
         let Some(json) = &mut self.json else { return Ok(()) };
         let is_short = write!(json, "{}", text()).is_ok() && json.len() <= DECODED_BYTES_MAX;
@@ -452,6 +523,7 @@ impl<'a> Reader<'a> {
                 self.array().and_then(|bytes| self.emit(|| json!(f64::from_le_bytes(bytes))))
             }
             "bytes" => self.index().and_then(|count| self.bytes(count)),
+            // The only other primitive type is `string`.
             _ => {
                 let count = self.index()?;
                 let text =
@@ -461,8 +533,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn blocks(&mut self, item: &Type, is_map: bool, depth: usize) -> Result<(), String> {
+    /// Reads an array or a map. Each block starts with its number of items, and the last has none.
+    fn blocks(&mut self, item: &Type, collection: Collection, depth: usize) -> Result<(), String> {
+        let is_map = collection == Collection::Map;
         self.emit(|| if is_map { '{' } else { '[' })?;
+
         let mut separator = "";
         loop {
             let count = read_zigzag(&mut self.input)?;
@@ -472,9 +547,10 @@ impl<'a> Reader<'a> {
                 // The size of the block in bytes follows a negative count.
                 self.index()?;
             }
+
             for _ in 0..count.unsigned_abs() {
-                let before = std::mem::replace(&mut separator, ",");
-                self.emit(|| before)?;
+                self.emit(|| separator)?;
+                separator = ",";
                 if is_map {
                     self.primitive("string")?;
                     self.emit(|| ':')?;
@@ -490,10 +566,10 @@ impl<'a> Reader<'a> {
         match kind {
             Type::Primitive(name) => self.primitive(name),
             Type::Decimal(_, underlying) => self.value(underlying, depth + 1),
-            Type::Array(item) => self.blocks(item, false, depth),
-            Type::Map(item) => self.blocks(item, true, depth),
-            Type::Union(all) => {
-                let branch = all.get(self.index()?).ok_or("a union index is out of range")?;
+            Type::Array(item) => self.blocks(item, Collection::Array, depth),
+            Type::Map(item) => self.blocks(item, Collection::Map, depth),
+            Type::Union(branches) => {
+                let branch = branches.get(self.index()?).ok_or("a union index is out of range")?;
                 self.value(branch, depth + 1)
             }
             Type::Named(index) => match &schema.named[*index].1 {
@@ -505,8 +581,8 @@ impl<'a> Reader<'a> {
                 }
                 Body::Record(fields) => {
                     self.emit(|| '{')?;
-                    for (at, field) in fields.iter().enumerate() {
-                        let separator = if at == 0 { "" } else { "," };
+                    for (position, field) in fields.iter().enumerate() {
+                        let separator = if position == 0 { "" } else { "," };
                         self.emit(|| format!("{separator}{}:", json!(field.names.first())))?;
                         self.value(&field.kind, depth + 1)?;
                     }

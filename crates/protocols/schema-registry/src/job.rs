@@ -74,15 +74,22 @@ impl AnalysisJob {
             Parsed::Avro(schema) => (schema.normalized(&self.schema.text)?, None),
             Parsed::Json(_) => (canonical.to_owned(), None),
             Parsed::Protobuf(schema) => {
-                (schema.print(true)?, (!self.normalize).then(|| schema.print(false)).transpose()?)
+                let normalized = schema.print(true)?;
+                let in_given_order = if self.normalize { None } else { Some(schema.print(false)?) };
+                (normalized, in_given_order)
             }
         };
+
         Ok(Forms {
             digest: digest(printed.as_ref().unwrap_or(&normalized)),
             normalized_digest: digest(&normalized),
-            text: match self.normalize {
-                true => Some(normalized),
-                false => printed.filter(|_| decode_file(&self.schema.text).is_some()),
+            text: if self.normalize {
+                Some(normalized)
+            } else if printed.is_some() && decode_file(&self.schema.text).is_some() {
+                // Readers get the text of a Protobuf schema that was given as a descriptor.
+                printed
+            } else {
+                None
             },
         })
     }
@@ -175,7 +182,8 @@ impl Parsed {
         let imports = Vec::from_iter(source.imports.iter().map(|(name, text)| (&**name, &**text)));
         match source.format {
             Format::Avro => AvroSchema::build(&source.text, &imports).map(Self::Avro),
-            Format::Json | Format::Protobuf => Self::new(source, false),
+            Format::Json => JsonSchema::parse(&source.text, &imports).map(Self::Json),
+            Format::Protobuf => ProtobufSchema::parse(&source.text, &imports).map(Self::Protobuf),
         }
     }
 

@@ -69,10 +69,20 @@ impl boon::UrlLoader for NoLoader {
     }
 }
 
+/// The place of a regular expression in a schema.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PatternSource {
+    /// The value of `pattern`.
+    Keyword,
+    /// A name in `patternProperties`.
+    PropertyName,
+}
+
 struct Rewriter<'a> {
     imports: &'a [(&'a str, &'a str)],
     /// The index and the `$id` of the current document.
-    own: (usize, String),
+    document_index: usize,
+    document_id: String,
     /// The size of the automata of all patterns so far, or the first pattern that did not fit.
     automata_bytes: Result<usize, String>,
     /// See [`WEIGHT_MAX`].
@@ -80,10 +90,19 @@ struct Rewriter<'a> {
 }
 
 impl Rewriter<'_> {
-    fn measure(&mut self, text: &str, is_supported: bool) {
+    /// Adds the automata of a pattern to the total, or records why payloads cannot be checked.
+    fn measure(&mut self, text: &str, source: PatternSource) {
         let Ok(used) = self.automata_bytes else { return };
-        let own = pattern::automata_bytes(text, AUTOMATA_BYTES_MAX - used).filter(|_| is_supported);
-        self.automata_bytes = own.map(|own| used + own).ok_or_else(|| {
+        // A name cannot be rewritten, so its word boundaries would be those of Unicode.
+        let is_unsupported =
+            source == PatternSource::PropertyName && (text.contains(r"\b") || text.contains(r"\B"));
+        let added = if is_unsupported {
+            None
+        } else {
+            pattern::automata_bytes(text, AUTOMATA_BYTES_MAX - used)
+        };
+
+        self.automata_bytes = added.map(|added| used + added).ok_or_else(|| {
             let text: String = text.chars().take(80).collect();
             format!(
                 "the schema cannot check payloads: the pattern {text:?} is invalid or too complex"
@@ -100,6 +119,7 @@ impl Rewriter<'_> {
         if let Some(items) = schema.as_array_mut() {
             return items.iter_mut().try_for_each(|item| self.rewrite(item, pointer_bytes + 4));
         }
+
         let Some(object) = schema.as_object_mut() else { return Ok(()) };
         object.retain(|key, value| match key.as_str() {
             "$id" | "id" => !value.is_string(),
@@ -107,21 +127,26 @@ impl Rewriter<'_> {
             "$vocabulary" => !value.is_object(),
             _ => true,
         });
-        let named = object.get("patternProperties").and_then(Value::as_object).into_iter();
-        for name in named.flat_map(|map| map.keys()) {
-            // A name cannot be rewritten, so its word boundaries would be those of Unicode.
-            self.measure(name, !name.contains(r"\b") && !name.contains(r"\B"));
+
+        if let Some(Value::Object(patterns)) = object.get("patternProperties") {
+            for name in patterns.keys() {
+                self.measure(name, PatternSource::PropertyName);
+            }
         }
         if let Some(Value::String(text)) = object.get_mut("pattern") {
-            self.measure(text, true);
+            self.measure(text, PatternSource::Keyword);
             *text = pattern::with_ascii_escapes(text);
         }
+
         for (key, value) in object.iter_mut().filter(|(key, _)| !DATA.contains(&key.as_str())) {
             if matches!(key.as_str(), "$dynamicRef" | "$recursiveRef") {
                 return Err(format!("{key} is not supported"));
-            } else if let Some(target) = value.as_str().filter(|_| key == "$ref") {
+            } else if key == "$ref"
+                && let Some(target) = value.as_str()
+            {
                 *value = self.absolute(target)?.into();
-            } else if let Some(map) = value.as_object_mut().filter(|_| MAPS.contains(&key.as_str()))
+            } else if MAPS.contains(&key.as_str())
+                && let Some(map) = value.as_object_mut()
             {
                 for (name, item) in map {
                     self.rewrite(item, pointer_bytes + key.len() + name.len())?;
@@ -133,19 +158,22 @@ impl Rewriter<'_> {
         Ok(())
     }
 
+    /// Returns the absolute form of the target of a `$ref`.
     fn absolute(&self, target: &str) -> Result<String, String> {
         let (name, pointer) = target.split_once('#').unwrap_or((target, ""));
-        let index = match name.is_empty() || name == self.own.1 {
-            true => Some(self.own.0),
+        let index = match name.is_empty() || name == self.document_id {
+            true => Some(self.document_index),
             false => self.imports.iter().position(|(import, _)| *import == name),
         };
         let pointer = percent_decode_str(pointer).decode_utf8_lossy();
-        let index = index.filter(|_| leads_to_subschema(&pointer)).ok_or_else(|| {
-            format!(
+        match index {
+            Some(index) if leads_to_subschema(&pointer) => {
+                Ok(format!("{BASE}{index}#{}", utf8_percent_encode(&pointer, ENCODED)))
+            }
+            Some(_) | None => Err(format!(
                 "$ref {target:?} is not a JSON pointer to a part of the schema or of its references"
-            )
-        })?;
-        Ok(format!("{BASE}{index}#{}", utf8_percent_encode(&pointer, ENCODED)))
+            )),
+        }
     }
 }
 
@@ -179,28 +207,39 @@ impl JsonSchema {
         let mut compiler = boon::Compiler::new();
         compiler.use_loader(Box::new(NoLoader));
         compiler.set_default_draft(boon::Draft::V7);
-        let mut rewriter =
-            Rewriter { imports, own: (0, String::new()), automata_bytes: Ok(0), weight: 0 };
+
+        let mut rewriter = Rewriter {
+            imports,
+            document_index: 0,
+            document_id: String::new(),
+            automata_bytes: Ok(0),
+            weight: 0,
+        };
         let mut documents = Vec::new();
         let mut memory = 0;
         for (index, text) in imports.iter().map(|(_, text)| *text).chain([text]).enumerate() {
             let mut document = parse_json(text)?;
             let id = document["$id"].as_str().unwrap_or_default().trim_end_matches('#');
-            rewriter.own = (index, id.to_owned());
+            rewriter.document_index = index;
+            rewriter.document_id = id.to_owned();
             rewriter.rewrite(&mut document, 0)?;
             memory += parsed_bytes(text.as_bytes());
             let added = compiler.add_resource(&format!("{BASE}{index}"), document.clone());
             added.map_err(|error| error.to_string())?;
             documents.push(document);
         }
+
         if rewriter.weight > weight_max {
             return Err("it has too many subschemas; the limit is about 3,500".to_owned());
         }
         match rewriter.automata_bytes {
             Ok(bytes) => memory += MATCHING_THREADS * bytes + rewriter.weight.min(WEIGHT_MAX),
+            // The schema cannot check payloads, but it can still be stored and compared.
             Err(reason) => return Ok(Self { documents, compiled: Err(reason), memory }),
         }
+
         let root = format!("{BASE}{}", imports.len());
+        // Below a double negation, the library gives the same verdict without building errors.
         let silent = format!("{BASE}silent");
         let negated = serde_json::json!({ "not": { "not": { "$ref": root } } });
         compiler.add_resource(&silent, negated).map_err(|error| error.to_string())?;
@@ -235,10 +274,14 @@ impl JsonSchema {
             return Err("it has too many objects and values to check".to_owned());
         }
         steps.add_finished(bytes / 32);
+
         check_keys(payload).map_err(|error| error.to_string())?;
         let value =
             serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
-        self.count_work(self.root(), &value, steps, 0, false)?;
+        // The library cannot be interrupted, so an expensive payload is rejected before it runs.
+        let is_tracked = false;
+        self.count_work(self.root(), &value, steps, 0, is_tracked)?;
+
         let is_explained = steps.taken() <= EXPLAINED_STEPS_MAX;
         let check = || match schemas.validate(&value, if is_explained { *root } else { *silent }) {
             Ok(()) => Ok(()),
@@ -262,18 +305,27 @@ impl JsonSchema {
         depth: usize,
         is_tracked: bool,
     ) -> Result<(), String> {
-        if let Some(all) = schema.as_array() {
+        if let Some(subschemas) = schema.as_array() {
             steps.take(1, depth)?;
-            let visit = |one: &Value| {
-                self.count_work(one, value, steps, depth + usize::from(one.is_array()), is_tracked)
-            };
-            return all.iter().try_for_each(visit);
+            for subschema in subschemas {
+                let depth = if subschema.is_array() { depth + 1 } else { depth };
+                self.count_work(subschema, value, steps, depth, is_tracked)?;
+            }
+            return Ok(());
         }
+
         let is_tracked = is_tracked
             || (value.is_array() && schema.get("unevaluatedItems").is_some())
             || (value.is_object() && schema.get("unevaluatedProperties").is_some());
-        let passes = if is_tracked { UNEVALUATED_WEIGHT } else { usize::from(schema.is_object()) };
-        steps.take(VISIT_STEPS + if passes > 0 { passes * scan_steps(value) } else { 0 }, depth)?;
+        let scanning = if is_tracked {
+            UNEVALUATED_WEIGHT * scan_steps(value)
+        } else if schema.is_object() {
+            scan_steps(value)
+        } else {
+            0
+        };
+        steps.take(VISIT_STEPS + scanning, depth)?;
+
         let Some(keywords) = schema.as_object() else { return Ok(()) };
         let items = || value.as_array().into_iter().flatten();
         let members = || value.as_object().into_iter().flatten();
@@ -281,36 +333,41 @@ impl JsonSchema {
             // Counting is work too, so a keyword is charged before its subschemas are followed.
             steps.take(keyword_steps(keyword, child, value).saturating_add(1), depth)?;
             let mut visit = |schema: &Value, part: &Value| {
+                // The tracking applies to the value itself, and not to its items or members.
                 let is_tracked = is_tracked && std::ptr::eq(part, value);
                 self.count_work(schema, part, steps, depth + 1, is_tracked)
             };
             let children = || child.as_object().into_iter().flat_map(|map| map.values());
+
             match keyword.as_str() {
-                "$ref" => self.target(schema)?.map_or(Ok(()), |target| visit(target, value))?,
+                "$ref" => {
+                    if let Some(target) = self.target(schema)? {
+                        visit(target, value)?;
+                    }
+                }
                 "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => {
                     visit(child, value)?
                 }
                 "dependentSchemas" | "dependencies" if value.is_object() => {
                     children().try_for_each(|child| visit(child, value))?;
                 }
+
                 "items" | "prefixItems" if child.is_array() => {
-                    child
-                        .as_array()
-                        .into_iter()
-                        .flatten()
-                        .zip(items())
-                        .try_for_each(|(child, item)| visit(child, item))?;
+                    for (subschema, item) in child.as_array().into_iter().flatten().zip(items()) {
+                        visit(subschema, item)?;
+                    }
                 }
                 "items" | "additionalItems" | "unevaluatedItems" | "contains" => {
                     items().try_for_each(|item| visit(child, item))?;
                 }
+
                 "properties" => {
                     members().try_for_each(|(name, member)| visit(&child[name], member))?
                 }
                 "patternProperties" => {
-                    members().try_for_each(|(_, member)| {
-                        children().try_for_each(|child| visit(child, member))
-                    })?;
+                    for (_, member) in members() {
+                        children().try_for_each(|child| visit(child, member))?;
+                    }
                 }
                 "additionalProperties" | "unevaluatedProperties" => {
                     let named = &schema["properties"];
@@ -320,11 +377,19 @@ impl JsonSchema {
                 }
                 "propertyNames" => {
                     let before = steps.taken();
-                    members().try_for_each(|(name, _)| {
-                        self.count_work(child, &name.as_str().into(), steps, depth + 1, false)
-                    })?;
+                    let is_tracked = false;
+                    for (name, _) in members() {
+                        self.count_work(
+                            child,
+                            &name.as_str().into(),
+                            steps,
+                            depth + 1,
+                            is_tracked,
+                        )?;
+                    }
                     steps.take(ERROR_WEIGHT * (steps.taken() - before), depth)?;
                 }
+
                 "$dynamicRef" | "$recursiveRef" => {
                     return Err(format!("{keyword} is not supported"));
                 }
@@ -403,27 +468,33 @@ fn uniqueness_steps(array: &Value) -> usize {
                     hash_leaves(member, &mut state);
                     state.finish()
                 };
+                // A sum does not depend on the order of the members.
                 state.write_u64(members.iter().map(hash).fold(0, u64::wrapping_add));
             }
             Value::String(text) if !text.is_empty() => text.hash(state),
             Value::Number(number) => {
-                number
-                    .as_f64()
-                    .into_iter()
-                    .filter(|it| it.is_normal())
-                    .for_each(|it| state.write_u64(it.to_bits()));
+                if let Some(float) = number.as_f64()
+                    && float.is_normal()
+                {
+                    state.write_u64(float.to_bits());
+                }
             }
             Value::Null | Value::Bool(_) | Value::String(_) | Value::Object(_) => {}
         }
     }
-    let mut counts = HashMap::<u64, usize>::new();
-    let steps = |item| {
+
+    // The work for an item that is compared with no other, in passes over its values.
+    const BASE_PASSES: usize = 8;
+    let mut counts_by_hash = HashMap::<u64, usize>::new();
+    let mut steps = 0;
+    for item in array.as_array().into_iter().flatten() {
         let mut state = DefaultHasher::new();
         hash_leaves(item, &mut state);
-        let earlier = counts.entry(state.finish()).and_modify(|count| *count += 1).or_default();
-        (8 + *earlier) * count_values(item)
-    };
-    array.as_array().into_iter().flatten().map(steps).sum()
+        let earlier_items = counts_by_hash.entry(state.finish()).or_default();
+        steps += (BASE_PASSES + *earlier_items) * count_values(item);
+        *earlier_items += 1;
+    }
+    steps
 }
 
 fn count_values(value: &Value) -> usize {

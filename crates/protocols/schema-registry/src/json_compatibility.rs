@@ -100,12 +100,14 @@ impl<'a> Subschema<'a> {
         self.with(present.find(|value| !value.is_array()).unwrap_or(&Value::Null))
     }
 
+    /// Splits the subschema into constraints of a single kind, all of which apply.
     fn split(self) -> Result<Part<'a>, String> {
         let value = self.value;
-        let mut parts = Vec::new();
         if *value == false {
             return Ok(Part::Nothing);
         }
+
+        let mut parts = Vec::new();
         if let Some(target) = self.schema.target(value)? {
             let draft = self.schema.root()["$schema"].as_str().unwrap_or_default();
             // Up to draft 7, the keywords beside a `$ref` have no effect.
@@ -114,6 +116,7 @@ impl<'a> Subschema<'a> {
             }
             parts.push(Part::Unsplit(self.with(target)));
         }
+
         let typed = |name: &'a Value| Some(Part::Typed(name.as_str()?, self));
         match value.get("type") {
             Some(Value::Array(names)) => {
@@ -121,24 +124,38 @@ impl<'a> Subschema<'a> {
                 parts.push(Part::Combined(Combinator::Any, alternatives));
             }
             Some(name) => parts.extend(typed(name)),
-            None => parts.extend(TYPE_KEYWORDS.iter().filter_map(|&(name, keywords)| {
-                let is_used = keywords.split(' ').any(|keyword| value.get(keyword).is_some());
-                is_used.then_some(Part::Typed(name, self))
-            })),
+            None => {
+                for (name, keywords) in TYPE_KEYWORDS {
+                    if keywords.split(' ').any(|keyword| value.get(keyword).is_some()) {
+                        parts.push(Part::Typed(name, self));
+                    }
+                }
+            }
         }
-        parts.extend(value.get("enum").map(|values| Part::Values(list(values))));
-        parts.extend(value.get("const").map(|one| Part::Values(std::slice::from_ref(one))));
-        parts.extend(value.get("not").map(|negated| Part::Not(self.with(negated))));
-        parts.extend(value.get("if").map(|_| Part::Conditional));
+
+        if let Some(values) = value.get("enum") {
+            parts.push(Part::Values(list(values)));
+        }
+        if let Some(constant) = value.get("const") {
+            parts.push(Part::Values(std::slice::from_ref(constant)));
+        }
+        if let Some(negated) = value.get("not") {
+            parts.push(Part::Not(self.with(negated)));
+        }
+        if value.get("if").is_some() {
+            parts.push(Part::Conditional);
+        }
+
         for (keyword, combinator) in
             [("allOf", Combinator::All), ("anyOf", Combinator::Any), ("oneOf", Combinator::One)]
         {
-            let Some(all) = value.get(keyword) else { continue };
+            let Some(subschemas) = value.get(keyword) else { continue };
             let mut seen = HashSet::new();
-            let distinct = list(all).iter().filter(|one| seen.insert(*one));
-            let distinct = distinct.map(|one| Part::Unsplit(self.with(one)));
+            let distinct = list(subschemas).iter().filter(|subschema| seen.insert(*subschema));
+            let distinct = distinct.map(|subschema| Part::Unsplit(self.with(subschema)));
             parts.push(Part::Combined(combinator, distinct.collect()));
         }
+
         Ok(match parts.len() {
             0 | 1 => parts.pop().unwrap_or(Part::Everything),
             _ => Part::Combined(Combinator::All, parts),
@@ -189,9 +206,12 @@ impl<'a> Comparison<'a> {
         verdict
     }
 
+    /// Checks that a part of the reader (`to`, `new`) accepts a part of the writer (`from`, `old`).
     fn parts(&mut self, reader: &Part<'a>, writer: &Part<'a>, depth: usize) -> Verdict {
         self.steps.take(1, depth)?;
-        let depth = depth + usize::from(!matches!(reader, Part::Typed(..)));
+        // A typed part counts its level when its keywords are compared.
+        let depth = if matches!(reader, Part::Typed(..)) { depth } else { depth + 1 };
+
         match (reader, writer) {
             (Part::Everything, _) | (_, Part::Nothing) | (Part::Conditional, Part::Conditional) => {
                 Ok(())
@@ -199,21 +219,26 @@ impl<'a> Comparison<'a> {
             (Part::Unsplit(reader), Part::Unsplit(writer)) => self.schemas(*reader, *writer, depth),
             (Part::Unsplit(reader), _) => self.parts(&reader.split()?, writer, depth),
             (_, Part::Unsplit(writer)) => self.parts(reader, &writer.split()?, depth + 1),
+
             (Part::Combined(to, new), Part::Combined(from, old)) => {
                 self.combinations((*to, new), (*from, old), depth)
             }
-            (Part::Combined(combinator, all), _) => {
-                let is_choice = all.len() == 1 || *combinator != Combinator::All;
+            // One of the reader's alternatives must accept the writer.
+            (Part::Combined(combinator, parts), _) => {
+                let is_choice = parts.len() == 1 || *combinator != Combinator::All;
                 let is_found =
-                    is_choice && all.iter().any(|one| self.parts(one, writer, depth).is_ok());
+                    is_choice && parts.iter().any(|part| self.parts(part, writer, depth).is_ok());
                 require(is_found, || "the type was changed, or a constraint was added".to_owned())
             }
-            (_, Part::Combined(combinator, all)) => {
-                let is_implied = all.len() == 1 || *combinator == Combinator::All;
+            // The reader must accept one constraint that all of the writer's documents satisfy.
+            (_, Part::Combined(combinator, parts)) => {
+                let is_implied = parts.len() == 1 || *combinator == Combinator::All;
                 let is_found =
-                    is_implied && all.iter().any(|one| self.parts(reader, one, depth).is_ok());
+                    is_implied && parts.iter().any(|part| self.parts(reader, part, depth).is_ok());
                 require(is_found, || "the type was changed or narrowed".to_owned())
             }
+
+            // A negation reverses the direction of the comparison.
             (Part::Not(reader), Part::Not(writer)) => self
                 .schemas(*writer, *reader, depth)
                 .map_err(|_| "the schema in not was widened".to_owned()),
@@ -232,6 +257,7 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// Compares the reader's combination (`to`, `new`) with the writer's (`from`, `old`).
     fn combinations(
         &mut self,
         (to, new): (Combinator, &[Part<'a>]),
@@ -243,18 +269,27 @@ impl<'a> Comparison<'a> {
             || old.len() == 1
             || (new.len() == 1 && from == Combinator::All);
         require(is_convertible, || "the way of combining subschemas was changed".to_owned())?;
-        let has_no_more = to != Combinator::All || new.len() <= old.len();
-        require(has_no_more, || "a constraint was added".to_owned())?;
-        let has_no_fewer = from == Combinator::All || new.len() >= old.len();
-        require(has_no_fewer, || "an alternative was removed".to_owned())?;
+
+        let adds_constraint = to == Combinator::All && new.len() > old.len();
+        require(!adds_constraint, || "a constraint was added".to_owned())?;
+        let removes_alternative = from != Combinator::All && new.len() < old.len();
+        require(!removes_alternative, || "an alternative was removed".to_owned())?;
+
+        // Each part of the shorter list needs its own counterpart in the other list.
         let mut matching = Matching { new, old, partners: vec![None; new.len()] };
-        let mut assign = |index: &usize| matching.assign(self, *index, &mut HashSet::new(), depth);
-        let matched = (0..old.len()).filter(&mut assign).count();
+        let mut matched = 0;
+        for index in 0..old.len() {
+            let has_partner = matching.assign(self, index, &mut HashSet::new(), depth);
+            if has_partner {
+                matched += 1;
+            }
+        }
         require(matched == new.len().min(old.len()), || {
             "one of the combined subschemas has no compatible counterpart".to_owned()
         })
     }
 
+    /// Compares the keywords that apply to the type `kind`.
     fn keywords(
         &mut self,
         kind: &str,
@@ -309,6 +344,7 @@ impl<'a> Comparison<'a> {
         if let Some(declared) = object.value["properties"].get(name) {
             return Ok(object.with(declared));
         }
+
         let mut rest = additional_properties(object);
         for (pattern, value) in members(&object.value["patternProperties"]) {
             self.steps.take(1, 0)?;
@@ -324,6 +360,7 @@ impl<'a> Comparison<'a> {
         Ok(rest)
     }
 
+    /// Compares each property that either object declares, and then the additional properties.
     fn properties(
         &mut self,
         reader: Subschema<'a>,
@@ -335,18 +372,21 @@ impl<'a> Comparison<'a> {
         let required = strings(&new["required"]);
         let was_required = strings(&old["required"]);
         self.steps.take(required.len() + was_required.len(), depth)?;
+
         let declared = members(&new["properties"]).chain(members(&old["properties"]));
         for name in declared.map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>() {
             let to = self.property(reader, name)?;
             let from = self.property(writer, name)?;
             self.schemas(to, from, depth).map_err(|reason| format!("property {name}: {reason}"))?;
-            let is_new = required.contains(name)
+
+            let became_required = required.contains(name)
                 && !was_required.contains(name)
                 && new["properties"].get(name).is_some();
-            require(!is_new || to.value.get("default").is_some(), || {
+            require(!became_required || to.value.get("default").is_some(), || {
                 format!("property {name} became required without a default")
             })?;
         }
+
         self.schemas(additional_properties(reader), additional_properties(writer), depth)
             .map_err(|reason| format!("additionalProperties: {reason}"))
     }
@@ -389,6 +429,7 @@ struct Matching<'m, 'a> {
 
 impl<'a> Matching<'_, 'a> {
     /// Finds a partner for one of the writer's subschemas, and moves others if that is necessary.
+    /// Returns `false` if there is none. `visited` has the partners that this search has tried.
     fn assign(
         &mut self,
         comparison: &mut Comparison<'a>,
@@ -399,15 +440,22 @@ impl<'a> Matching<'_, 'a> {
         // Free partners come first, so an unchanged order takes one comparison per subschema.
         let mut candidates: Vec<usize> = (0..self.new.len()).collect();
         candidates.sort_by_key(|candidate| self.partners[*candidate].is_some());
+
         for candidate in candidates {
             let is_compatible = !visited.contains(&candidate)
                 && comparison.parts(&self.new[candidate], &self.old[index], depth).is_ok();
-            if is_compatible && visited.insert(candidate) {
-                let partner = self.partners[candidate];
-                if partner.is_none_or(|other| self.assign(comparison, other, visited, depth + 1)) {
-                    self.partners[candidate] = Some(index);
-                    return true;
-                }
+            if !is_compatible {
+                continue;
+            }
+            visited.insert(candidate);
+
+            let is_available = match self.partners[candidate] {
+                Some(rival) => self.assign(comparison, rival, visited, depth + 1),
+                None => true,
+            };
+            if is_available {
+                self.partners[candidate] = Some(index);
+                return true;
             }
         }
         false

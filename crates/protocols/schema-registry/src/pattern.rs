@@ -25,7 +25,8 @@ pub(crate) fn with_ascii_escapes(pattern: &str) -> String {
     let mut out = String::new();
     let mut letters = pattern.chars();
     while let Some(letter) = letters.next() {
-        match if letter == '\\' { letters.next() } else { None } {
+        let escaped = if letter == '\\' { letters.next() } else { None };
+        match escaped {
             None => out.push(letter),
             Some('d') => out.push_str("[0-9]"),
             Some('D') => out.push_str("[^0-9]"),
@@ -43,6 +44,7 @@ pub(crate) fn with_ascii_escapes(pattern: &str) -> String {
 fn parsing_cost(pattern: &str) -> usize {
     let count = |parts: &[&str]| parts.iter().map(|part| pattern.matches(part).count()).sum();
     let unicode_classes: usize = count(&[r"\p", r"\P"]);
+
     // The comments of the flag `x` could hide the flag `i` or a negation.
     let has_flag = |flag| {
         let mut groups = pattern.split("(?").skip(1);
@@ -54,6 +56,7 @@ fn parsing_cost(pattern: &str) -> usize {
         true => unicode_classes + count(&["[", "&&", "--", "~~"]),
         false => 0,
     };
+
     PATTERN_COST
         + 8 * pattern.len()
         + unicode_classes * UNICODE_CLASS_COST
@@ -66,12 +69,14 @@ pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return None;
     }
+
     // The validator spells out one escape at a time, and then parses the longer pattern again.
     let escapes = pattern.matches('\\').count();
     let translating = escapes * (pattern.len() + 24 * escapes);
     let pattern = with_ascii_escapes(pattern);
     let parsing = parsing_cost(&pattern) + translating;
     let limit = limit.checked_sub(parsing)?;
+
     let compile = |is_reverse| {
         let config = Config::new().which_captures(WhichCaptures::None).reverse(is_reverse);
         Compiler::new().configure(config.nfa_size_limit(Some(limit))).build(&pattern).ok()
@@ -87,17 +92,20 @@ pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
 }
 
 /// Builds every state that a search can reach before its first match.
+/// Returns their weighted size in bytes, or `None` if they do not fit into `limit`.
 fn dfa_bytes(nfa: NFA, limit: usize) -> Option<usize> {
     // Building a state takes time for each class of bytes, so many classes count more.
     let weight = nfa.byte_classes().alphabet_len().div_ceil(64);
     let nfa_bytes = nfa.memory_usage();
     let is_reverse = nfa.is_reverse();
+    // With no clearing of the cache allowed, building a state beyond the limit fails.
     let config = DFA::config()
         .match_kind(if is_reverse { MatchKind::All } else { MatchKind::LeftmostFirst })
         .cache_capacity(limit.checked_sub(nfa_bytes)? / weight)
         .minimum_cache_clear_count(Some(0));
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).ok()?;
     let mut cache = dfa.create_cache();
+
     let anchored = if is_reverse { Anchored::Yes } else { Anchored::No };
     let first = dfa.start_state(&mut cache, &start::Config::new().anchored(anchored)).ok()?;
     let mut seen = BTreeSet::from([first]);
@@ -105,11 +113,14 @@ fn dfa_bytes(nfa: NFA, limit: usize) -> Option<usize> {
     while let Some(state) = open.pop() {
         for byte in dfa.byte_classes().representatives(..).filter_map(|unit| unit.as_u8()) {
             let next = dfa.next_state(&mut cache, state, byte).ok()?;
-            if !next.is_dead() && (is_reverse || !next.is_match()) && seen.insert(next) {
+            // A reverse search continues after a match, to find the earliest start.
+            let ends_search = next.is_dead() || (!is_reverse && next.is_match());
+            if !ends_search && seen.insert(next) {
                 open.push(next);
             }
         }
     }
+
     Some(nfa_bytes + cache.memory_usage() * weight)
 }
 

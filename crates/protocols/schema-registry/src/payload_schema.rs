@@ -97,10 +97,14 @@ impl PayloadSchema {
         if definition.format == Format::Json {
             return Ok(data.into());
         }
+
         let invalid = |reason| format!("the payload does not conform to its schema: {reason}");
         if definition.validator.get().is_none() {
-            self.state.check(definition, data, data.len() < payload.len()).map_err(invalid)?;
+            // The first check of a payload builds the validator.
+            let is_framed = data.len() < payload.len();
+            self.state.check(definition, data, is_framed).map_err(invalid)?;
         }
+
         match definition.validator.get().ok_or_else(missing)?.as_ref()? {
             Validator::Avro(schema) => {
                 let steps = &mut Steps::for_payload(data.len());
@@ -123,9 +127,13 @@ fn no_version(subject: &str) -> String {
 
 /// Returns the only alternative that is not `null`, or a value that is not a list.
 fn without_null(kind: &Value) -> &Value {
-    let Some(all) = kind.as_array() else { return kind };
-    let mut others = all.iter().filter(|one| **one != "null" && one["type"] != "null");
-    others.next().filter(|_| others.next().is_none()).unwrap_or(kind)
+    let Some(branches) = kind.as_array() else { return kind };
+    let mut others =
+        branches.iter().filter(|branch| **branch != "null" && branch["type"] != "null");
+    match (others.next(), others.next()) {
+        (Some(only), None) => only,
+        _ => kind,
+    }
 }
 
 fn avro_type(kind: &Value) -> FieldType {

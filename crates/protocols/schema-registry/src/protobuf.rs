@@ -1,6 +1,8 @@
 //! Protobuf schemas. A schema is the text of a `.proto` file, or its `FileDescriptorProto` in base64.
 
 use std::collections::BTreeMap;
+use std::iter::Peekable;
+use std::str::Bytes;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -29,33 +31,50 @@ fn check_nesting(text: &str) -> Result<(), String> {
     let mut dots = 0;
     while let Some(byte) = bytes.next() {
         match byte {
-            b'"' | b'\'' => {
-                while let Some(next) = bytes.next().filter(|next| *next != byte) {
-                    bytes.next_if(|_| next == b'\\');
-                }
-            }
-            b'#' => while bytes.next_if(|next| *next != b'\n').is_some() {},
-            b'/' if bytes.next_if_eq(&b'/').is_some() => {
-                while bytes.next_if(|next| *next != b'\n').is_some() {}
-            }
-            b'/' if bytes.next_if_eq(&b'*').is_some() => {
-                while bytes
-                    .next()
-                    .is_some_and(|next| next != b'*' || bytes.next_if_eq(&b'/').is_none())
-                {
-                }
-            }
+            // Brackets and dots in strings and comments do not count.
+            b'"' | b'\'' => skip_string(&mut bytes, byte),
+            b'#' => skip_line(&mut bytes),
+            b'/' => match bytes.next_if(|next| matches!(next, b'/' | b'*')) {
+                Some(b'/') => skip_line(&mut bytes),
+                Some(_) => skip_block_comment(&mut bytes),
+                None => {}
+            },
+
             b'{' | b'<' | b'[' => depth += 1,
             b'}' | b'>' | b']' => depth = depth.saturating_sub(1),
             b'.' => dots += 1,
             b';' | b'=' | b':' | b',' => dots = 0,
             _ => {}
         }
+
         if depth.max(dots) > DEPTH_MAX / 2 {
             return Err(format!("the schema is nested more than {} levels deep", DEPTH_MAX / 2));
         }
     }
     Ok(())
+}
+
+/// Skips the rest of a string, including its closing quote.
+fn skip_string(bytes: &mut Peekable<Bytes<'_>>, quote: u8) {
+    while let Some(byte) = bytes.next()
+        && byte != quote
+    {
+        if byte == b'\\' {
+            bytes.next();
+        }
+    }
+}
+
+fn skip_line(bytes: &mut Peekable<Bytes<'_>>) {
+    while bytes.next_if(|byte| *byte != b'\n').is_some() {}
+}
+
+fn skip_block_comment(bytes: &mut Peekable<Bytes<'_>>) {
+    while let Some(byte) = bytes.next() {
+        if byte == b'*' && bytes.next_if_eq(&b'/').is_some() {
+            return;
+        }
+    }
 }
 
 fn parse_file(name: &str, text: &str) -> Result<File, String> {
@@ -90,16 +109,19 @@ impl ProtobufSchema {
         for (name, text) in imports.iter().copied().chain([(ROOT, text)]) {
             files.insert(name.to_owned(), parse_file(name, text)?);
         }
+
         let names: Vec<String> = files.keys().cloned().collect();
         let mut compiler = protox::Compiler::with_file_resolver(Files(files));
         compiler.open_file(ROOT).map_err(|error| error.to_string())?;
         let pool = compiler.descriptor_pool();
         let file = pool.get_file_by_name(ROOT).ok_or("the schema is empty")?;
+
         let stored = pool.files().filter(|file| names.iter().any(|name| name == file.name()));
         let compiled = stored.map(|file| serialize(&file).map(|text| text.len()));
         if compiled.sum::<Result<usize, String>>()? > COMPILED_BYTES_MAX {
             return Err("the compiled schema exceeds 2 MiB with its references".to_owned());
         }
+
         let types = MessageTypes::new(file.file_descriptor_proto(), pool.file_descriptor_protos())?;
         Ok(Self { file, types })
     }
@@ -127,6 +149,7 @@ impl ProtobufSchema {
         steps: &mut Steps,
     ) -> Result<String, String> {
         protobuf_payload::check(&self.types, payload, is_framed, steps)?;
+
         let path = protobuf_payload::take_path(&mut payload, is_framed)?;
         let message = self.file.messages().nth(path[0]).and_then(|top| {
             path[1..].iter().try_fold(top, |outer, index| outer.child_messages().nth(*index))
@@ -134,6 +157,8 @@ impl ProtobufSchema {
         let message = message.ok_or("the schema has no such message type")?;
         let decoded =
             DynamicMessage::decode(message, payload).map_err(|error| error.to_string())?;
+
+        // The buffer cannot grow, so a larger JSON form fails.
         let mut buffer = std::io::Cursor::new(vec![0; DECODED_BYTES_MAX].into_boxed_slice());
         serde_json::to_writer(&mut buffer, &decoded).map_err(|error| error.to_string())?;
         let length = usize::try_from(buffer.position()).unwrap_or_default();

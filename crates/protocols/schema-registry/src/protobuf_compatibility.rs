@@ -49,6 +49,7 @@ impl Comparison {
         Ok(())
     }
 
+    /// Checks that the writer's fields remain readable, and that no required field was added.
     fn check_fields(
         &mut self,
         reader: &MessageDescriptor,
@@ -68,6 +69,8 @@ impl Comparison {
             };
             return Err(format!("field {} {problem}", old.full_name()));
         }
+
+        // A former member of a oneof counts as new, because the writer can have left it unset.
         let is_new = |field: &FieldDescriptor| {
             writer.get_field(field.number()).is_none_or(|old| oneof(&old).is_some())
         };
@@ -130,11 +133,15 @@ fn oneof(field: &FieldDescriptor) -> Option<OneofDescriptor> {
 /// Checks that no oneof loses a field, or joins a field to one that could be set beside it.
 fn check_oneofs(reader: &MessageDescriptor, writer: &MessageDescriptor) -> Result<(), String> {
     for new in reader.oneofs().filter(|oneof| !oneof.is_synthetic()) {
-        let earlier = Vec::from_iter(new.fields().filter_map(|it| writer.get_field(it.number())));
-        if let Some(moved) = earlier.iter().find(|it| earlier.len() > 1 && oneof(it).is_none()) {
+        let earlier =
+            Vec::from_iter(new.fields().filter_map(|field| writer.get_field(field.number())));
+        if earlier.len() > 1
+            && let Some(moved) = earlier.iter().find(|field| oneof(field).is_none())
+        {
             let name = moved.full_name();
             return Err(format!("field {name} was moved into a oneof with another existing field"));
         }
+
         let numbers: BTreeSet<u32> = new.fields().map(|field| field.number()).collect();
         let old = writer.oneofs().find(|old| old.name() == new.name() && !old.is_synthetic());
         let mut fields = old.iter().flat_map(OneofDescriptor::fields);

@@ -83,24 +83,32 @@ impl Walker<'_> {
     ) -> Result<(), String> {
         let mut missing = message.map(|message| message.required.clone()).unwrap_or_default();
         self.steps.take(1 + missing.len() / 8, depth)?;
+
         while !input.is_empty() || group.is_some() {
+            // Each field is compared with all missing ones, so they count as steps.
             self.steps.take(1 + missing.len() / 8, depth)?;
             let key = read_varint(input)?;
+            // A key has the field number above the three bits of the wire type.
             let number = u32::try_from(key).map(|key| key >> 3).unwrap_or(0);
+            let encoded_as = key & 0b111;
             if number == 0 {
                 return Err("a field number is out of range".to_owned());
-            } else if key & 7 == GROUP_END && group == Some(number) {
+            } else if encoded_as == GROUP_END && group == Some(number) {
                 break;
             }
+
             missing.retain(|required| *required != number);
             let field = message.and_then(|message| message.field(number));
-            self.field(field, number, key & 7, input, depth)?;
+            self.field(field, number, encoded_as, input, depth)?;
         }
-        let missing =
-            message.and_then(|message| Some((message, message.field(*missing.first()?)?)));
-        missing.map_or(Ok(()), |(message, field)| {
-            Err(format!("the required field {}.{} is missing", message.name, field.name))
-        })
+
+        if let Some(message) = message
+            && let Some(number) = missing.first()
+            && let Some(field) = message.field(*number)
+        {
+            return Err(format!("the required field {}.{} is missing", message.name, field.name));
+        }
+        Ok(())
     }
 
     /// Reads the value of a field, which is `None` if the schema does not have it.
@@ -108,15 +116,17 @@ impl Walker<'_> {
         &mut self,
         field: Option<&Field>,
         number: u32,
-        found: u64,
+        encoded_as: u64,
         input: &mut &[u8],
         depth: usize,
     ) -> Result<(), String> {
+        // Only a packed repeated field can have another wire type than its elements.
         if let Some(field) = field
-            && wire_type(field) != found
+            && wire_type(field) != encoded_as
         {
             let element = wire_type(field);
-            if !field.is_repeated || found != LENGTH || element == GROUP_START {
+            let is_packed = field.is_repeated && encoded_as == LENGTH && element != GROUP_START;
+            if !is_packed {
                 return Err(format!("field {} has the wrong wire type", field.name));
             }
             let mut packed = take_value(input, LENGTH)?;
@@ -126,12 +136,14 @@ impl Walker<'_> {
             }
             return Ok(());
         }
+
         let kind = field.map(|field| field.kind);
         let message = field.and_then(|field| self.types.all.get(field.message?));
-        if found == GROUP_START {
+        if encoded_as == GROUP_START {
             return self.fields(message, input, Some(number), depth + 1);
         }
-        let mut value = take_value(input, found)?;
+
+        let mut value = take_value(input, encoded_as)?;
         if message.is_some() {
             self.fields(message, &mut value, None, depth + 1)
         } else if kind == Some(Type::String) && std::str::from_utf8(value).is_err() {

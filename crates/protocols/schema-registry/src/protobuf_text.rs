@@ -54,9 +54,16 @@ impl Field {
     fn of_extension(field: &ExtensionDescriptor) -> Self {
         let proto = field.field_descriptor_proto().clone();
         let kind = field.kind();
-        let implied = kind.as_message().filter(|_| field.is_group()).cloned();
+        let implied = if field.is_group() { kind.as_message().cloned() } else { None };
         Self { proto, kind, options: field.options(), default: field.default_value(), implied }
     }
+}
+
+/// The place of a field's declaration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Placement {
+    Standalone,
+    InOneof,
 }
 
 /// The messages of a file or a message that are not printed yet, in the order of their positions.
@@ -127,19 +134,9 @@ fn literal(value: &Value, kind: &Kind) -> Result<String> {
     } else if let Some(map) = value.as_map() {
         Ok(format!("[{}]", entries(map.iter(), kind)?.join(", ")))
     } else if let Some(message) = value.as_message() {
-        let mut parts = Vec::new();
-        for (field, value) in message.fields() {
-            let kind = field.kind();
-            let group = kind.as_message().filter(|_| field.is_group());
-            let name = identifier(group.map_or(field.name(), MessageDescriptor::name))?;
-            parts.push(format!("{name}: {}", literal(value, &kind)?));
-        }
-        for (field, value) in message.extensions() {
-            let name = dotted(field.full_name())?;
-            parts.push(format!("[{name}]: {}", literal(value, &field.kind())?));
-        }
-        Ok(format!("{{ {}{} }}", parts.join(", "), unknown_fields(message)))
-    } else if let Some(named) = value.as_enum_number().and_then(|it| kind.as_enum()?.get_value(it))
+        message_literal(message)
+    } else if let Some(number) = value.as_enum_number()
+        && let Some(named) = kind.as_enum().and_then(|declared| declared.get_value(number))
     {
         identifier(named.name()).map(str::to_owned)
     } else if matches!(value, Value::F32(_) | Value::F64(_)) {
@@ -149,6 +146,26 @@ fn literal(value: &Value, kind: &Kind) -> Result<String> {
     }
 }
 
+fn message_literal(message: &DynamicMessage) -> Result<String> {
+    let mut parts = Vec::new();
+    for (field, value) in message.fields() {
+        let kind = field.kind();
+        // The text format names a group by its type.
+        let name = match kind.as_message() {
+            Some(group) if field.is_group() => identifier(group.name())?,
+            Some(_) | None => identifier(field.name())?,
+        };
+        parts.push(format!("{name}: {}", literal(value, &kind)?));
+    }
+
+    for (field, value) in message.extensions() {
+        let name = dotted(field.full_name())?;
+        parts.push(format!("[{name}]: {}", literal(value, &field.kind())?));
+    }
+    Ok(format!("{{ {}{} }}", parts.join(", "), unknown_fields(message)))
+}
+
+/// Prints the entries of a map in sorted order.
 fn entries<'a>(
     map: impl Iterator<Item = (&'a prost_reflect::MapKey, &'a Value)>,
     kind: &Kind,
@@ -208,25 +225,28 @@ impl Printer<'_> {
 
     /// Returns the options as `name = value`, with one entry for each item of a repeated option.
     fn assignments(&self, options: &DynamicMessage) -> Result<Vec<String>> {
-        let standard =
-            options.fields().map(|(it, value)| Ok((it.name().to_owned(), it.kind(), value)));
+        let standard = options
+            .fields()
+            .map(|(field, value)| Ok((field.name().to_owned(), field.kind(), value)));
         let custom = options.extensions().map(|(field, value)| {
             let name = dotted(field.full_name())?;
-            // A name is resolved from the innermost package outward.
+            // A name is resolved from the innermost package outward, so it needs a leading dot if
+            // an inner package has the name of its first part.
             let mut inner = self.file.package_name().split('.').skip(1);
             let is_hidden = inner.any(|package| name.split('.').next() == Some(package));
             Ok((format!("({}{name})", if is_hidden { "." } else { "" }), field.kind(), value))
         });
-        let mut all = Vec::new();
+
+        let mut assignments = Vec::new();
         for (name, kind, value) in standard.chain(custom).collect::<Result<Vec<_>>>()? {
             let literals = match (value.as_list(), value.as_map()) {
                 (Some(items), _) => items.iter().map(|item| literal(item, &kind)).collect(),
                 (None, Some(map)) => entries(map.iter(), &kind),
-                (None, None) => literal(value, &kind).map(|one| vec![one]),
+                (None, None) => literal(value, &kind).map(|text| vec![text]),
             };
-            all.extend(literals?.iter().map(|literal| format!("{name} = {literal}")));
+            assignments.extend(literals?.iter().map(|literal| format!("{name} = {literal}")));
         }
-        Ok(all)
+        Ok(assignments)
     }
 
     /// Returns `first` and the options in brackets, as they follow a number.
@@ -255,12 +275,14 @@ impl Printer<'_> {
         if !file.package_name().is_empty() {
             self.line(&format!("package {};", dotted(file.package_name())?))?;
         }
+
         for (index, name) in self.ordered((0..).zip(&proto.dependency), |(_, name)| *name) {
             let is_public = proto.public_dependency.contains(&index);
             let weak = if proto.weak_dependency.contains(&index) { "weak " } else { "" };
             let modifier = if is_public { "public " } else { weak };
             self.line(&format!("import {modifier}{};", quoted(name)))?;
         }
+
         self.print_options(&file.options())?;
         let extensions = Vec::from_iter(file.extensions().map(|it| Field::of_extension(&it)));
         self.print_declarations(Scope::new(file.messages(), extensions.iter())?, &extensions)?;
@@ -288,7 +310,7 @@ impl Printer<'_> {
             self.print_messages_before(fields, &mut scope)?;
             let extendee = dotted(fields[0].proto.extendee().trim_start_matches('.'))?;
             self.block(&format!("extend .{extendee}"), |this| {
-                fields.iter().try_for_each(|field| this.print_field(field, false))
+                fields.iter().try_for_each(|field| this.print_field(field, Placement::Standalone))
             })?;
         }
         scope.messages.iter().try_for_each(|message| self.print_message(message))
@@ -299,60 +321,76 @@ impl Printer<'_> {
         self.block(&head, |this| this.print_body(message))
     }
 
+    /// Prints the declarations between the braces of a message or a group.
     fn print_body(&mut self, message: &MessageDescriptor) -> Result {
         self.print_options(&message.options())?;
+
         let declared = message.descriptor_proto().field.iter();
-        let declared = declared.filter_map(|it| message.get_field(it.number().cast_unsigned()));
+        let declared =
+            declared.filter_map(|proto| message.get_field(proto.number().cast_unsigned()));
         let declared = self.ordered(declared, FieldDescriptor::number);
         let fields = Vec::from_iter(declared.iter().map(Field::of));
         let extensions =
-            Vec::from_iter(message.child_extensions().map(|it| Field::of_extension(&it)));
+            Vec::from_iter(message.child_extensions().map(|field| Field::of_extension(&field)));
         let mut scope = Scope::new(message.child_messages(), fields.iter().chain(&extensions))?;
+
         let mut printed_oneofs = BTreeSet::new();
         for (descriptor, field) in declared.iter().zip(&fields) {
-            let index = field.proto.oneof_index;
-            let Some(oneof) = descriptor.containing_oneof().filter(|it| !it.is_synthetic()) else {
+            // A synthetic oneof only represents the label `optional` of proto3.
+            let Some(oneof) = descriptor.containing_oneof().filter(|oneof| !oneof.is_synthetic())
+            else {
                 self.print_messages_before(&[field], &mut scope)?;
-                self.print_field(field, false)?;
+                self.print_field(field, Placement::Standalone)?;
                 continue;
             };
+
+            // A oneof is printed as a whole, at the position of its first member.
+            let index = field.proto.oneof_index;
             if printed_oneofs.insert(index) {
                 let members =
-                    Vec::from_iter(fields.iter().filter(|it| it.proto.oneof_index == index));
+                    Vec::from_iter(fields.iter().filter(|other| other.proto.oneof_index == index));
                 self.print_messages_before(&members, &mut scope)?;
                 self.block(&format!("oneof {}", identifier(oneof.name())?), |this| {
                     this.print_options(&oneof.options())?;
-                    members.iter().try_for_each(|member| this.print_field(member, true))
+                    members
+                        .iter()
+                        .try_for_each(|member| this.print_field(member, Placement::InOneof))
                 })?;
             }
         }
+
         self.print_declarations(scope, &extensions)?;
         message.child_enums().try_for_each(|declared| self.print_enum(&declared))?;
         self.print_extension_ranges(message)?;
-        let ranges = message.reserved_ranges().map(|it| (it.start.into(), i64::from(it.end) - 1));
+        let ranges =
+            message.reserved_ranges().map(|range| (range.start.into(), i64::from(range.end) - 1));
         self.print_reserved(ranges, message.reserved_names())
     }
 
-    fn print_field(&mut self, field: &Field, is_in_oneof: bool) -> Result {
+    fn print_field(&mut self, field: &Field, placement: Placement) -> Result {
         let Field { proto, kind, options, default, implied } = field;
         let name = identifier(proto.name())?;
         let number = proto.number();
-        let mut first = Vec::new();
+
+        // These two are written like options, but the descriptor stores them in the field itself.
+        let mut pseudo_options = Vec::new();
         if proto.default_value.is_some() {
-            first.push(format!("default = {}", literal(default, kind)?));
+            pseudo_options.push(format!("default = {}", literal(default, kind)?));
         }
         if proto.extendee.is_none() && proto.json_name() != camel_case(name) {
-            first.push(format!("json_name = {}", quoted(proto.json_name())));
+            pseudo_options.push(format!("json_name = {}", quoted(proto.json_name())));
         }
-        let rest = format!("= {number}{}", self.bracketed(first, options)?);
-        let is_plain =
-            is_in_oneof || (self.file.syntax() == Syntax::Proto3 && !proto.proto3_optional());
+        let rest = format!("= {number}{}", self.bracketed(pseudo_options, options)?);
+
+        let is_plain = placement == Placement::InOneof
+            || (self.file.syntax() == Syntax::Proto3 && !proto.proto3_optional());
         let label = match proto.label() {
             Label::Repeated => "repeated ",
             Label::Required => "required ",
             Label::Optional if is_plain => "",
             Label::Optional => "optional ",
         };
+
         match implied {
             None => self.line(&format!("{label}{} {name} {rest};", type_name(proto, kind)?)),
             Some(group) if proto.r#type() == Type::Group => {
@@ -360,8 +398,9 @@ impl Printer<'_> {
                 self.block(&head, |this| this.print_body(group))
             }
             Some(entry) => {
-                let types =
-                    entry.fields().map(|it| type_name(it.field_descriptor_proto(), &it.kind()));
+                let types = entry
+                    .fields()
+                    .map(|part| type_name(part.field_descriptor_proto(), &part.kind()));
                 let types = types.collect::<Result<Vec<_>>>()?.join(", ");
                 self.line(&format!("map<{types}> {name} {rest};"))
             }
@@ -407,6 +446,7 @@ impl Printer<'_> {
     fn print_enum(&mut self, declared: &EnumDescriptor) -> Result {
         self.block(&format!("enum {}", identifier(declared.name())?), |this| {
             this.print_options(&declared.options())?;
+
             let values = declared.enum_descriptor_proto().value.iter();
             let mut values = values.filter_map(|value| declared.get_value_by_name(value.name()));
             // The first value is the default.
@@ -419,6 +459,7 @@ impl Printer<'_> {
                     value.number()
                 ))?;
             }
+
             let ranges =
                 declared.reserved_ranges().map(|it| ((*it.start()).into(), (*it.end()).into()));
             this.print_reserved(ranges, declared.reserved_names())
@@ -430,6 +471,7 @@ impl Printer<'_> {
             let stream = if is_stream { "stream " } else { "" };
             Ok(format!("({stream}.{})", dotted(message.full_name())?))
         };
+
         self.block(&format!("service {}", identifier(service.name())?), |this| {
             this.print_options(&service.options())?;
             service.methods().try_for_each(|method| {

@@ -15,6 +15,10 @@ use crate::protobuf_imports;
 
 /// Maximum size of a compiled schema with its imports, in bytes of base64.
 pub(crate) const COMPILED_BYTES_MAX: usize = 2 << 20;
+/// The number of the scope that contains all packages.
+const ROOT_SCOPE: usize = 0;
+/// The estimated memory of a field's name in addition to its length, in bytes.
+const NAME_OVERHEAD: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Field {
@@ -66,6 +70,7 @@ impl MessageTypes {
         if texts().map(str::len).sum::<usize>() > COMPILED_BYTES_MAX {
             return Err("its compiled form exceeds 2 MiB".to_owned());
         }
+
         let files = texts().map(decode_file).collect::<Option<Vec<_>>>();
         let files = files.ok_or("its compiled form is invalid")?;
         let is_registered = |name: &String| imports.iter().any(|(known, _)| known == name);
@@ -84,14 +89,17 @@ impl MessageTypes {
         let mut builder = Builder::default();
         for file in [root].into_iter().chain(imports) {
             let package = file.package().split_terminator('.');
-            let scope = package.fold(0, |scope, name| builder.scope(scope, name));
+            let scope = package.fold(ROOT_SCOPE, |scope, name| builder.scope(scope, name));
             builder.declare(scope, &file.message_type);
         }
+
         let top = root.message_type.iter().map(|message| builder.index(message)).collect();
         let mut all = Vec::new();
         let mut memory = 0;
+        // Building a type appends the types that it refers to, so `used` grows during the loop.
         while let Some(&message) = builder.used.get(all.len()) {
-            let names: usize = message.field.iter().map(|field| field.name().len() + 16).sum();
+            let names: usize =
+                message.field.iter().map(|field| field.name().len() + NAME_OVERHEAD).sum();
             let built = builder.build(message)?;
             memory +=
                 2 * size_of_val(&built) + built.name.len() + size_of_val(&built.fields[..]) + names;
@@ -126,6 +134,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Returns the index of a message. The first call adds the message to `used`.
     fn index(&mut self, message: &'a DescriptorProto) -> usize {
         *self.indexes.entry(message).or_insert_with(|| {
             self.used.push(message);
@@ -134,7 +143,8 @@ impl<'a> Builder<'a> {
     }
 
     fn resolve(&mut self, full_name: &'a str) -> Result<usize, String> {
-        let scope = full_name.split('.').skip(1).fold(0, |scope, name| self.scope(scope, name));
+        let names = full_name.split('.').skip(1);
+        let scope = names.fold(ROOT_SCOPE, |scope, name| self.scope(scope, name));
         let message = self.declared.get(&scope).copied();
         Ok(self.index(message.ok_or_else(|| format!("the type {full_name} is unknown"))?))
     }
@@ -146,12 +156,15 @@ impl<'a> Builder<'a> {
             let number = field.number().cast_unsigned();
             let kind = field.r#type();
             let is_message = matches!(kind, Type::Message | Type::Group);
-            let message = is_message.then(|| self.resolve(field.type_name())).transpose()?;
+            let message = if is_message { Some(self.resolve(field.type_name())?) } else { None };
             let is_repeated = field.label() == Label::Repeated;
             fields.push(Field { name: field.name().into(), number, kind, is_repeated, message });
-            required.extend((field.label() == Label::Required).then_some(number));
+            if field.label() == Label::Required {
+                required.push(number);
+            }
         }
         fields.sort_unstable_by_key(|field| field.number);
+
         let nested = message.nested_type.iter().map(|nested| self.index(nested)).collect();
         Ok(MessageType { name: message.name().into(), fields, required, nested })
     }

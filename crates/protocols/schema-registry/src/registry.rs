@@ -56,7 +56,7 @@ impl Registry {
     pub fn statistics(&self) -> Statistics {
         let state = self.snapshot();
         let subjects =
-            state.subjects.values().filter(|subject| subject.list(false).next().is_some());
+            state.subjects.values().filter(|subject| subject.active_versions().next().is_some());
         Statistics {
             subjects: subjects.count(),
             schemas: state.schemas.len(),
@@ -80,36 +80,36 @@ impl Registry {
     ) -> Option<DecodeJob> {
         let state = self.snapshot();
         let required = required.filter(|subject| can_read(subject));
+        let ids =
+            payloads.iter().flatten().filter_map(|payload| split_frame(payload).map(|(id, _)| id));
+        let subjects = subjects_by_id(&state, &ids.collect(), stream, required, &can_read);
+
         let mut by_schema = BTreeMap::<_, Vec<_>>::new();
         let mut room = JOB_PAYLOAD_BYTES_MAX;
-        let ids = payloads.iter().filter_map(|payload| Some(split_frame(payload.as_deref()?)?.0));
-        let subjects = subjects_by_id(&state, &ids.collect(), stream, required, &can_read);
         for (index, payload) in payloads.iter().enumerate() {
             let fits = |payload: &&[u8]| payload.len() <= DECODED_BYTES_MAX.min(room);
             let Some(payload) = payload.as_deref().filter(fits) else { continue };
-            let named = split_frame(payload).and_then(|(id, _)| subjects.get(&id).copied());
-            if let Some((key, data)) =
-                named.or(required).and_then(|name| select(&state, name, payload))
+            let subject_of_id = split_frame(payload).and_then(|(id, _)| subjects.get(&id).copied());
+            if let Some(subject) = subject_of_id.or(required)
+                && let Some((key, data)) = select(&state, subject, payload)
             {
                 room -= data.len();
-                by_schema.entry(key).or_default().push(Payload::new(
-                    index,
-                    data,
-                    data.len() < payload.len(),
-                ));
+                let is_framed = data.len() < payload.len();
+                by_schema.entry(key).or_default().push(Payload::new(index, data, is_framed));
             }
         }
-        let mut bytes = 0;
-        let groups: Vec<_> = by_schema
-            .into_iter()
-            .filter_map(|(key, payloads)| {
-                Some((state.source(state.schemas.get(&key)?).ok()?, payloads))
-            })
-            .take_while(|(source, _)| {
-                bytes += source.bytes();
-                bytes <= SOURCES_BYTES_MAX
-            })
-            .collect();
+
+        let mut groups = Vec::new();
+        let mut source_bytes = 0;
+        for (key, payloads) in by_schema {
+            let Some(definition) = state.schemas.get(&key) else { continue };
+            let Ok(source) = state.source(definition) else { continue };
+            source_bytes += source.bytes();
+            if source_bytes > SOURCES_BYTES_MAX {
+                break;
+            }
+            groups.push((source, payloads));
+        }
         (!groups.is_empty()).then_some(DecodeJob(groups))
     }
 }
@@ -128,6 +128,13 @@ pub fn allows(permissions: &Permissions, action: Action, subject: &str) -> bool 
     }
 }
 
+/// How well a subject fits a stream. The first field takes precedence.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_required: bool,
+    is_named_after_stream: bool,
+}
+
 /// Returns a subject for each of the `ids`. If an id has different schemas in several contexts, the
 /// required subject decides, and else the subjects that are named after the stream.
 fn subjects_by_id<'a>(
@@ -140,20 +147,31 @@ fn subjects_by_id<'a>(
     if ids.is_empty() {
         return BTreeMap::new();
     }
+
     // For each id and key: the best rank among its subjects, and one that the caller can read.
-    let mut candidates = BTreeMap::<u32, BTreeMap<u32, ((bool, bool), Option<&str>)>>::new();
-    for (name, _, version) in state.versions(true).filter(|(_, _, it)| ids.contains(&it.id)) {
-        let is_named =
-            !version.is_confined && context::split(name).1.strip_suffix("-value") == Some(stream);
+    let mut candidates = BTreeMap::<u32, BTreeMap<u32, (Rank, Option<&str>)>>::new();
+    let with_deleted = true;
+    for (name, _, version) in state.versions(with_deleted) {
+        if !ids.contains(&version.id) {
+            continue;
+        }
+        let is_required = Some(name) == required;
+        let (_, unqualified) = context::split(name);
+        let is_named_after_stream =
+            !version.is_confined && unqualified.strip_suffix("-value") == Some(stream);
+
         let by_key = candidates.entry(version.id).or_default();
         let (rank, readable) = by_key.entry(version.key()).or_default();
-        *rank = (*rank).max((Some(name) == required, is_named));
-        *readable = readable.or_else(|| Some(name).filter(|name| can_read(name)));
+        *rank = (*rank).max(Rank { is_required, is_named_after_stream });
+        if readable.is_none() && can_read(name) {
+            *readable = Some(name);
+        }
     }
+
     let best = candidates.into_iter().filter_map(|(id, by_key)| {
         let (rank, name) = *by_key.values().max()?;
         let is_ambiguous = by_key.values().filter(|(other, _)| *other == rank).count() > 1;
-        Some((id, name.filter(|_| !is_ambiguous)?))
+        if is_ambiguous { None } else { Some((id, name?)) }
     });
     best.collect()
 }
@@ -172,12 +190,16 @@ pub(crate) fn select<'a>(
     payload: &'a [u8],
 ) -> Option<(u32, &'a [u8])> {
     let subject = state.subjects.get(subject)?;
-    let framed = split_frame(payload).and_then(|(id, data)| {
-        subject.list(true).find(|(_, version)| version.id == id).map(|(_, it)| (it.key(), data))
-    });
-    framed.or_else(|| subject.list(false).next_back().map(|(_, latest)| (latest.key(), payload)))
+    if let Some((id, data)) = split_frame(payload)
+        && let Some((_, version)) = subject.all_versions().find(|(_, version)| version.id == id)
+    {
+        return Some((version.key(), data));
+    }
+    let (_, latest) = subject.active_versions().next_back()?;
+    Some((latest.key(), payload))
 }
 
+/// Checks a payload against a subject, and returns the steps that it took.
 fn check(state: &State, subject: &str, payload: &[u8]) -> Result<usize, String> {
     let (key, data) = select(state, subject, payload).ok_or(NO_SCHEMA)?;
     let search_steps = state.subjects.get(subject).map_or(0, |subject| subject.versions.len() / 4);
@@ -197,7 +219,7 @@ impl SchemaRegistry for Registry {
         self.snapshot()
             .subjects
             .get(subject)
-            .is_some_and(|subject| subject.list(false).next().is_some())
+            .is_some_and(|subject| subject.active_versions().next().is_some())
     }
 }
 
@@ -260,7 +282,9 @@ impl Coordinator for RegistryCoordinator {
         let (revision, rows): (u64, Vec<Row>) =
             serde_json::from_slice(&command).unwrap_or_default();
         let state = self.registry.snapshot();
-        let result = if self.pending.is_some() || revision != state.revision || rows.is_empty() {
+
+        let is_outdated = self.pending.is_some() || revision != state.revision;
+        let result = if is_outdated || rows.is_empty() {
             WriteResult::Conflict
         } else if rows.iter().map(|row| state.growth(row)).sum::<usize>() > self.available_bytes {
             WriteResult::Full
@@ -275,7 +299,11 @@ impl Coordinator for RegistryCoordinator {
     }
 
     fn on_written(&mut self, is_stored: bool) {
-        let Some(rows) = self.pending.take().filter(|_| is_stored) else { return };
+        let Some(rows) = self.pending.take() else { return };
+        if !is_stored {
+            return;
+        }
+
         self.registry.update(|state| {
             rows.iter().for_each(|(key, value)| state.apply(key, value.as_deref()));
             state.revision += 1;

@@ -73,23 +73,28 @@ impl Definition {
     /// Returns `true` if both have the same format, references and data contract. The order of the
     /// references counts unless `normalize` is `true`.
     fn is_comparable(&self, other: &Self, normalize: bool) -> bool {
-        let own = &self.references;
-        let others = &other.references;
-        (self.format, &self.metadata, &self.rule_set)
-            == (other.format, &other.metadata, &other.rule_set)
-            && (own == others
-                || (normalize && BTreeSet::from_iter(own) == BTreeSet::from_iter(others)))
+        let has_same_references = || {
+            self.references == other.references
+                || (normalize
+                    && BTreeSet::from_iter(&self.references)
+                        == BTreeSet::from_iter(&other.references))
+        };
+        self.format == other.format
+            && self.metadata == other.metadata
+            && self.rule_set == other.rule_set
+            && has_same_references()
     }
 
     /// Returns how closely this stored definition equals a new one. Before its analysis, a new
     /// definition equals only those with the same text.
     pub(crate) fn likeness(&self, new: &Self, normalize: bool) -> Option<Likeness> {
-        let has_same = |digest: fn(&Forms) -> &String| {
-            let both = self.forms.as_ref().zip(new.forms.as_ref());
-            both.is_some_and(|(own, new)| digest(own) == digest(new))
+        let has_same = |digest: fn(&Forms) -> &String| match (&self.forms, &new.forms) {
+            (Some(stored), Some(new)) => digest(stored) == digest(new),
+            (None, _) | (_, None) => false,
         };
         // A Protobuf schema is identified by the digest of its printed form (ADR 126).
         let has_same_canonical = self.format != Format::Protobuf && self.canonical == new.canonical;
+
         let likeness = if self.text == new.text {
             Likeness::Text
         } else if has_same_canonical {
@@ -159,6 +164,16 @@ impl Subject {
         versions.map(|(number, version)| (*number, *version))
     }
 
+    /// Returns the versions that are not deleted, with their numbers.
+    pub(crate) fn active_versions(&self) -> impl DoubleEndedIterator<Item = (u32, Version)> {
+        self.list(false)
+    }
+
+    /// Returns the versions with their numbers, including the deleted ones.
+    pub(crate) fn all_versions(&self) -> impl DoubleEndedIterator<Item = (u32, Version)> {
+        self.list(true)
+    }
+
     /// Returns the row that stores the subject under `name`.
     pub(crate) fn row(&self, name: &str) -> Row {
         let is_used = !self.versions.is_empty()
@@ -166,7 +181,8 @@ impl Subject {
             || self.mode.is_some()
             || self.normalize.is_some()
             || self.last_id.is_some();
-        (format!("s{name}"), serde_json::to_string(self).ok().filter(|_| is_used))
+        let value = if is_used { serde_json::to_string(self).ok() } else { None };
+        (format!("s{name}"), value)
     }
 }
 
@@ -204,11 +220,11 @@ impl State {
     /// Returns the subjects in name order. It checks no permissions.
     pub fn summaries(&self) -> impl Iterator<Item = SubjectSummary<'_>> {
         self.subjects.iter().filter_map(move |(name, subject)| {
-            let (_, latest) = subject.list(false).next_back()?;
+            let (_, latest) = subject.active_versions().next_back()?;
             Some(SubjectSummary {
                 name,
                 format: self.schemas.get(&latest.key())?.format.name(),
-                versions: subject.list(false).map(|(number, _)| number).collect(),
+                versions: subject.active_versions().map(|(number, _)| number).collect(),
                 id: latest.id,
                 compatibility: self.level(name),
             })
@@ -253,12 +269,15 @@ impl State {
         row_memory(value.as_deref()).saturating_sub(self.sizes.get(key).copied().unwrap_or(0))
     }
 
-    /// Applies a row. One in an unknown format is ignored.
+    /// Applies a row with a key that the module comment lists. One in an unknown format is ignored.
     pub(crate) fn apply(&mut self, key: &str, value: Option<&str>) {
         self.memory -= self.sizes.remove(key).unwrap_or(0);
         let bytes = row_memory(value);
         self.memory += bytes;
-        self.sizes.extend(value.map(|_| (key.to_owned(), bytes)));
+        if value.is_some() {
+            self.sizes.insert(key.to_owned(), bytes);
+        }
+
         if let Some(name) = key.strip_prefix('s') {
             match value.and_then(|value| serde_json::from_str(value).ok()) {
                 Some(subject) => self.subjects.insert(name.to_owned(), Arc::new(subject)),
@@ -288,6 +307,7 @@ impl State {
         {
             return Err("the schema exceeds 256 KiB, or 1 MiB with its references".to_owned());
         }
+
         let imports = imports.iter().map(|&(name, import)| (name.to_owned(), import.text.clone()));
         Ok(Source {
             format: definition.format,
@@ -303,23 +323,22 @@ impl State {
         payload: &[u8],
         is_framed: bool,
     ) -> Result<usize, String> {
-        let mut build_steps = 0;
-        let validator = match definition.validator.get() {
-            Some(validator) => validator,
-            None => {
-                // This failure is not kept, because a data shard can receive an import later.
-                let mut imports = Vec::new();
-                self.collect_imports(definition, &mut imports, 0)?;
-                let imports =
-                    Vec::from_iter(imports.iter().map(|&(name, it)| (name, &*it.canonical)));
-                let build = || Validator::new(definition.format, &definition.canonical, &imports);
-                let validator = definition.validator.get_or_init(build);
-                build_steps = imports.iter().map(|(_, text)| text.len()).sum::<usize>()
-                    + definition.canonical.len()
-                    + validator.as_ref().map_or(0, Validator::memory) / 4;
-                validator
-            }
-        };
+        if let Some(validator) = definition.validator.get() {
+            return validator.as_ref()?.check(payload, is_framed);
+        }
+
+        // This failure is not kept, because a data shard can receive an import later.
+        let mut imports = Vec::new();
+        self.collect_imports(definition, &mut imports, 0)?;
+        let imports =
+            Vec::from_iter(imports.iter().map(|&(name, import)| (name, &*import.canonical)));
+        let build = || Validator::new(definition.format, &definition.canonical, &imports);
+        let validator = definition.validator.get_or_init(build);
+
+        // The build counts one step per byte of its input, and one per four bytes of its result.
+        let build_steps = imports.iter().map(|(_, text)| text.len()).sum::<usize>()
+            + definition.canonical.len()
+            + validator.as_ref().map_or(0, Validator::memory) / 4;
         Ok(build_steps + validator.as_ref()?.check(payload, is_framed)?)
     }
 

@@ -61,6 +61,7 @@ pub(crate) async fn call(
         Ok(found) => found,
         Err(error) => return failed(request.id, error),
     };
+
     let agents = &session.tenant.agents;
     let caller = &session.caller;
     let outcome = Call { agents, caller, agent, version, headers }.execute(method, &request).await;
@@ -100,39 +101,41 @@ struct Call<'a> {
 
 impl Call<'_> {
     async fn execute(&self, method: Method, request: &Request) -> Result<Outcome> {
-        let result = match method {
+        match method {
             Method::Send | Method::SendStreaming => {
-                return self.send(request.params()?, method == Method::SendStreaming).await;
+                self.send(request.params()?, method == Method::SendStreaming).await
             }
-            Method::Subscribe => {
-                let TaskParams { id, history_length } = request.params()?;
-                let handle = self.find(&id).await?;
-                if handle.snapshot().state.is_finished() {
-                    let text = format!("task {id} has ended, so it has no further events");
-                    return Err(Code::UnsupportedOperation.error(text));
-                }
-                return Ok(Outcome::Subscription(self.follow(handle, history_length)));
-            }
+            Method::Subscribe => self.subscribe(request.params()?).await,
             Method::GetTask => {
                 let TaskParams { id, history_length } = request.params()?;
-                self.encode(&self.find(&id).await?.details(), history_length)
+                let task = self.find(&id).await?.details();
+                Ok(Outcome::Now(self.encode(&task, history_length)))
             }
-            Method::CancelTask => {
-                let TaskParams { id, history_length } = request.params()?;
-                let handle = self.find(&id).await?;
-                let canceled = self.agents.cancel(self.caller, &id).await;
-                canceled.map_err(|error| on_conflict(Code::TaskNotCancelable, error))?;
-                self.encode(&handle.details(), history_length)
-            }
-            Method::ListTasks => self.list(request.params()?).await?,
+            Method::CancelTask => self.cancel(request.params()?).await.map(Outcome::Now),
+            Method::ListTasks => self.list(request.params()?).await.map(Outcome::Now),
             Method::SetPush | Method::GetPush | Method::ListPush | Method::DeletePush => {
-                self.configure_push(method, request).await?
+                self.configure_push(method, request).await.map(Outcome::Now)
             }
             Method::GetExtendedCard => {
-                return Err(Code::UnsupportedOperation.error("the agent has no extended card"));
+                Err(Code::UnsupportedOperation.error("the agent has no extended card"))
             }
-        };
-        Ok(Outcome::Now(result))
+        }
+    }
+
+    async fn subscribe(&self, TaskParams { id, history_length }: TaskParams) -> Result<Outcome> {
+        let handle = self.find(&id).await?;
+        if handle.snapshot().state.is_finished() {
+            let text = format!("task {id} has ended, so it has no further events");
+            return Err(Code::UnsupportedOperation.error(text));
+        }
+        Ok(Outcome::Subscription(self.follow(handle, history_length)))
+    }
+
+    async fn cancel(&self, TaskParams { id, history_length }: TaskParams) -> Result<RawJson> {
+        let handle = self.find(&id).await?;
+        let canceled = self.agents.cancel(self.caller, &id).await;
+        canceled.map_err(|error| on_conflict(Code::TaskNotCancelable, error))?;
+        Ok(self.encode(&handle.details(), history_length))
     }
 
     fn encode(&self, task: &AgentTask, history_length: Option<usize>) -> RawJson {
@@ -168,6 +171,7 @@ impl Call<'_> {
         let push = configuration.task_push_notification_config.take();
         let webhook = push.map(|config| self.webhook(config)).transpose()?;
         let modes = configuration.accepted_output_modes.take();
+
         let handle = match message.task_id.clone() {
             Some(id) => self.answer(&id, message, metadata, modes).await?,
             None => self.start(message, metadata, modes).await?,
@@ -175,6 +179,7 @@ impl Call<'_> {
         if let Some(webhook) = webhook {
             self.agents.webhooks().put(self.caller, handle.id(), webhook).await?;
         }
+
         let task = self.follow(handle, configuration.history_length);
         Ok(if is_streaming {
             Outcome::Events(task)
@@ -186,6 +191,7 @@ impl Call<'_> {
         })
     }
 
+    /// Creates the task for a message that names none.
     async fn start(
         &self,
         message: Message,
@@ -195,6 +201,7 @@ impl Call<'_> {
         let input = message.input();
         let key = params::fingerprint(self.caller.user(), self.agent, &message, &input);
         let traceparent = self.headers.get("traceparent").and_then(|value| value.to_str().ok());
+
         let invocation = Invocation {
             task: metadata.get("task").and_then(RawJson::parse).unwrap_or_default(),
             timeout: Some(params::duration(&metadata, "timeout_ms")?.unwrap_or(TIMEOUT)),
@@ -222,6 +229,7 @@ impl Call<'_> {
         if message.context_id.as_deref().is_some_and(|named| named != task::context_id(&task)) {
             return Err(invalid(format!("task {id} belongs to another context")));
         }
+
         let answer = TaskAnswer {
             input: message.input(),
             message_id: Some(message.message_id.clone()),
@@ -237,8 +245,11 @@ impl Call<'_> {
             Some(query) => self.agents.list_tasks(self.caller, query).await?,
             None => TaskPage { tasks: Vec::new(), total: 0, next: None },
         };
+
         let encode = |mut task: AgentTask| {
-            task.output.take_if(|_| params.include_artifacts != Some(true));
+            if params.include_artifacts != Some(true) {
+                task.output = None;
+            }
             // One user's large or malformed value must not make the page unreadable for the others.
             let turns = task.history.iter_mut().map(|turn| &mut turn.content);
             for content in turns.chain(&mut task.input).chain(&mut task.output) {
@@ -248,6 +259,7 @@ impl Call<'_> {
             }
             escape_references(&self.encode(&task, params.history_length))
         };
+
         Ok(RawJson::of(&TaskList {
             tasks: tasks.into_iter().map(encode).collect(),
             next_page_token: next.unwrap_or_default(),
@@ -272,34 +284,43 @@ impl Call<'_> {
         Ok(webhook)
     }
 
+    /// Sets, deletes, lists or gets the configurations of a task's push notifications.
     async fn configure_push(&self, method: Method, request: &Request) -> Result<RawJson> {
         self.require_push()?;
         let version = self.version;
         let webhooks = self.agents.webhooks();
         let params: PushParams = request.params()?;
-        let (task_id, id) = match version {
+        let (task_id, config_id) = match version {
             Version::V1 => (params.task_id, params.id),
             Version::V03 => (params.task_id.or(params.id), params.push_notification_config_id),
         };
         let task_id = task_id.ok_or_else(|| invalid("the id of the task is missing"))?;
         self.find(&task_id).await?;
+
         let describe = |webhook: &Webhook| push::describe(version, &task_id, webhook);
         let result = if method == Method::SetPush {
-            let config = params.push_notification_config.map_or_else(|| request.params(), Ok)?;
+            // Version 0.3 nests the configuration. In 1.0, its fields are the parameters.
+            let config = match params.push_notification_config {
+                Some(config) => config,
+                None => request.params()?,
+            };
             let webhook = self.webhook(config)?;
             webhooks.put(self.caller, &task_id, webhook.clone()).await?;
             describe(&webhook)
         } else if method == Method::DeletePush {
-            let id = id.ok_or_else(|| invalid("the id of the configuration is missing"))?;
+            let id = config_id.ok_or_else(|| invalid("the id of the configuration is missing"))?;
             webhooks.delete(self.caller, &task_id, &id).await?;
             version.select(json!({}), json!(null))
         } else if method == Method::ListPush {
-            let all: Vec<_> =
-                webhooks.list(self.caller, &task_id).await?.iter().map(describe).collect();
-            version.select(json!({ "configs": all, "nextPageToken": "" }), json!(all))
+            let stored = webhooks.list(self.caller, &task_id).await?;
+            let configs: Vec<_> = stored.iter().map(describe).collect();
+            version.select(json!({ "configs": configs, "nextPageToken": "" }), json!(configs))
         } else {
-            let all = webhooks.list(self.caller, &task_id).await?;
-            let found = all.iter().find(|webhook| id.as_ref().is_none_or(|id| *id == webhook.id));
+            let stored = webhooks.list(self.caller, &task_id).await?;
+            let found = match config_id {
+                Some(id) => stored.iter().find(|webhook| webhook.id == id),
+                None => stored.first(),
+            };
             let text = "the task has no such configuration of push notifications";
             describe(found.ok_or_else(|| Code::TaskNotFound.error(text))?)
         };

@@ -43,11 +43,17 @@ impl Admission {
         if response.body().is_end_stream() {
             return response;
         }
+
         let is_streaming = response.body().size_hint().exact().is_none();
         let values = self.values.clone();
         let revoked = async move {
-            let held = self;
-            if is_streaming { held.admin.revoked().await } else { std::future::pending().await }
+            // This moves all resources into the future, which the body keeps.
+            let admission = self;
+            if is_streaming {
+                admission.admin.revoked().await
+            } else {
+                std::future::pending().await
+            }
         };
         response.map(|body| {
             let parts = body.into_data_stream().map_ok(move |json: Bytes| values.expand(&json));
@@ -72,26 +78,27 @@ impl Gateway {
         self.calls.count()
     }
 
+    /// Reserves the resources of a request, or counts its rejection.
     fn admit(&self, session: &Session, body: &Bytes) -> Result<Admission, Rejection> {
-        let admit = || {
-            let limit = session.tenant.agents.options().max_calls_per_user;
-            let call = self.calls.start(session.caller.user(), limit)?;
-            // The server has charged a large body to the user. This charge is for the quota.
-            let mut request = MemoryCharge::new(session.caller.memory.clone());
-            let charged =
-                request.try_add(REQUEST_OVERHEAD + model::json_memory::parsed_bytes(body));
-            charged.map_err(Rejection::OutOfMemory)?;
-            let response = ResponseCharge::new(&session.caller);
-            let admin = session.admin.clone();
-            Ok(Admission {
-                _call: call,
-                request,
-                response,
-                admin,
-                values: ValueReader::new(session, body),
-            })
-        };
-        admit().inspect_err(|_| self.stats.count_rejected())
+        self.reserve(session, body).inspect_err(|_| self.stats.count_rejected())
+    }
+
+    fn reserve(&self, session: &Session, body: &Bytes) -> Result<Admission, Rejection> {
+        let limit = session.tenant.agents.options().max_calls_per_user;
+        let call = self.calls.start(session.caller.user(), limit)?;
+
+        // The server has charged a large body to the user. This charge is for the quota.
+        let mut request = MemoryCharge::new(session.caller.memory.clone());
+        let bytes = REQUEST_OVERHEAD + model::json_memory::parsed_bytes(body);
+        request.try_add(bytes).map_err(Rejection::OutOfMemory)?;
+
+        Ok(Admission {
+            _call: call,
+            request,
+            response: ResponseCharge::new(&session.caller),
+            admin: session.admin.clone(),
+            values: ValueReader::new(session, body),
+        })
     }
 
     /// Serves a POST request of MCP's streamable HTTP transport. The server has checked its origin.

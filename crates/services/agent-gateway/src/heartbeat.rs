@@ -44,10 +44,14 @@ pub(crate) fn respond(
         Framing::Events => (EVENT_STREAM, Bytes::from_static(b":\n\n")),
         Framing::Json => ("application/json", Bytes::from_static(b"\n")),
     };
+
     let body = stream::unfold(Box::pin(parts), move |mut parts| {
         let heartbeat = heartbeat.clone();
         async move {
-            let part = timeout(INTERVAL, parts.next()).await.unwrap_or(Some(Ok(heartbeat)))?;
+            let part = match timeout(INTERVAL, parts.next()).await {
+                Ok(next) => next?,
+                Err(_) => Ok(heartbeat),
+            };
             Some((part, parts))
         }
     });
@@ -64,6 +68,7 @@ pub(crate) async fn bridge(
     if let Ok(response) = timeout(INTERVAL, &mut response).await {
         return response;
     }
+
     let parts = stream::once(response).flat_map(move |late| {
         let kind = late.headers().get(header::CONTENT_TYPE);
         let has_events =
@@ -71,6 +76,7 @@ pub(crate) async fn bridge(
         if has_events || framing == Framing::Json {
             return late.into_body().into_data_stream().boxed();
         }
+        // The client has been told to expect events, so a plain JSON body becomes one.
         let json = axum::body::to_bytes(late.into_body(), usize::MAX);
         stream::once(json).map(|json| json.map(|json| event(&json))).boxed()
     });

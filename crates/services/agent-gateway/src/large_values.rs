@@ -76,14 +76,21 @@ pub struct RequestBody {
     endpoint: Endpoint,
     position: Position,
     open: Option<OpenValue>,
+    /// `true` if the last string was the key `file` of A2A, whose fields are replaced one by one.
     is_after_file_key: bool,
 }
 
 impl RequestBody {
     /// Creates an empty body.
     pub fn new(endpoint: Endpoint) -> Self {
-        let (json, chunks, position) = Default::default();
-        Self { json, chunks, endpoint, position, open: None, is_after_file_key: false }
+        Self {
+            json: Vec::new(),
+            chunks: Vec::new(),
+            endpoint,
+            position: Position::default(),
+            open: None,
+            is_after_file_key: false,
+        }
     }
 
     /// Adds a part. The references do not depend on the sizes of the parts, so a retry gets the same.
@@ -99,23 +106,26 @@ impl RequestBody {
                 self.open = self.value_at(byte);
                 continue;
             };
+
             let has_ended = self.position.depth < *depth;
             let length = self.json.len() - *start;
-            if has_ended || length >= CHUNK_BYTES {
-                let is_large = self.json.len() > INLINE_BYTES_MAX && length > SMALL_BYTES_MAX;
-                if is_large || !stored.chunks.is_empty() {
-                    let values = session.tenant.agents.values();
-                    let content = Bytes::from(self.json.split_off(*start));
-                    for chunk in content.chunks(CHUNK_BYTES) {
-                        let chunk = content.slice_ref(chunk);
-                        stored.chunks.push(values.put_for_request(&session.caller, chunk).await?);
-                    }
+            let is_large = self.json.len() > INLINE_BYTES_MAX && length > SMALL_BYTES_MAX;
+            // Once a value has a stored chunk, the rest of it must be stored too.
+            let is_replaced = is_large || !stored.chunks.is_empty();
+            if is_replaced && (has_ended || length >= CHUNK_BYTES) {
+                let values = session.tenant.agents.values();
+                let content = Bytes::from(self.json.split_off(*start));
+                for chunk in content.chunks(CHUNK_BYTES) {
+                    let chunk = content.slice_ref(chunk);
+                    stored.chunks.push(values.put_for_request(&session.caller, chunk).await?);
                 }
             }
+
             if has_ended {
                 self.is_after_file_key =
                     self.endpoint == Endpoint::A2a && self.json[*start..] == *b"file";
                 if !stored.chunks.is_empty() {
+                    // The reference takes the place of the content, before the closing byte.
                     self.json.extend_from_slice(stored.to_string().as_bytes());
                     self.chunks.append(&mut stored.chunks);
                 }
@@ -192,6 +202,7 @@ impl ValueReader {
                 end = range.end;
             }
         }
+
         let reader = self.clone();
         let parts = stream::iter(replaced).flat_map(move |(before, reference, is_quoted)| {
             stream::iter([Ok(before)]).chain(reader.clone().read(reference, is_quoted))
@@ -207,6 +218,7 @@ impl ValueReader {
         {
             return Ok(text);
         }
+
         let json = Bytes::from(RawJson::of(&text).to_string());
         let json = Body::from_stream(Self::new(session, &json).expand(&json));
         let json = axum::body::to_bytes(json, RESTORED_BYTES_MAX).await.unwrap_or_default();
@@ -216,20 +228,24 @@ impl ValueReader {
         })
     }
 
+    /// Streams the chunks of a value. Fails if they close it, or leave a nested value open.
     fn read(self, Reference { content, chunks }: Reference, is_quoted: bool) -> Parts {
         let start = Position { depth: 1, in_string: content == Content::Text, is_escaped: false };
         let state = (self, chunks.into_iter(), start);
         let parts = stream::try_unfold(state, move |(reader, mut ids, mut position)| async move {
             let Some(id) = ids.next() else { return Ok(None) };
+            // The charge covers the chunk and its escaped copy, which can be twice as large.
             reader.memory.reserve(3 * CHUNK_BYTES)?;
             let chunk = reader.values.get(&reader.caller, id).await?;
+            let is_last = ids.len() == 0;
             match convert(&chunk, &mut position, is_quoted) {
-                Some(part) if ids.len() > 0 || position == start => {
+                Some(part) if !is_last || position == start => {
                     Ok(Some((part, (reader, ids, position))))
                 }
                 _ => Err(mq9::Error::new(mq9::ErrorKind::Invalid, "the value is not JSON")),
             }
         });
+
         let abort = |error: mq9::Error| {
             tracing::warn!(%error, "aborting a response whose large value cannot be read");
             axum::Error::new(error)
@@ -251,12 +267,16 @@ fn replaced_range(
     if content == Content::Text {
         return Some((found, is_quoted));
     }
+
+    // In an array, the reference is a string. In an object, it is a key with the value 0.
     let quote: &[u8] = if is_quoted { b"\\\"" } else { b"\"" };
     let mut rest = after.strip_prefix(quote)?;
     if content == Content::Fields {
         rest = rest.strip_prefix(b":")?.trim_ascii_start().strip_prefix(b"0")?;
     }
-    Some((before.strip_suffix(quote)?.len()..json.len() - rest.len(), is_quoted))
+    let start = before.strip_suffix(quote)?.len();
+    let end = json.len() - rest.len();
+    Some((start..end, is_quoted))
 }
 
 /// Prepares a chunk for a response, in which a line break would end an event. Returns `None` if the

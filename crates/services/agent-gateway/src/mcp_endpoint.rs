@@ -70,16 +70,19 @@ impl Handler {
     }
 
     pub(crate) async fn serve(mut self, head: Parts, mut body: Bytes) -> Response {
-        if let Some(extracted) = Call::extract(&body) {
-            (self.call, body) = extracted;
+        if let Some((call, without_arguments)) = Call::extract(&body) {
+            self.call = call;
+            body = without_arguments;
         }
         if self.call.traceparent.is_none() {
             let header = head.headers.get("traceparent").and_then(|value| value.to_str().ok());
             self.call.traceparent = header.map(str::to_owned);
         }
+
         // Clients limit the size of an event, so only a call that can report progress uses events.
         let has_progress = self.call.has_progress_token && builtin::find(&self.call.name).is_none();
         let framing = if has_progress { Framing::Events } else { Framing::Json };
+
         // The server's checks of Host and Origin replace the library's, which knows no credentials.
         let config = StreamableHttpServerConfig::default()
             .disable_allowed_hosts()
@@ -89,6 +92,7 @@ impl Handler {
         let sessions = Arc::new(NeverSessionManager::default());
         let result = self.result.clone();
         let service = StreamableHttpService::new(move || Ok(self.clone()), sessions, config);
+
         let request = Request::from_parts(head, Body::from(body));
         let response = async move {
             let response = Box::pin(service.handle(request)).await;
@@ -106,7 +110,8 @@ impl Handler {
         context: &RequestContext<RoleServer>,
     ) -> (Counted, Result<ToolResult, ErrorData>) {
         let name = &self.call.name;
-        let Some(tool) = builtin::find(name).filter(|_| self.offers(name)) else {
+        let offered = if self.offers(name) { builtin::find(name) } else { None };
+        let Some(tool) = offered else {
             return (Counted::RegisteredTool, Box::pin(registered::call(self, context)).await);
         };
         let result = match context.ct.run_until_cancelled((tool.run)(self)).await {
@@ -135,6 +140,7 @@ impl ServerHandler for Handler {
         let charged = self.memory.reserve_for(&tools);
         charged.map_err(|error| ErrorData::internal_error(error.to_string(), None))?;
         self.result.set([("tools".to_owned(), tools)].into());
+
         // The list depends on the caller's permissions.
         let mut page = ListToolsResult::default().with_cache_scope(CacheScope::Private);
         page.next_cursor = next;
@@ -149,12 +155,15 @@ impl ServerHandler for Handler {
         if request.name != self.call.name {
             return Err(ErrorData::invalid_params("the call is malformed", None));
         }
+
         let (kind, result) = self.run_tool(&context).await;
         let result = result.inspect_err(|_| self.stats.count(kind, false))?;
+
         let mut json = RawJson::of(&result);
         let mut is_ok = !result.is_error();
-        if matches!(kind, Counted::BuiltinTool) && !(is_ok && builtin::returns_tasks(&request.name))
-        {
+        // Outside a task, a reference to a large value is text that any user may have written.
+        let has_tasks = is_ok && builtin::returns_tasks(&request.name);
+        if kind == Counted::BuiltinTool && !has_tasks {
             json = escape_references(&json);
         }
         if let Err(error) = self.memory.reserve_for(&json) {
@@ -163,6 +172,8 @@ impl ServerHandler for Handler {
             is_ok = false;
         }
         self.stats.count(kind, is_ok);
+
+        // The library gets a placeholder, whose fields `serve` replaces with the exact ones.
         self.result.set(json.fields().unwrap_or_default());
         Ok(CallToolResponse::Complete(CallToolResult::error(Vec::new())))
     }

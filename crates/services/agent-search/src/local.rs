@@ -87,9 +87,13 @@ impl Embedder for LocalEmbedder {
                         texts.iter().map(|text| model.embed(text)).collect();
                     return vectors.map_err(|e| EmbedError(format!("the local model failed: {e}")));
                 }
-                State::Failed(at, error) if at.elapsed() < RETRY_DELAY => return Err(error.clone()),
+                State::Failed(failed_at, error) if failed_at.elapsed() < RETRY_DELAY => {
+                    return Err(error.clone());
+                }
                 State::Unloaded | State::Failed(..) => {}
             }
+
+            // The next iteration uses the model or returns the error.
             *state = match self.load() {
                 Ok(model) => State::Loaded(Box::new(model)),
                 Err(cause) => State::Failed(
@@ -114,11 +118,13 @@ impl Model {
             fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))
         });
         let config: Config = serde_json::from_slice(&config?)?;
+
         let mut tokenizer = Tokenizer::from_bytes(tokenizer?)?;
         let max_length = TOKENS_MAX.min(config.max_position_embeddings);
         tokenizer
             .with_padding(None)
             .with_truncation(Some(TruncationParams { max_length, ..Default::default() }))?;
+
         let weights = VarBuilder::from_buffered_safetensors(weights?, DTYPE, &Device::Cpu)?;
         let bert = BertModel::load(weights, &config)?;
         tracing::info!(directory = %directory.display(), "loaded the embedding model");
@@ -127,7 +133,8 @@ impl Model {
 
     /// Returns the mean of the token embeddings. A single text needs no padding and no mask.
     fn embed(&self, text: &str) -> Result<Vec<f32>, AnyError> {
-        let encoding = self.tokenizer.encode(text, true)?;
+        let add_special_tokens = true;
+        let encoding = self.tokenizer.encode(text, add_special_tokens)?;
         let ids = Tensor::new(encoding.get_ids(), &Device::Cpu)?.unsqueeze(0)?;
         let tokens = self.bert.forward(&ids, &ids.zeros_like()?, None)?;
         Ok(tokens.mean(1)?.squeeze(0)?.to_vec1()?)
@@ -138,12 +145,14 @@ impl Model {
 fn download(client: &HttpClient, model: &str, directory: &Path) -> Result<(), AnyError> {
     let endpoint = std::env::var("HF_ENDPOINT").ok().filter(|url| !url.is_empty());
     let endpoint = endpoint.as_deref().unwrap_or("https://huggingface.co").trim_end_matches('/');
+
     for name in FILES.into_iter().filter(|name| !directory.join(name).exists()) {
         let url = format!("{endpoint}/{model}/resolve/main/{name}");
         tracing::info!(url, "downloading a file of the embedding model");
         let fetch = || -> Result<(), AnyError> {
             let request = client.0.get(&url).config().timeout_global(Some(DOWNLOAD_TIMEOUT));
             let mut response = request.build().call()?;
+
             fs::create_dir_all(directory)?;
             let partial = directory.join(format!("{name}.partial"));
             let mut file = File::create(&partial)?;

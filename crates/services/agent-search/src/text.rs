@@ -40,16 +40,17 @@ impl TextIndex {
 
     fn update(&mut self, documents: &Documents) {
         self.indexed.retain(|name, text| {
-            let current = documents.get(name).is_some_and(|current| current == text);
-            if !current {
+            let is_current = documents.get(name).is_some_and(|current| current == text);
+            if !is_current {
                 self.scorer.remove(name);
                 self.removals += 1;
             }
-            current
+            is_current
         });
         if self.removals > documents.len() {
             *self = Self::default();
         }
+
         for (name, text) in documents {
             if !self.indexed.contains_key(name) {
                 self.scorer.upsert(name, self.terms.embed(&words(text)));

@@ -34,6 +34,7 @@ impl VectorIndex {
         embedder: &dyn Embedder,
     ) -> Result<bool, EmbedError> {
         self.entries.retain(|name, entry| documents.get(name) == Some(&entry.text));
+
         let missing = documents.iter().filter(|(name, _)| !self.entries.contains_key(*name));
         let batch: Vec<_> = missing.take(BATCH).collect();
         if !batch.is_empty() {

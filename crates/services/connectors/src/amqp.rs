@@ -13,7 +13,7 @@ use model::subject::Subject;
 use service::now_ms;
 use service::task::{InputRecord, Rejection, SubjectTemplate, TaskError};
 
-use self::client::{Client, Received, short};
+use self::client::{CHANNEL, Client, Received, short};
 use crate::sink::{Outgoing, Rejections, Sink};
 use crate::source::{Incoming, Source};
 use crate::{Remote, hops};
@@ -47,7 +47,7 @@ impl<'a> AmqpSink<'a> {
     ) -> Result<Self, TaskError> {
         let client = remote.within_timeout(async {
             let mut client = Client::connect(remote, name).await?;
-            client.call(1, confirm::Select::default()).await.map(|_| client)
+            client.call(CHANNEL, confirm::Select::default()).await.map(|_| client)
         });
         Ok(Self { remote, client: client.await?, exchange: short(exchange)?, to, published: 0 })
     }
@@ -58,14 +58,18 @@ impl<'a> AmqpSink<'a> {
         let message = Message::new(Address::Queue(bytes::Bytes::new()), record.clone(), None);
         let original = ::amqp::to_properties(&message, now_ms());
         let view = original.view();
+
         let mut headers = TableWriter::new();
-        let own = view.headers.into_iter().flatten();
-        own.filter(|(name, _)| *name != hops::HEADER.as_bytes())
-            .for_each(|(name, value)| headers.push(name, value));
+        for (name, value) in view.headers.into_iter().flatten() {
+            if name != hops::HEADER.as_bytes() {
+                headers.push(name, value);
+            }
+        }
         let passages = record.headers.iter().find(|header| header.name == hops::HEADER);
         if let Some(passages) = passages.and_then(|header| header.value.as_ref()) {
             headers.push(hops::HEADER.as_bytes(), Value::LongStr(passages));
         }
+
         let user = self.remote.login.as_ref().map(|login| login.user.as_bytes());
         let user_id = view.user_id.filter(|id| Some(*id) == user);
         PropertyView { headers: Some(headers.view()), user_id, ..view }.encode()
@@ -81,13 +85,21 @@ impl<'a> AmqpSink<'a> {
                 rejections.push((index, Rejection::Invalid(reason)));
                 continue;
             }
+
             let exchange = self.exchange.clone();
             let routing_key = short(topic)?;
             let publish = basic::Publish { exchange, routing_key, ..Default::default() };
             self.client.publish(publish, &properties, &input.record.payload());
+            // The broker confirms a publish by its number on the channel, counted from 1.
             self.published += 1;
             unconfirmed.insert(self.published);
         }
+
+        self.wait_for_confirms(unconfirmed).await?;
+        Ok(rejections)
+    }
+
+    async fn wait_for_confirms(&mut self, mut unconfirmed: BTreeSet<u64>) -> Result<(), TaskError> {
         while !unconfirmed.is_empty() {
             let Received::Basic(method) = self.client.next().await? else { continue };
             if let basic::Method::Ack(basic::Ack { delivery_tag, multiple }) = method {
@@ -99,7 +111,7 @@ impl<'a> AmqpSink<'a> {
                 return Err(TaskError(format!("{} did not accept a message", self.remote)));
             }
         }
-        Ok(rejections)
+        Ok(())
     }
 }
 
@@ -148,11 +160,12 @@ impl<'a> AmqpSource<'a> {
         let client = remote.within_timeout(async {
             let mut client = Client::connect(remote, name).await?;
             let prefetch_count = u16::try_from(batch_size).unwrap_or(u16::MAX);
-            client.call(1, basic::Qos { prefetch_count, ..Default::default() }).await?;
+            client.call(CHANNEL, basic::Qos { prefetch_count, ..Default::default() }).await?;
             let consume = basic::Consume { queue: short(from)?, ..Default::default() };
-            client.call(1, consume).await.map(|_| client)
+            client.call(CHANNEL, consume).await.map(|_| client)
         });
         let client = client.await?;
+
         Ok(Self {
             remote,
             client,
@@ -172,12 +185,16 @@ fn subject_of(routing_key: &[u8]) -> String {
 
 impl Source for AmqpSource<'_> {
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
+        // An empty batch shows at once that the connection works, even if the queue is empty.
+        if !self.has_started {
+            self.has_started = true;
+            return Ok(Vec::new());
+        }
+
         let mut batch = Vec::new();
         let mut bytes = 0;
-        if !std::mem::replace(&mut self.has_started, true) {
-            return Ok(batch);
-        }
         while batch.len() < self.batch_size && bytes < BATCH_BYTES {
+            // Only the first message is awaited. The others must already have arrived.
             let received = match batch.is_empty() {
                 true => self.client.next().await?,
                 false => match self.client.try_next()? {
@@ -185,6 +202,7 @@ impl Source for AmqpSource<'_> {
                     None => break,
                 },
             };
+
             if matches!(received, Received::Basic(basic::Method::Cancel(_))) {
                 return Err(TaskError(format!(
                     "{} has deleted the queue {}",
@@ -217,7 +235,7 @@ impl Source for AmqpSource<'_> {
         let ignored = |_| TaskError(format!("{} ignores the prefetch count", self.remote));
         let stored = self.unacked.len() - usize::from(u16::try_from(open).map_err(ignored)?);
         if let Some(delivery_tag) = self.unacked.drain(..stored).next_back() {
-            self.client.send(1, basic::Ack { delivery_tag, multiple: true });
+            self.client.send(CHANNEL, basic::Ack { delivery_tag, multiple: true });
         }
         self.remote.within_timeout(self.client.flush()).await
     }

@@ -33,39 +33,7 @@ impl Connector {
         definition: Definition,
         creator: Option<Creator>,
     ) -> Arc<Self> {
-        let (kind, from, to) = match &definition.kind {
-            Kind::MqttSink { input, to } => ("mqtt_sink", input.filter.to_string(), to.to_string()),
-            Kind::MqttSource { from, to } => ("mqtt_source", from.to_string(), to.to_string()),
-            Kind::KafkaSink { input, topic } => {
-                ("kafka_sink", input.filter.to_string(), topic.clone())
-            }
-            Kind::KafkaSource { topic, to, .. } => ("kafka_source", topic.clone(), to.to_string()),
-            Kind::TopicCopies { topics, .. } => {
-                ("kafka_source", topics.join(", "), topics.join(", "))
-            }
-            Kind::AmqpSink { input, exchange, .. } => {
-                ("amqp_sink", input.filter.to_string(), exchange.clone())
-            }
-            Kind::AmqpSource { from, to, queue } => {
-                ("amqp_source", from.clone(), queue.clone().unwrap_or_else(|| to.to_string()))
-            }
-            Kind::WebhookSink { input, .. } => {
-                ("webhook_sink", input.filter.to_string(), String::new())
-            }
-            Kind::TableSink { input, table } => {
-                (table.kind(), input.filter.to_string(), table.name.clone())
-            }
-        };
-        let status = StreamTaskStatus {
-            name: definition.name.clone(),
-            kind: kind.to_owned(),
-            tenant: definition.tenant.clone(),
-            remote: Some(definition.remote.to_string()),
-            from,
-            to,
-            dead_letter_subject: definition.dead_letter.to_string(),
-            ..StreamTaskStatus::default()
-        };
+        let status = initial_status(&definition);
         let monitor =
             TaskMonitor::new(context, "connector", status, &definition.state_name, creator);
         let definition = Arc::new(definition);
@@ -80,14 +48,16 @@ impl Connector {
             None
         };
         let connector = Arc::new(Self { monitor, copy, definition, context: context.clone() });
+
         match connector.definition.input() {
             Some(input) => connector.monitor.capture(input, connector.definition.needs_sender()),
             None => connector.monitor.release_capture(),
         }
-        let own = connector.clone();
+
+        let running = connector.clone();
         let attempt = move |client, is_paused| {
-            let own = own.clone();
-            async move { Box::pin(own.run(client, is_paused)).await }
+            let running = running.clone();
+            async move { Box::pin(running.run(client, is_paused)).await }
         };
         connector.monitor.spawn(connector.monitor.clone().supervise(attempt));
         connector
@@ -110,12 +80,14 @@ impl Connector {
         removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
     }
 
+    /// Makes one attempt: connects to the remote system, and copies records until a failure.
     async fn run(&self, client: Arc<LocalClient>, is_paused: bool) -> Result<(), TaskError> {
         let definition = self.definition.clone();
         let monitor = self.monitor.clone();
         let memory = self.context.memory(&definition.tenant);
         let local = &mut ConnectorClient::open(definition, monitor, client).await?;
         let Definition { kind, remote, batch_size, .. } = &*self.definition;
+
         if is_paused {
             if let Some(input) = self.definition.input() {
                 // The monitor needs the position for the backlog.
@@ -124,6 +96,7 @@ impl Connector {
             self.monitor.set_state(StreamTaskState::Paused);
             return std::future::pending().await;
         }
+
         match kind {
             Kind::MqttSink { input, to } => {
                 let reader = open_reader(local, input).await?;
@@ -172,6 +145,40 @@ impl Connector {
     }
 }
 
+/// Returns the status of a connector that has not run yet.
+fn initial_status(definition: &Definition) -> StreamTaskStatus {
+    let (kind, from, to) = match &definition.kind {
+        Kind::MqttSink { input, to } => ("mqtt_sink", input.filter.to_string(), to.to_string()),
+        Kind::MqttSource { from, to } => ("mqtt_source", from.to_string(), to.to_string()),
+        Kind::KafkaSink { input, topic } => ("kafka_sink", input.filter.to_string(), topic.clone()),
+        Kind::KafkaSource { topic, to, .. } => ("kafka_source", topic.clone(), to.to_string()),
+        Kind::TopicCopies { topics, .. } => ("kafka_source", topics.join(", "), topics.join(", ")),
+        Kind::AmqpSink { input, exchange, .. } => {
+            ("amqp_sink", input.filter.to_string(), exchange.clone())
+        }
+        Kind::AmqpSource { from, to, queue } => {
+            ("amqp_source", from.clone(), queue.clone().unwrap_or_else(|| to.to_string()))
+        }
+        Kind::WebhookSink { input, .. } => {
+            ("webhook_sink", input.filter.to_string(), String::new())
+        }
+        Kind::TableSink { input, table } => {
+            (table.kind(), input.filter.to_string(), table.name.clone())
+        }
+    };
+
+    StreamTaskStatus {
+        name: definition.name.clone(),
+        kind: kind.to_owned(),
+        tenant: definition.tenant.clone(),
+        remote: Some(definition.remote.to_string()),
+        from,
+        to,
+        dead_letter_subject: definition.dead_letter.to_string(),
+        ..StreamTaskStatus::default()
+    }
+}
+
 /// Opens the input of a sink and stores its position, which fixes the meaning of `start = "new"`.
 async fn open_reader(
     local: &mut ConnectorClient,
@@ -180,7 +187,8 @@ async fn open_reader(
     let client = local.client.clone();
     let monitor = local.monitor.clone();
     let position = local.position()?;
-    let mut reader = StreamReader::open(client, monitor, input.clone(), position, false).await?;
+    let by_time = false;
+    let mut reader = StreamReader::open(client, monitor, input.clone(), position, by_time).await?;
     let commits = sink::stored_commits(local)?;
     local.save(&sink::Checkpoint { position: &reader.position(), commits }).await?;
     reader.count_gaps();

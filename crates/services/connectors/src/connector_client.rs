@@ -43,8 +43,10 @@ impl ConnectorClient {
     ) -> Result<Self, TaskError> {
         let Definition { state_name: name, remote, .. } = &*definition;
         let system = monitor.connect_system()?;
-        let server_id = format!("{:016x}", u128::from_be_bytes(origin_id(&system).await?) as u64);
+        let origin = u128::from_be_bytes(origin_id(&system).await?);
+        let server_id = format!("{:016x}", origin as u64);
         let (slot, stored) = read_checkpoint(&system, position_key(&definition, &monitor)).await?;
+
         Ok(Self {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
             hops: Hops::new(&server_id, &remote.addresses),
@@ -69,10 +71,13 @@ impl ConnectorClient {
     /// Returns the commit of an encoded position, unless that is unchanged. The attempt must end if the
     /// commit fails.
     pub(crate) fn commit(&mut self, position: Bytes) -> Option<Commit<'_>> {
-        let has_changed = self.stored.replace(position.clone()).as_ref() != Some(&position);
+        let previous = self.stored.replace(position.clone());
+        if previous.as_ref() == Some(&position) {
+            return None;
+        }
         let client = &*self.system;
         let slot = &mut self.slot;
-        has_changed.then(|| Commit { client, slot, origin: None, records: Vec::new(), position })
+        Some(Commit { client, slot, origin: None, records: Vec::new(), position })
     }
 
     /// Stores the position at which an attempt begins.

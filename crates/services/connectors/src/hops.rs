@@ -33,6 +33,7 @@ impl Hops {
         let earlier = header.and_then(|header| header.value.as_deref()).unwrap_or_default();
         let earlier = String::from_utf8_lossy(earlier).into_owned();
         let mut hops: Vec<&str> = earlier.split_terminator(',').take(HOPS_MAX).collect();
+
         if hops.contains(&hop.as_str()) {
             return Ok(false);
         }
@@ -41,6 +42,7 @@ impl Hops {
                 "the message has passed {HOPS_MAX} connectors, so it is in a loop"
             ));
         }
+
         hops.push(&hop);
         record.headers.retain(|header| header.name != HEADER);
         record.headers.push(Header { name: HEADER.into(), value: Some(hops.join(",").into()) });

@@ -17,6 +17,8 @@ pub(crate) use self::source::{KafkaSource, probe};
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Interval at which new partitions are detected.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// The highest version of Metadata that the connectors send.
+const METADATA_VERSION_MAX: i16 = 12;
 
 /// The 32-bit MurmurHash2 with the seed of Kafka's default partitioner.
 fn murmur2(key: &[u8]) -> u32 {

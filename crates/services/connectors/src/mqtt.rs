@@ -27,6 +27,8 @@ use crate::source::{Incoming, Source};
 /// The number of unacknowledged messages of a sink with MQTT 3.1.1, in which a broker cannot announce
 /// its limit. It is the limit of Azure IoT Hub.
 const IN_FLIGHT_V311: u16 = 16;
+/// The size limit of a packet in bytes if the broker announces none.
+const DEFAULT_PACKET_BYTES_MAX: usize = 256 << 20;
 /// The codes of a PUBACK that refuse one message.
 const REFUSALS: [ReasonCode; 4] = [
     ReasonCode::NotAuthorized,
@@ -74,6 +76,7 @@ impl<'a> MqttSink<'a> {
         })
     }
 
+    /// Publishes a range of a batch, and waits until the broker has acknowledged or read it.
     async fn publish(
         &mut self,
         batch: &[Outgoing],
@@ -85,9 +88,12 @@ impl<'a> MqttSink<'a> {
         let granted = &self.client.granted;
         let has_acks = granted.maximum_qos.or(self.qos) != Some(Qos::AtMostOnce);
         let can_retain = granted.retain_available != Some(false);
-        let bytes_max = granted.maximum_packet_size.map_or(256 << 20, |max| max.get() as usize);
-        let default = if version.is_v5() { u16::MAX } else { IN_FLIGHT_V311 };
-        let in_flight_max = usize::from(granted.receive_maximum.map_or(default, u16::from));
+        let bytes_max =
+            granted.maximum_packet_size.map_or(DEFAULT_PACKET_BYTES_MAX, |max| max.get() as usize);
+        let default_in_flight = if version.is_v5() { u16::MAX } else { IN_FLIGHT_V311 };
+        let in_flight_max =
+            usize::from(granted.receive_maximum.map_or(default_in_flight, u16::from));
+
         for (index, Outgoing { input, topic, .. }) in range.clone().zip(&batch[range]) {
             let publish = Publish {
                 dup: false,
@@ -108,11 +114,15 @@ impl<'a> MqttSink<'a> {
                 rejections.push((index, Rejection::refused(reason)));
                 continue;
             }
+
             self.wait_for_acks(in_flight_max - 1, rejections).await?;
-            self.in_flight.extend(publish.qos.packet_id().map(|id| (id, index)));
+            if let Some(id) = publish.qos.packet_id() {
+                self.in_flight.insert(id, index);
+            }
             self.next_id = self.next_id.checked_add(1).unwrap_or(PacketId::MIN);
             self.client.send(&Packet::Publish(publish))?;
         }
+
         self.wait_for_acks(0, rejections).await?;
         if !has_acks {
             self.client.round_trip().await?;
@@ -127,6 +137,7 @@ impl<'a> MqttSink<'a> {
         self.client.subscribe(vec![topic.to_owned()])?;
         loop {
             let Packet::SubAck(suback) = self.client.next().await? else { continue };
+            // In a SUBACK, the code `Success` grants only QoS 0.
             if suback.codes[..] != [ReasonCode::Success] {
                 return Ok(Qos::AtLeastOnce);
             }
@@ -146,8 +157,11 @@ impl<'a> MqttSink<'a> {
                 continue;
             };
             self.qos = Some(Qos::AtLeastOnce);
-            let index = self.in_flight.remove(&packet_id);
-            let Some(index) = index.filter(|_| code.is_failure()) else { continue };
+            let Some(index) = self.in_flight.remove(&packet_id) else { continue };
+            if !code.is_failure() {
+                continue;
+            }
+
             let reason = format!("{} rejected a message: {code:?}", self.client.remote);
             if !REFUSALS.contains(&code) {
                 self.client.is_unavailable = true;
@@ -169,47 +183,53 @@ impl Sink for MqttSink<'_> {
         }
     }
 
+    /// Sends the whole batch at once. A broker can refuse a message by closing the connection, so
+    /// the rest is then sent singly. A message is blamed if it was the only one on its connection.
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let remote = self.client.remote;
         let mut range = 0..batch.len();
         let mut rejections = Vec::new();
-        let mut has_reconnected = false;
+        let mut is_only_message = false;
         while range.start < batch.len() {
+            // The outer result is that of the timeout, and the inner one that of the publish.
             let attempt = self.publish(batch, range.clone(), &mut rejections).map(Ok);
             let (error, mut is_outage) = match remote.within_timeout(attempt).await {
                 Ok(Ok(())) => {
                     range = range.end..range.end + 1;
-                    has_reconnected = false;
+                    is_only_message = false;
                     continue;
                 }
                 Ok(Err(error)) => (error, self.client.is_unavailable),
                 Err(timeout) => (timeout, true),
             };
+
             let unacknowledged = std::mem::take(&mut self.in_flight).into_values().min();
             let mut next = unacknowledged.unwrap_or(range.start);
+            // With MQTT 3.1.1, the cause can be a broker without QoS 1. That is neither an outage
+            // nor the fault of the message.
             if self.qos.is_none() && !self.client.version.is_v5() {
                 self.qos = remote.within_timeout(self.granted_qos(&batch[next].topic)).await.ok();
                 if self.qos == Some(Qos::AtMostOnce) {
                     is_outage = false;
-                    has_reconnected = false;
+                    is_only_message = false;
                 }
             }
             if is_outage {
                 return Err(error);
             }
-            // A broker can refuse a message by closing the connection. The rest of the batch is sent
-            // singly, and a message is blamed if it was the only one on its connection.
+
             tokio::time::sleep(RECONNECT_DELAY).await;
             self.client = Client::connect(remote, &self.client_id, Session::Clean).await?;
+            // The messages from `next` on get a new result.
             rejections.retain(|(index, _)| *index < next);
-            if has_reconnected {
+            if is_only_message {
                 rejections.push((next, Rejection::Failed(error.0)));
                 next += 1;
             } else {
                 self.monitor.report_failure(error, RECONNECT_DELAY);
             }
             range = next..next + 1;
-            has_reconnected = true;
+            is_only_message = true;
         }
         Ok(rejections)
     }
@@ -227,7 +247,7 @@ impl Sink for MqttSink<'_> {
 fn is_mqtt_text(text: &str) -> bool {
     let is_noncharacter = |code: u32| (0xfdd0..=0xfdef).contains(&code) || code & 0xfffe == 0xfffe;
     text.len() <= FIELD_BYTES_MAX
-        && !text.contains(|one: char| one.is_control() || is_noncharacter(one.into()))
+        && !text.contains(|c: char| c.is_control() || is_noncharacter(c.into()))
 }
 
 /// Converts the headers and properties. Values that MQTT cannot express are dropped.
@@ -240,11 +260,12 @@ fn to_properties(record: &Record) -> MessageProperties {
         user_properties: record.headers.iter().filter_map(pair).collect(),
         ..MessageProperties::default()
     };
-    if let Some(own) = &record.properties {
-        properties.content_type = own.content_type.as_ref().and_then(text);
+
+    if let Some(stored) = &record.properties {
+        properties.content_type = stored.content_type.as_ref().and_then(text);
         properties.correlation_data =
-            own.correlation.clone().and_then(|data| Binary::new(data).ok());
-        properties.message_expiry_secs = own.expires_at_ms.map(|at_ms| {
+            stored.correlation.clone().and_then(|data| Binary::new(data).ok());
+        properties.message_expiry_secs = stored.expires_at_ms.map(|at_ms| {
             let left_ms = at_ms.saturating_sub(now_ms()).max(1).unsigned_abs();
             u32::try_from(left_ms.div_ceil(1000)).unwrap_or(u32::MAX)
         });
@@ -290,16 +311,20 @@ impl Source for MqttSource<'_> {
             }
             if let Packet::Publish(publish) = packet {
                 bytes += publish.parts().size(self.client.version);
-                self.unacknowledged.extend(publish.qos.packet_id());
+                if let Some(id) = publish.qos.packet_id() {
+                    self.unacknowledged.push_back(id);
+                }
                 let topic = publish.topic.as_str().to_owned();
                 let subject = self.subject(&topic);
                 let can_repeat = publish.qos.packet_id().is_some();
                 let record = from_publish(publish);
                 batch.push(Incoming { topic, subject, position: None, record, can_repeat });
             }
+
             if batch.len() >= self.batch_size || bytes >= BATCH_BYTES_MAX {
                 return Ok(batch);
             }
+            // The batch takes only the packets that have already arrived.
             match self.client.next().now_or_never() {
                 Some(Ok(next)) => packet = next,
                 Some(Err(error)) => {
@@ -319,7 +344,10 @@ impl Source for MqttSource<'_> {
     }
 
     async fn acknowledge(&mut self, open: u64) -> Result<(), TaskError> {
-        self.failure.take().map_or(Ok(()), Err)?;
+        if let Some(error) = self.failure.take() {
+            return Err(error);
+        }
+
         let open =
             u16::try_from(open).map_err(|_| self.client.lost("it reuses packet identifiers"))?;
         let stored = self.unacknowledged.len() - usize::from(open);

@@ -60,6 +60,8 @@ impl Version {
             }
             stored => stored?,
         };
+
+        // The lookup returns the local form of the remote schema, which can be compared as text.
         match local.call(Method::POST, format!("{subject}?deleted=true&import=true"), body).await {
             Ok(equal)
                 if field(&equal, "schema") == field(&stored, "schema")
@@ -124,6 +126,7 @@ async fn read_versions(remote: &Endpoint<'_>) -> Result<Vec<Version>, TaskError>
             versions.push(Version { subject: subject.clone(), number, id, is_deleted, body });
         }
     }
+
     versions.sort_by_key(|version| version.id);
     Ok(versions)
 }
@@ -140,6 +143,7 @@ pub async fn copy_schemas(remote: &Remote, local: &dyn LocalRegistry) -> Result<
     for version in &versions {
         version.import(local).await.map_err(|error| version.failed(&error))?;
     }
+
     // A version can be deleted only after those that refer to it.
     for version in versions.iter().rev() {
         if !version.is_deleted {
@@ -151,14 +155,24 @@ pub async fn copy_schemas(remote: &Remote, local: &dyn LocalRegistry) -> Result<
             Err(error) => return Err(version.failed(&error)),
         }
     }
+
+    copy_compatibility_levels(remote, local).await
+}
+
+/// Gives each subject the level that applies to it in the remote registry.
+async fn copy_compatibility_levels(
+    remote: &Endpoint<'_>,
+    local: &dyn LocalRegistry,
+) -> Result<(), TaskError> {
     let global: Value = read(remote, "/config").await?;
     for subject in read::<Vec<String>>(remote, "/subjects").await? {
         let failed = |error: ApiError| {
             TaskError::failed(format!("copy the config of subject {subject:?}"), error.message)
         };
         let target = path("config", &subject) + "?defaultToGlobal=true";
-        let own: Value = find(remote, &target).await?.unwrap_or_default();
-        let level = own.get("compatibilityLevel").unwrap_or(&global["compatibilityLevel"]);
+        let config: Value = find(remote, &target).await?.unwrap_or_default();
+        let level = config.get("compatibilityLevel").unwrap_or(&global["compatibilityLevel"]);
+
         let stored =
             local.call(Method::GET, target.clone(), String::new()).await.map_err(failed)?;
         if field(&stored, "compatibilityLevel") != *level {

@@ -145,15 +145,20 @@ pub(crate) async fn resume(
     // Only the leader can write, so this write shows that the local log has all records before the remote
     // position. A former leader would take a position after its end for a restore, and move it back.
     local.rewrite().await?;
+
+    // The local position is valid only if it belongs to the last remote commit.
     if stored.is_some() && sink.commits() != stored_commits(local)? {
         let client = local.client.clone();
         let monitor = local.monitor.clone();
-        reader = StreamReader::open(client, monitor, input.clone(), stored, false).await?;
+        let by_time = false;
+        reader = StreamReader::open(client, monitor, input.clone(), stored, by_time).await?;
         // After a restore of the remote system, the next commit can get the number of the local checkpoint.
         local.save(&Checkpoint { position: &reader.position(), commits: sink.commits() }).await?;
     } else if stored.is_none() && stored_commits(local)?.is_some_and(|commits| commits > 0) {
         local.monitor.log_missing_remote_position();
     }
+
+    // This commit makes the next one of the previous writer fail.
     let position = &reader.position();
     sink.store(position).await?;
     local.save(&Checkpoint { position, commits: sink.commits() }).await?;
@@ -171,6 +176,7 @@ pub(crate) async fn run(
     if reader.is_caught_up().await? {
         local.monitor.set_state(StreamTaskState::Running);
     }
+
     let refusals = Refusals::new(&local.monitor);
     let position = reader.position();
     let mut task = SinkTask { local, reader, sink, refusals, position, collected: 0 };
@@ -224,20 +230,26 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
         batch.bytes + self.refusals.bytes()
     }
 
+    /// Delivers a batch, and returns the commit of the position after it, if one is due.
     async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let Self { local, reader, sink, refusals, position, collected } = self;
-        let mut places: Vec<RecordLocation> = refusals.open().filter_map(|one| one.place).collect();
+        // The places of the refused records that wait for a retry, and then those of the new ones.
+        let mut places: Vec<RecordLocation> =
+            refusals.open().filter_map(|waiting| waiting.place).collect();
         let mut outgoing = Vec::new();
         let mut rejected = Vec::new();
         batch.expired = refusals.remove_expired(now_ms());
         for (place, mut input) in std::mem::take(&mut batch.inputs) {
-            places.extend(place);
+            if let Some(place) = place {
+                places.push(place);
+            }
             if input.record.is_expired(now_ms()) {
                 batch.expired += 1;
                 continue;
             }
-            let has_failed_before = place.is_none() || local.dead_letters.is_own(&input.record);
-            match route(local, sink, &mut input, place.is_none()) {
+            let is_replayed = place.is_none();
+            let has_failed_before = is_replayed || local.dead_letters.is_own(&input.record);
+            match route(local, sink, &mut input, is_replayed) {
                 Ok(Some(topic)) => {
                     outgoing.push(Outgoing { input, topic, place, has_failed_before })
                 }
@@ -245,26 +257,31 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
                 Err(reason) => rejected.push(input.reject(reason)),
             }
         }
+
         let delivery = refusals.deliver(&mut SinkTarget(&mut *sink), outgoing).await?;
-        rejected
-            .extend(delivery.rejected.into_iter().map(|(one, reason)| one.input.reject(reason)));
+        for (failed, reason) in delivery.rejected {
+            rejected.push(failed.input.reject(reason));
+        }
         batch.finished = delivery.sent + rejected.len() + batch.filtered + batch.expired;
         local.dead_letters.publish(&local.client, rejected).await?;
         refusals.check_order(&local.monitor)?;
-        if let Some(open) = refusals.open().find_map(|one| one.place) {
-            places
-                .into_iter()
-                .take_while(|place| *place != open)
-                .for_each(|place| position.pass(place));
+
+        // The position stays before the first waiting record, so that a restart reads it again.
+        if let Some(first_waiting) = refusals.open().find_map(|waiting| waiting.place) {
+            for place in places.into_iter().take_while(|place| *place != first_waiting) {
+                position.pass(place);
+            }
         } else {
             *position = reader.position();
         }
+
         *collected += delivery.sent;
         batch.is_collected =
             batch.replay.is_none() && sink.due_at().is_some_and(|at| at > Instant::now());
         if batch.is_collected {
             return Ok(None);
         }
+
         batch.sent = std::mem::take(collected);
         sink.commit(position).await?;
         Ok(local.commit(encode_position(&Checkpoint { position, commits: sink.commits() })?))
@@ -320,12 +337,16 @@ async fn next_batch(
                 return Ok(batch);
             }
             let place = reader.place();
-            batch.inputs.extend(reader.pop().map(|input| (place, input)));
+            if let Some(input) = reader.pop() {
+                batch.inputs.push((place, input));
+            }
             batch.bytes += size;
             if batch.inputs.len() >= local.definition.batch_size {
                 return Ok(batch);
             }
         }
+
+        // The wait for a full batch starts after the first read.
         let until = *deadline.get_or_insert(Instant::now() + local.definition.batch_timeout);
         if until <= Instant::now() {
             break;
@@ -342,6 +363,7 @@ fn route(
     is_replayed: bool,
 ) -> Result<Option<String>, String> {
     let Some(topic) = sink.topic(input)? else { return Ok(Some(String::new())) };
+    let is_first_passage = local.hops.pass(&topic, &mut input.record)?;
     // A dead letter can already list the passage that has failed.
-    Ok((local.hops.pass(&topic, &mut input.record)? || is_replayed).then_some(topic))
+    Ok((is_first_passage || is_replayed).then_some(topic))
 }

@@ -156,27 +156,34 @@ impl<S: Source> SourceTask<'_, S> {
         }
         let Some(subject) = &incoming.subject else { return Ok(None) };
         let to = Address::shared(self.to.render(subject, "")?);
+        let is_first_passage = self.local.hops.pass(&incoming.topic, &mut incoming.record)?;
         // A dead letter can already list the passage that has failed.
-        Ok((self.local.hops.pass(&incoming.topic, &mut incoming.record)? || is_replayed)
-            .then_some(to))
+        Ok((is_first_passage || is_replayed).then_some(to))
     }
 
     /// Stores a checkpoint in each partition of the streams that get some records, because the position is
     /// elsewhere. The catalog of the object tier then has their newest records (ADR 113).
     async fn mark_destinations(&mut self, records: &[Incoming]) -> Result<(), RequestError> {
         let ConnectorClient { system: client, definition, .. } = &*self.local;
-        let subjects: HashSet<_> = records.iter().filter_map(|one| one.subject.as_ref()).collect();
-        let subjects: HashSet<_> =
-            subjects.into_iter().filter_map(|subject| self.to.render(subject, "").ok()).collect();
-        let lookups: Vec<_> =
-            subjects.into_iter().map(|subject| calls::target_partition(client, subject)).collect();
+        let remote_subjects: HashSet<_> =
+            records.iter().filter_map(|incoming| incoming.subject.as_ref()).collect();
+        let local_subjects: HashSet<_> = remote_subjects
+            .into_iter()
+            .filter_map(|subject| self.to.render(subject, "").ok())
+            .collect();
+        let lookups: Vec<_> = local_subjects
+            .into_iter()
+            .map(|subject| calls::target_partition(client, subject))
+            .collect();
+
         if self.marked.len() >= MARKED_MAX {
             self.marked.clear();
         }
         for target in join_all(lookups).await {
             let marked = match target {
                 Ok(target) => {
-                    if !self.marked.insert((target.id, target.partitions)) {
+                    let is_new = self.marked.insert((target.id, target.partitions));
+                    if !is_new {
                         continue;
                     }
                     let key = format!("connector/{}/destination", definition.name);
@@ -225,10 +232,11 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
         let mut replay = self.local.monitor.replays().take();
         let records: Vec<Incoming> = match &mut replay {
             Some(replay) => {
-                std::iter::from_fn(|| replay.pop()).map(|one| self.replayed(one)).collect()
+                std::iter::from_fn(|| replay.pop()).map(|letter| self.replayed(letter)).collect()
             }
             None => self.receive().await?,
         };
+
         if self.source.queue().is_none() {
             let marked = self.mark_destinations(&records).await;
             marked.map_err(|error| TaskError::failed("examine the local stream", error))?;
@@ -246,22 +254,27 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
         let mut rejected = Vec::new();
         for mut incoming in std::mem::take(&mut batch.records) {
             let number = self.repeatable;
-            self.repeatable += u64::from(incoming.can_repeat);
+            if incoming.can_repeat {
+                self.repeatable += 1;
+            }
             match self.route(&mut incoming, batch.replay.is_some()) {
                 Ok(Some(to)) => routed.push(Routed { incoming, to, number }),
                 Ok(None) => batch.filtered += 1,
                 Err(reason) => rejected.push(reject(incoming, reason)),
             }
         }
+
         let Self { local, source, refusals, .. } = self;
         let delivery = refusals.deliver(&mut Publisher(&local.client), routed).await?;
-        rejected.extend(
-            delivery.rejected.into_iter().map(|(one, reason)| reject(one.incoming, reason)),
-        );
+        for (failed, reason) in delivery.rejected {
+            rejected.push(reject(failed.incoming, reason));
+        }
         batch.sent = delivery.sent;
         batch.received = batch.sent + batch.filtered + rejected.len();
         local.dead_letters.publish(&local.client, rejected).await?;
         refusals.check_order(&local.monitor)?;
+
+        // The position is after all received records, so it must wait while one needs a retry.
         if refusals.open().next().is_some() {
             return Ok(None);
         }
@@ -282,6 +295,7 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
             replay.finish();
         }
         self.local.count(batch.received, batch.sent, batch.filtered);
+        // The first record that waits for a retry stays unacknowledged, with all later ones.
         let open = self.refusals.open().next().map_or(0, |first| self.repeatable - first.number);
         self.source.acknowledge(open).await?;
         self.refusals.report(&self.local.monitor, batch.sent)

@@ -88,7 +88,7 @@ pub struct Files {
 impl Table {
     /// Returns `true` if a column has the client id or the user of a record's sender.
     pub(crate) fn needs_sender(&self) -> bool {
-        self.columns.iter().any(|one| matches!(one.source, Source::ClientId | Source::User))
+        self.columns.iter().any(|column| matches!(column.source, Source::ClientId | Source::User))
     }
 
     /// Returns the kind of the connector in its status.
@@ -115,10 +115,12 @@ pub(crate) async fn run(
     let memory = context.memory(&definition.tenant);
     // Several servers and tenants can have connectors of one name with the same target.
     let id = format!("{}-{}", definition.state_name, local.server_id);
+
     let system = local.system.clone();
     let client = local.client.clone();
     let origin = SchemaOrigin { input: input.clone(), system, client };
     let mapper = Mapper::open(&table.columns, origin).await?;
+
     match &table.target {
         Target::Postgres { upsert } => {
             let mut sink = PostgresSink::connect(remote, id, &table.name, upsert, mapper).await?;
@@ -135,6 +137,7 @@ pub(crate) async fn run(
         }
         Target::Parquet(files) => {
             local.monitor.set_intended_delay(files.flush_interval);
+            // The rows that wait for their file outlive a batch, so they have their own charge.
             let charge = context.memory(&definition.tenant);
             let (sink, stored) = ParquetSink::open(remote, id, files, mapper, charge).await?;
             sink::resume(local, reader, input, stored, sink, memory).await
@@ -166,6 +169,7 @@ pub(crate) async fn probe(definition: &Definition, table: &Table) -> Result<(), 
 pub(crate) fn preview(table: &Table, input: &InputRecord) -> Result<String, String> {
     let mut mapper = Mapper::new(&table.columns, None).map_err(|error| error.0)?;
     mapper.assign_types(|_| None);
+
     let value = |cell: &Cell<'_>| match cell {
         Cell::Null => Json::Null,
         Cell::Boolean(value) => Json::from(*value),

@@ -34,6 +34,7 @@ impl TlsSettings {
                 let chain = parse_certificates(chain).map_err(invalid("cert_file"))?;
                 let http_key = PrivateKey::from_pem(key).map_err(invalid("key_file"))?;
                 let http_identity = ClientCert::new_with_certs(&for_http(&chain), http_key);
+
                 let key = PrivateKeyDer::from_pem_slice(key).map_err(invalid("key_file"))?;
                 let config =
                     builder.with_client_auth_cert(chain, key).map_err(invalid("key_file"))?;
@@ -41,6 +42,7 @@ impl TlsSettings {
             }
             None => (builder.with_no_client_auth(), None),
         };
+
         let http = authorities.http().client_cert(http_identity).build();
         Ok(Self { rustls: Arc::new(config), http })
     }

@@ -40,6 +40,7 @@ pub async fn probe(definition: &Definition) -> Result<(), TaskError> {
             }
         }
     };
+
     let limit = remote.timeout.min(PROBE_TIME_MAX);
     let result = tokio::time::timeout(limit, Box::pin(attempt)).await;
     result.unwrap_or_else(|_| Err(TaskError(format!("{remote} did not answer within {limit:?}"))))
@@ -64,6 +65,7 @@ pub fn preview(definition: &Definition, input: &InputRecord) -> PipelineOutput {
         | Kind::TopicCopies { .. }
         | Kind::AmqpSource { .. } => Ok((subject, payload.clone())),
     };
+
     match sent {
         Ok((subject, payload)) => PipelineOutput { subject, payload, error: None },
         Err(reason) => {

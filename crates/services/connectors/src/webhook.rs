@@ -70,12 +70,13 @@ impl<'a> WebhookSink<'a> {
                     self.failures += 1;
                     backoff.wait().await;
                 }
+                // Ending the attempt could repeat the records that the receiver has accepted.
                 Err(error) if self.has_progress => {
                     let delay = backoff.next_delay();
                     self.monitor.report_failure(error.clone(), delay);
                     tokio::time::sleep(delay).await;
                     // The next attempt skips the expired records.
-                    if batch.iter().any(|one| one.input.record.is_expired(now_ms())) {
+                    if batch.iter().any(|outgoing| outgoing.input.record.is_expired(now_ms())) {
                         return Err(error);
                     }
                 }
@@ -91,6 +92,7 @@ impl<'a> WebhookSink<'a> {
         if let Some(authorization) = remote.authorization_header() {
             request = request.header("authorization", authorization);
         }
+
         let body = if let (WebhookFormat::Raw, [Outgoing { input, .. }]) = (self.format, batch) {
             let properties = input.record.properties.as_deref();
             let content_type = properties.and_then(|properties| properties.content_type.as_deref());
@@ -108,6 +110,7 @@ impl<'a> WebhookSink<'a> {
             let records: Json = batch.iter().map(|outgoing| to_json(&outgoing.input)).collect();
             Bytes::from(records.to_string())
         };
+
         let exchange = tokio::task::spawn_blocking(move || {
             let mut response = request.send(&body[..])?;
             // The status is the whole answer, so an unreadable body only costs the connection.
@@ -116,6 +119,7 @@ impl<'a> WebhookSink<'a> {
         });
         let status = exchange.await.map_err(|error| self.error(error))?;
         let status = status.map_err(|error| self.error(error))?;
+
         let reason = || format!("{remote} rejected the record with HTTP status {status}");
         if status.is_success() {
             Ok(None)
@@ -135,28 +139,33 @@ impl<'a> WebhookSink<'a> {
 
 impl Sink for WebhookSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let mut rejections = Vec::new();
-        if batch.len() > 1
-            && self.format == WebhookFormat::Json
-            && self.deliver(batch).await?.is_none()
-        {
-            return Ok(rejections);
+        if batch.len() > 1 && self.format == WebhookFormat::Json {
+            let rejection = self.deliver(batch).await?;
+            if rejection.is_none() {
+                return Ok(Vec::new());
+            }
         }
-        // The batch is repeated record by record, to find the cause.
+
+        // Raw records are sent singly. A rejected batch is repeated in that way, to find the cause.
+        let mut rejections = Vec::new();
         for (index, record) in batch.chunks(1).enumerate() {
-            rejections.extend(self.deliver(record).await?.map(|rejection| (index, rejection)));
+            if let Some(rejection) = self.deliver(record).await? {
+                rejections.push((index, rejection));
+            }
         }
         Ok(rejections)
     }
 }
 
+/// Converts a record to its object in a request. A key or payload that is not text is in base64.
 pub(crate) fn to_json(
     InputRecord { partition, epoch, offset, subject, record }: &InputRecord,
 ) -> Json {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let headers = record.headers.iter();
-    let headers: Map<String, Json> =
-        headers.map(|one| (text(&one.name), json!(one.value.as_deref().map(text)))).collect();
+    let headers: Map<String, Json> = headers
+        .map(|header| (text(&header.name), json!(header.value.as_deref().map(text))))
+        .collect();
     let mut json = json!({
         "subject": subject.to_string(),
         "partition": partition,
@@ -165,6 +174,7 @@ pub(crate) fn to_json(
         "timestamp_ms": record.timestamp_ms,
         "headers": headers,
     });
+
     for (name, bytes) in [("key", &record.key), ("payload", &record.value)] {
         let Some(bytes) = bytes else { continue };
         match std::str::from_utf8(bytes) {

@@ -15,6 +15,8 @@ const PACE_BYTES: usize = 4 << 20;
 /// Maximum size of the messages, and of the responses, that wait for one import. One message can be
 /// larger.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// The number of messages for which an empty backlog keeps its allocation.
+const IDLE_CAPACITY: usize = 64;
 
 /// A queue of messages that counts against the memory budget.
 #[derive(Debug)]
@@ -44,7 +46,7 @@ impl Backlog {
     pub(crate) fn pop(&self) -> Option<Arc<Message>> {
         let mut state = self.lock();
         let Some((message, bytes)) = state.messages.pop_front() else {
-            state.messages.shrink_to(64);
+            state.messages.shrink_to(IDLE_CAPACITY);
             return None;
         };
         state.charge.release(bytes);
@@ -64,27 +66,31 @@ impl Backlog {
 }
 
 impl DeliveryQueue for Backlog {
+    /// Adds or drops a message. Returns `true` if its publisher should be slowed down.
     fn push(&self, delivery: Delivery) -> bool {
         let message = delivery.message;
         // As in nats-server, a tenant does not pass on the streams that it has imported.
         if message.record.properties.as_ref().is_some_and(|properties| properties.is_imported) {
             return false;
         }
+
         let bytes = message.memory();
         let mut state = self.lock();
-        let waiting = state.charge.bytes();
-        if waiting >= BACKLOG_BYTES_MAX || state.charge.try_add(bytes).is_err() {
+        let waiting_bytes = state.charge.bytes();
+        let is_charged = waiting_bytes < BACKLOG_BYTES_MAX && state.charge.try_add(bytes).is_ok();
+        if !is_charged {
             drop(state);
             self.entry.count_drops(DropCause::Overload, 1, "its backlog or the memory is full");
             // A tenant without memory must not slow down the publishers of another one.
-            return waiting > 0;
+            return waiting_bytes > 0;
         }
+
         state.messages.push_back((message, bytes));
         drop(state);
-        if waiting == 0 {
+        if waiting_bytes == 0 {
             self.filled.notify_one();
         }
-        waiting > PACE_BYTES
+        waiting_bytes > PACE_BYTES
     }
 }
 

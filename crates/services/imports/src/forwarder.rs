@@ -67,6 +67,14 @@ enum Step {
 
 type Outcome = Result<Reply, RequestError>;
 
+/// A request in flight that the broker has answered.
+struct Completion {
+    step: Step,
+    /// The memory that was charged for the request.
+    bytes: usize,
+    outcome: Outcome,
+}
+
 /// The connected state of an import.
 pub(crate) struct Forwarder {
     entry: Arc<ImportEntry>,
@@ -77,7 +85,7 @@ pub(crate) struct Forwarder {
     messages: Arc<Backlog>,
     responses: Arc<Backlog>,
     requests: PendingRequests,
-    in_flight: FuturesUnordered<BoxFuture<'static, (Step, usize, Outcome)>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     in_flight_memory: MemoryCharge,
     now: Now,
 }
@@ -92,11 +100,13 @@ impl Forwarder {
         let import = &entry.import;
         let route = entry.route.as_ref().ok()?;
         let mapping = &route.mapping;
+
         let charge = || context.memory(&import.tenant);
         let messages = Arc::new(Backlog::new(entry.clone(), charge()?));
         let responses = Arc::new(Backlog::new(entry.clone(), charge()?));
         let requests = PendingRequests::new(entry.clone(), route.response_threshold, charge()?)?;
         let in_flight_memory = charge()?;
+
         let connect = |tenant: &str, grants: &[String]| {
             // An inbox is readable only by its user, so no two imports have the same user.
             let user = format!("import {:?} of {:?}", import.name, import.tenant);
@@ -109,6 +119,7 @@ impl Forwarder {
         let source = connect(from, &[grant("consume", &mapping.source), REPLY_GRANT.to_owned()])?;
         source.divert_deliveries(messages.clone());
         destination.divert_deliveries(responses.clone());
+
         let converter = Converter::new(node.clone(), import.account_name());
         if import.kind == Kind::Service {
             let inbox = subscribe(0, Exchange::SHARED, requests.filter()?);
@@ -117,6 +128,7 @@ impl Forwarder {
         for (number, (exchange, filter)) in (0..).zip(converter.subscriptions(&mapping.source)) {
             source.request(subscribe(number, exchange, filter)).await.ok()?;
         }
+
         entry.is_active.store(true, Ordering::Relaxed);
         Some(Self {
             entry: entry.clone(),
@@ -149,6 +161,7 @@ impl Forwarder {
                     self.requests.expire(read_clocks().instant);
                 }
             }
+
             self.now = read_clocks();
             self.run_batch();
             tokio::task::yield_now().await;
@@ -176,42 +189,55 @@ impl Forwarder {
         }
     }
 
+    /// Publishes the copy of a message or a request in the destination.
     fn on_message(&mut self, message: &Message) {
-        let Some(subject) = message.subject().and_then(|it| self.route.mapping.apply(it)) else {
-            return self.entry.count_drops(DropCause::Rejected, 1, "its new subject is too long");
+        let Some(subject) =
+            message.subject().and_then(|original| self.route.mapping.apply(original))
+        else {
+            self.entry.count_drops(DropCause::Rejected, 1, "its new subject is too long");
+            return;
         };
         let properties = message.record.properties.as_deref();
         let mut requester = self.converter.response_address(message).map(|reply_to| Requester {
             asked: message.address.clone(),
             reply_to,
-            wants_no_responders: properties.is_some_and(|it| it.wants_no_responders),
+            wants_no_responders: properties
+                .is_some_and(|properties| properties.wants_no_responders),
             number: None,
             invalid: None,
         });
+
         let publish = if self.entry.import.kind == Kind::Stream {
-            requester.take_if(|requester| !requester.wants_no_responders);
+            // A stream returns no responses, so a requester can get only "no responders".
+            requester = requester.filter(|requester| requester.wants_no_responders);
             self.converter.stream_message(message, subject, self.now)
         } else {
             let (mut publish, invalid) = self.converter.request(message, subject, self.now);
             if let Some(requester) = &mut requester {
                 let added = self.requests.insert(requester.reply_to.clone(), self.now.instant);
                 let Some((number, inbox)) = added else {
-                    return self.entry.count_drops(DropCause::Overload, 1, "the memory is full");
+                    self.entry.count_drops(DropCause::Overload, 1, "the memory is full");
+                    return;
                 };
                 requester.number = Some(number);
                 requester.invalid = invalid;
+
+                // Responses go to this import's inbox, and `on_response` passes them on.
                 let properties = publish.record.properties_mut();
                 properties.reply_to = Some(Address::Subject(Exchange::SHARED, inbox));
                 properties.wants_no_responders = requester.wants_no_responders;
+                // A stream that captures the request responds with its acknowledgement.
                 if self.converter.node().stream_api {
                     publish.ack_level = AckLevel::Captured;
                 }
             }
             publish
         };
-        let step = requester.map_or(Step::Message, |requester| {
-            Step::Request(Box::new(requester), publish.to.clone())
-        });
+
+        let step = match requester {
+            Some(requester) => Step::Request(Box::new(requester), publish.to.clone()),
+            None => Step::Message,
+        };
         self.entry.messages.fetch_add(1, Ordering::Relaxed);
         let bytes = publish.record.size();
         let reply = self.destination.send(Request::Publish(publish));
@@ -221,6 +247,7 @@ impl Forwarder {
     fn on_response(&mut self, message: &Message) {
         let number = message.subject().and_then(|subject| self.requests.number_of(subject));
         let record = self.converter.response(message, self.now);
+        // No request has the number 0, so a response with an invalid subject counts as late.
         self.respond(number.unwrap_or_default(), record);
     }
 
@@ -229,7 +256,8 @@ impl Forwarder {
         let is_empty = record.size() == 0 && record.properties.is_none();
         let is_last = is_empty || self.route.response_type == ResponseType::Singleton;
         let Some(to) = self.requests.answer(number, is_last, self.now.instant) else {
-            return self.entry.count_drops(DropCause::Late, 1, "no request waits for the response");
+            self.entry.count_drops(DropCause::Late, 1, "no request waits for the response");
+            return;
         };
         self.entry.responses.fetch_add(1, Ordering::Relaxed);
         self.publish_in_source(Step::Response(number), to, record);
@@ -244,14 +272,15 @@ impl Forwarder {
     /// Handles the broker's reply now if it has arrived, and otherwise when it does.
     fn track(&mut self, step: Step, bytes: usize, mut reply: PendingReply) {
         if let Some(outcome) = (&mut reply).now_or_never() {
-            return self.on_reply(step, outcome);
+            self.on_reply(step, outcome);
+            return;
         }
         let bytes = bytes + STEP_BYTES;
         self.in_flight_memory.set(self.in_flight_memory.bytes() + bytes);
-        self.in_flight.push(reply.map(move |outcome| (step, bytes, outcome)).boxed());
+        self.in_flight.push(reply.map(move |outcome| Completion { step, bytes, outcome }).boxed());
     }
 
-    fn on_done(&mut self, (step, bytes, outcome): (Step, usize, Outcome)) {
+    fn on_done(&mut self, Completion { step, bytes, outcome }: Completion) {
         self.in_flight_memory.release(bytes);
         self.now = read_clocks();
         self.on_reply(step, outcome);
@@ -259,12 +288,16 @@ impl Forwarder {
 
     fn on_reply(&mut self, step: Step, outcome: Outcome) {
         let reply = outcome.unwrap_or_else(Reply::Error);
-        let matched = if let Reply::Published(it) = &reply { Some(it.matched) } else { None };
+        // The number of receivers, unless the request has failed.
+        let matched =
+            if let Reply::Published(published) = &reply { Some(published.matched) } else { None };
+
         match step {
             Step::Message => self.count_error(&reply),
             Step::Request(requester, to) => self.on_request_routed(requester, to, &reply, matched),
             Step::Response(number) => {
                 self.count_error(&reply);
+                // The requester no longer listens, so further responses have no receiver either.
                 if matched == Some(0) {
                     self.requests.remove(number);
                 }
@@ -279,6 +312,8 @@ impl Forwarder {
         }
     }
 
+    /// Continues after the copy of a request was published to `matched` receivers. It passes on the
+    /// acknowledgement of a stream, or starts to check whether the request has no responders.
     fn on_request_routed(
         &mut self,
         requester: Box<Requester>,
@@ -286,6 +321,7 @@ impl Forwarder {
         reply: &Reply,
         matched: Option<u32>,
     ) {
+        // The import of a stream does not number its requests, because it returns no responses.
         let Some(number) = requester.number else {
             self.count_error(reply);
             if matched == Some(0) {
@@ -294,6 +330,7 @@ impl Forwarder {
             }
             return;
         };
+
         match PublishAck::new(reply, requester.invalid, self.converter.node()) {
             PublishAck::Json(ack) => {
                 self.respond(number, Record { value: Some(ack), ..Record::default() });
@@ -309,6 +346,7 @@ impl Forwarder {
         }
     }
 
+    /// Counts the receivers of a request in the requester's own tenant.
     fn count_others(&mut self, requester: Box<Requester>) {
         let reply = self.source.send(ReadRequest::CountReceivers(requester.asked.clone()));
         self.track(Step::SourceCount(requester), 0, reply);

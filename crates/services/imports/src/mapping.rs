@@ -34,23 +34,33 @@ impl Mapping {
         if subject.split('.').any(|token| token.starts_with("{{") || reference(token).is_some()) {
             return Err("only `to` can refer to a wildcard".to_owned());
         }
+
         let to = local_subject(import)?;
         let (local, order) = wildcards_of(&to);
         let (source, destination) = match import.kind {
             Kind::Stream => (remote.clone(), filter(&local)?),
             Kind::Service => (filter(&local)?, remote.clone()),
         };
+
         // As in nats-server, many subjects can stand for one service.
-        if let Some(only) = destination.as_literal().filter(|_| remote.is_literal()) {
+        if remote.is_literal()
+            && let Some(only) = destination.as_literal()
+        {
             return Ok(Self { source, destination, local, rule: Rule::Fixed(only) });
         }
-        let count = subject.split('.').filter(|token| *token == "*").count();
+
+        let wildcards = subject.split('.').filter(|token| *token == "*").count();
         let has_rest = |text: &str| text.rsplit('.').next() == Some(">");
-        // The position in `to` of each wildcard of the subject.
-        let position = |number| order.iter().position(|it| *it == number).map(|at| at + 1);
-        let inverse: Option<Vec<usize>> = (1..=count).map(position).collect();
-        let is_complete = order.len() == count && has_rest(subject) == has_rest(&local);
-        let inverse = inverse.filter(|_| is_complete).ok_or(UNUSED_WILDCARDS)?;
+        if order.len() != wildcards || has_rest(subject) != has_rest(&local) {
+            return Err(UNUSED_WILDCARDS.to_owned());
+        }
+        // The position in `to` of each wildcard of the subject, counted from 1.
+        let mut inverse = Vec::new();
+        for number in 1..=wildcards {
+            let index = order.iter().position(|used| *used == number).ok_or(UNUSED_WILDCARDS)?;
+            inverse.push(index + 1);
+        }
+
         let rule = if to == subject {
             Rule::Same
         } else {
@@ -110,10 +120,16 @@ fn wildcards_of(to: &str) -> (String, Vec<usize>) {
     for token in to.split('.') {
         let number = match token {
             "*" => Some(order.len() + 1),
-            _ => reference(token).or(token.starts_with("{{").then_some(0)),
+            _ if token.starts_with("{{") => Some(reference(token).unwrap_or(0)),
+            _ => reference(token),
         };
-        order.extend(number);
-        tokens.push(if number.is_some() { "*" } else { token });
+        match number {
+            Some(number) => {
+                order.push(number);
+                tokens.push("*");
+            }
+            None => tokens.push(token),
+        }
     }
     (tokens.join("."), order)
 }

@@ -49,31 +49,41 @@ impl Registry {
     /// permitted are logged. It can be called on any thread.
     pub fn declare(&self, source: Source, rules: Rules) {
         let mut sources = self.sources();
-        let own = sources.entry(source).or_default();
-        if *own == rules {
+        let declared = sources.entry(source).or_default();
+        if *declared == rules {
             return;
         }
-        *own = rules;
-        let all = Rules {
+        *declared = rules;
+
+        let combined = Rules {
             exports: sources.values().flat_map(|rules| rules.exports.clone()).collect(),
             imports: sources.values().flat_map(|rules| rules.imports.clone()).collect(),
         };
-        let routes = resolve(&all);
+        let routes = resolve(&combined);
+
         let old = self.imports.borrow().clone();
         let mut entries = BTreeMap::new();
-        for (index, (mut import, route)) in all.imports.into_iter().zip(routes).enumerate() {
+        for (index, (mut import, route)) in combined.imports.into_iter().zip(routes).enumerate() {
+            // A name that repeats within a tenant gets a suffix.
             while entries.contains_key(&(import.tenant.clone(), import.name.clone())) {
                 import.name = format!("{}-{index}", import.name);
             }
             let key = (import.tenant.clone(), import.name.clone());
-            let kept =
-                old.get(&key).filter(|old| old.import == import && old.route == route).cloned();
-            if let (None, Err(reason)) = (&kept, &route) {
-                let tenant = key.0.as_str();
-                let import = key.1.as_str();
+
+            // `supervise` keeps the task of an import for as long as its entry is the same object.
+            if let Some(entry) = old.get(&key)
+                && entry.import == import
+                && entry.route == route
+            {
+                entries.insert(key, entry.clone());
+                continue;
+            }
+            if let Err(reason) = &route {
+                let tenant = import.tenant.as_str();
+                let import = import.name.as_str();
                 tracing::warn!(tenant, import, "rejected an import: {reason}");
             }
-            entries.insert(key, kept.unwrap_or_else(|| Arc::new(ImportEntry::new(import, route))));
+            entries.insert(key, Arc::new(ImportEntry::new(import, route)));
         }
         self.imports.send_replace(entries);
     }
@@ -112,6 +122,7 @@ impl Registry {
         context.spawn(self.clone().supervise(context.clone(), node));
     }
 
+    /// Keeps one task running for each permitted import, and replaces it when the import changes.
     async fn supervise(self: Arc<Self>, context: ServiceContext, node: Arc<Node>) {
         let mut declared = self.imports.subscribe();
         let mut running = HashMap::<ImportKey, (Arc<ImportEntry>, JoinHandle<()>)>::new();
@@ -121,18 +132,21 @@ impl Registry {
                 .extract_if(|key, (entry, _)| {
                     wanted.get(key).is_none_or(|new| !Arc::ptr_eq(new, entry))
                 })
+                .map(|(_, (_, task))| task)
                 .collect::<Vec<_>>();
-            ended.iter().for_each(|(_, (_, task))| task.abort());
-            for (_, (_, task)) in ended {
+            ended.iter().for_each(JoinHandle::abort);
+            for task in ended {
                 // A message would cross twice if the successor started before this subscription ends.
                 let _ = task.await;
             }
+
             for (key, entry) in wanted.into_iter().filter(|(_, entry)| entry.route.is_ok()) {
                 running.entry(key).or_insert_with_key(|(tenant, _)| {
                     let task = self.clone().run(context.clone(), node.clone(), entry.clone());
                     (entry, context.for_tenant(tenant).spawn(task))
                 });
             }
+
             if declared.changed().await.is_err() {
                 return;
             }

@@ -85,6 +85,8 @@ struct Resolver<'a> {
 }
 
 impl<'a> Resolver<'a> {
+    /// Checks an import against the exports and the earlier imports, and notes it if it is
+    /// permitted.
     fn add(&mut self, import: &'a Import) -> Result<Route, Rejection> {
         if self.keys.len() >= IMPORTS_MAX {
             return Err(Rejection::TooMany);
@@ -97,10 +99,14 @@ impl<'a> Resolver<'a> {
         if self.forms_cycle(import, &mapping) {
             return Err(Rejection::Cycle);
         }
-        let key = (import.tenant.as_str(), import.from.as_str(), import.kind);
-        if !self.keys.insert((key.0, key.1, key.2, mapping.source.clone())) {
+
+        let key =
+            (import.tenant.as_str(), import.from.as_str(), import.kind, mapping.source.clone());
+        let is_new = self.keys.insert(key);
+        if !is_new {
             return Err(Rejection::Duplicate);
         }
+
         let (source, destination) = import.source_and_destination();
         let others = self.permitted.entry((source, import.kind)).or_default();
         others.push((destination, mapping.clone()));
@@ -119,10 +125,12 @@ impl<'a> Resolver<'a> {
             let mut others = matching.iter().filter(|other| other.subject != export.subject);
             !others.any(|other| contains(&export.subject, &other.subject))
         };
-        let found = matching.iter().find(|it| admits(it, import) && is_most_specific(it));
-        let rejection =
-            if matching.is_empty() { Rejection::NotExported } else { Rejection::NotPermitted };
-        found.copied().ok_or(rejection)
+
+        match matching.iter().find(|export| admits(export, import) && is_most_specific(export)) {
+            Some(&export) => Ok(export),
+            None if matching.is_empty() => Err(Rejection::NotExported),
+            None => Err(Rejection::NotPermitted),
+        }
     }
 
     /// Returns `true` if imports of the same kind can lead from the destination back to the source.

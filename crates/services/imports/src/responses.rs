@@ -85,15 +85,20 @@ impl PendingRequests {
     pub(crate) fn insert(&mut self, reply_to: Address, now: Instant) -> Option<(u64, Subject)> {
         if self.requests.len() >= PENDING_REQUESTS_MAX
             && let Some(oldest) = self.requests.keys().next().copied()
-            && self.remove(oldest).is_some_and(|is_answered| !is_answered)
         {
-            self.entry.count_drops(DropCause::Overload, 1, "too many requests wait for a response");
+            let was_answered = self.remove(oldest);
+            if was_answered == Some(false) {
+                let reason = "too many requests wait for a response";
+                self.entry.count_drops(DropCause::Overload, 1, reason);
+            }
         }
+
         let number = self.last_number + 1;
         let name = format!("{}{number:x}-{:x}", self.prefix, self.key.hash_one(number));
         let subject = Subject::from_canonical(name.into()).ok()?;
         let request = PendingRequest { reply_to, active_at: now, is_answered: false };
         self.charge.try_add(request.memory()).ok()?;
+
         self.last_number = number;
         self.requests.insert(number, request);
         self.report();
@@ -138,7 +143,9 @@ impl PendingRequests {
             let is_kept = now.saturating_duration_since(request.active_at) < *threshold;
             if !is_kept {
                 charge.release(request.memory());
-                entry.expired.fetch_add(u64::from(!request.is_answered), Ordering::Relaxed);
+                if !request.is_answered {
+                    entry.expired.fetch_add(1, Ordering::Relaxed);
+                }
             }
             is_kept
         });

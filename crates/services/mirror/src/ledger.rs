@@ -35,9 +35,12 @@ impl DropCounts {
         self.0.iter().find(|(own, _)| *own == key).map_or(0, |(_, count)| *count)
     }
 
+    /// Adds drops to a key. At [`OWN_COUNTS_MAX`] counts, those of a new key go to the last one.
     pub(crate) fn add(&mut self, key: u64, records: u64) {
-        let last = self.0.get(OWN_COUNTS_MAX - 1).filter(|_| self.get(key) == 0);
-        let key = last.map_or(key, |(last, _)| *last);
+        let key = match self.0.get(OWN_COUNTS_MAX - 1) {
+            Some((last_key, _)) if self.get(key) == 0 => *last_key,
+            Some(_) | None => key,
+        };
         self.raise(key, self.get(key).saturating_add(records));
     }
 
@@ -87,7 +90,10 @@ impl OriginRange {
         let header = record.headers.iter().find(|header| header.name == SOURCE_HEADER)?;
         let (_, suffix) = std::str::from_utf8(header.value.as_ref()?).ok()?.rsplit_once(" @")?;
         let mut numbers = suffix.split(':').map(|text| u64::from_str_radix(text, 16).ok());
-        Some(Self(numbers.next()??, numbers.next()??..numbers.next()??))
+        let key = numbers.next()??;
+        let start = numbers.next()??;
+        let end = numbers.next()??;
+        Some(Self(key, start..end))
     }
 }
 
@@ -102,9 +108,12 @@ impl OriginRanges {
 
     /// Returns `true` if the set has the record at the end of a range.
     pub(crate) fn has_record(&self, OriginRange(key, range): &OriginRange) -> bool {
-        self.0.iter().any(|own| own.0 == *key && own.1.start < range.end && range.end <= own.1.end)
+        self.0.iter().any(|OriginRange(known_key, known)| {
+            known_key == key && known.start < range.end && range.end <= known.end
+        })
     }
 
+    /// Adds a range, joined with those of its key that it touches. The oldest ranges make room.
     pub(crate) fn add(&mut self, OriginRange(key, mut range): OriginRange) {
         self.0.retain(|OriginRange(own_key, own)| {
             let joins = *own_key == key && own.start <= range.end && range.start <= own.end;

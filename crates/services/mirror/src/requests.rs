@@ -19,6 +19,8 @@ use crate::error::CopyError;
 
 /// The number of filters and sets of filters that [`former_filters`] remembers per stream.
 const FILTERS_MAX: usize = 256;
+/// The delay before [`former_filters`] repeats a write that has conflicted with another one.
+const CONFLICT_DELAY: Duration = Duration::from_millis(10);
 
 /// Locks a mutex whose data stays valid if its holder panics.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -72,6 +74,7 @@ pub(crate) async fn capturing_stream(
     else {
         return Ok(None);
     };
+
     if found.declaration.filters.iter().any(|captured| covers(captured, filter)) {
         return Ok(Some(found));
     }
@@ -199,28 +202,31 @@ pub(crate) async fn former_filters(
     filters: &[Filter],
 ) -> Result<Vec<Vec<Filter>>, CopyError> {
     const CONFLICT: RequestError = RequestError::Stream(StreamViolation::WrongCheckpoint);
-    let own = ListedFilters(filters.iter().map(|filter| filter.to_bytes().to_vec()).collect());
+    let encoded = ListedFilters(filters.iter().map(|filter| filter.to_bytes().to_vec()).collect());
     let overlaps = |other: &Vec<Filter>| {
         other.iter().any(|other| filters.iter().any(|filter| filter.overlaps(other)))
     };
+
     loop {
         let mut stored = ListedFilters::read(client, target).await?;
-        let mut all = stored.value.clone();
-        let mut former: Vec<_> = all.iter().map(ListedFilters::decode).filter(overlaps).collect();
+        let mut former: Vec<_> =
+            stored.value.iter().map(ListedFilters::decode).filter(overlaps).collect();
         let is_newest = former.last().is_some_and(|last| last == filters);
         former.retain(|other| other != filters);
         if is_newest {
             return Ok(former);
         }
+
+        // The filters move to the end of the list, which makes them the newest.
+        let mut list = stored.value.clone();
+        list.retain(|listed| *listed != encoded);
+        list.push(encoded.clone());
+        list.drain(..list.len().saturating_sub(FILTERS_MAX));
+
         // This write also waits for the last commit of a task that has just been replaced.
-        all.retain(|listed| *listed != own);
-        all.push(own.clone());
-        all.drain(..all.len().saturating_sub(FILTERS_MAX));
-        match stored.save(client, all).await {
+        match stored.save(client, list).await {
             // The task of another filter is adding its own.
-            Err(error) if error.is(&CONFLICT) => {
-                tokio::time::sleep(Duration::from_millis(10)).await
-            }
+            Err(error) if error.is(&CONFLICT) => tokio::time::sleep(CONFLICT_DELAY).await,
             written => return written.map(|()| former),
         }
     }
@@ -236,6 +242,7 @@ pub(crate) async fn abandoned_filters(
         Err(CopyError::TargetDeleted) => return Ok(Vec::new()),
         read => read?,
     };
+
     let mut former: Vec<_> = stored.value.iter().map(ListedFilters::decode).collect();
     former.retain(|old| old.iter().any(|old| filters.iter().any(|filter| filter.overlaps(old))));
     if !former.is_empty() {

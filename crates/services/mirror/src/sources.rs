@@ -106,10 +106,11 @@ impl SourceService {
             postponed: Mutex::default(),
             counters: Arc::new(counters),
         });
-        let own = service.clone();
+
+        let resuming = service.clone();
         service.context.spawn(async move {
-            for tenant in own.context.tenants() {
-                if let Err(error) = own.resume_tenant(&tenant).await {
+            for tenant in resuming.context.tenants() {
+                if let Err(error) = resuming.resume_tenant(&tenant).await {
                     tracing::error!("failed to start the mirrors of tenant {tenant:?}: {error}");
                 }
             }
@@ -129,16 +130,21 @@ impl SourceService {
         for source in lock(&self.streams).values().flatten() {
             let progress = lock(&source.copier.state.progress);
             totals.lag = totals.lag.saturating_add(progress.lag);
-            totals.running += u64::from(progress.error.is_none());
-            totals.failing += u64::from(progress.error.is_some());
+            if progress.error.is_some() {
+                totals.failing += 1;
+            } else {
+                totals.running += 1;
+            }
         }
         totals
     }
 
+    /// Starts the mirrors and sources of a tenant's existing streams.
     async fn resume_tenant(self: &Arc<Self>, tenant: &Arc<str>) -> Result<(), CopyError> {
         let Some(client) = self.context.connect_privileged(tenant, SOURCES_SERVICE) else {
             return Ok(());
         };
+
         let mut skip = 0;
         loop {
             let selector = StreamSelector::Page { overlapping: None, skip, limit: 1_024 };
@@ -148,6 +154,7 @@ impl SourceService {
                     self.refresh(&(tenant.clone(), details.declaration.name.clone())).await;
                 }
             }
+
             if page.partitions.is_empty() || skip + page.partitions.len() as u64 >= page.total {
                 return Ok(());
             }
@@ -160,16 +167,18 @@ impl SourceService {
     /// Starts and stops the tasks of a stream, so that they match its current definition.
     async fn refresh(self: &Arc<Self>, key: &StreamKey) {
         let _refreshing = self.refreshing.lock().await;
-        let plans = match self.context.connect_privileged(&key.0, SOURCES_SERVICE) {
+        let (tenant, name) = key;
+        let plans = match self.context.connect_privileged(tenant, SOURCES_SERVICE) {
             Some(client) => plans_of(&client, key).await,
             None => Ok(Vec::new()),
         };
+
         match plans {
             Ok(plans) => self.apply(key, plans),
             // The alarm of that shard tells the operator.
             Err(error) if error.is(&RequestError::ShardUnavailable) => self.postpone(key),
             Err(error) => {
-                let name = String::from_utf8_lossy(&key.1);
+                let name = String::from_utf8_lossy(name);
                 tracing::warn!("failed to apply the sources of stream {name}: {error}");
             }
         }
@@ -188,25 +197,32 @@ impl SourceService {
         }
     }
 
+    /// Makes the tasks of a stream match its plans. A running task whose plan is unchanged stays.
     fn apply(self: &Arc<Self>, key: &StreamKey, plans: Vec<Plan>) {
+        let (tenant, name) = key;
         // Subjects that have changed their priority must not be copied into both buffers of a site.
-        if let Some(other) = Priority::opposite_of(&key.1)
+        if let Some(other) = Priority::opposite_of(name)
             && let Some(running) =
-                lock(&self.streams).get_mut(&(key.0.clone(), Bytes::from(other.stream())))
+                lock(&self.streams).get_mut(&(tenant.clone(), Bytes::from(other.stream())))
         {
             running.retain(|old| !plans.iter().any(|plan| plan.overlaps(&old.copier.plan)));
         }
+
         let old = lock(&self.streams).remove(key).unwrap_or_default();
         let mut old: BTreeMap<_, _> =
             old.into_iter().map(|running| (running.copier.plan.id, running)).collect();
         let mut current = Vec::with_capacity(plans.len());
         for plan in plans {
-            let same = old.remove(&plan.id);
-            let same =
-                same.filter(|running| running.copier.plan == plan && !running.task.is_finished());
-            current.push(same.unwrap_or_else(|| self.spawn(key, plan)));
+            // A task that is not kept is dropped here, which aborts it before its successor starts.
+            let kept = old
+                .remove(&plan.id)
+                .filter(|running| running.copier.plan == plan && !running.task.is_finished());
+            current.push(kept.unwrap_or_else(|| self.spawn(key, plan)));
         }
-        old.into_values().for_each(|removed| removed.copier.remove_stored_consumer());
+
+        for removed in old.into_values() {
+            removed.copier.remove_stored_consumer();
+        }
         if !current.is_empty() {
             lock(&self.streams).insert(key.clone(), current);
         }
@@ -214,11 +230,11 @@ impl SourceService {
 
     fn spawn(self: &Arc<Self>, key: &StreamKey, plan: Plan) -> RunningSource {
         let copier = Arc::new(Copier::new(self.context.clone(), plan, self.counters.clone()));
-        let own = copier.clone();
+        let running = copier.clone();
         let service = self.clone();
         let key = key.clone();
         let task = self.context.for_tenant(&key.0).spawn(async move {
-            own.run().await;
+            running.run().await;
             // The stream was deleted by a protocol that does not tell this service.
             service.refresh_later(key);
         });
@@ -298,8 +314,10 @@ impl Service for SourceService {
             let request = call.record.payload();
             let value = if call.operation == REFRESH_SOURCES {
                 Some(self.report(&caller, &request).await)
+            } else if call.operation == FIND_MIRROR {
+                Some(self.find_mirror(&caller, &request))
             } else {
-                (call.operation == FIND_MIRROR).then(|| self.find_mirror(&caller, &request))
+                None
             };
             Record { value, ..Record::default() }
         })

@@ -115,6 +115,7 @@ impl Agents {
         let store = Store::new(client, mailboxes.clone());
         Values::load(&store).await?;
         let mut recovered = Recovered::load(&store).await?;
+
         let usage = Usage::new(system.memory.clone());
         let key_locks = KeyLocks::default();
         let env = Arc::new(Environment { context, mailboxes, options, store, usage, key_locks });
@@ -134,17 +135,22 @@ impl Agents {
             registry,
             tasks,
         };
+
         let webhooks = std::mem::take(&mut recovered.webhooks);
         agents.restore(recovered);
-        webhooks.iter().for_each(|(key, found)| agents.webhooks.restore(key, found));
-        agents
-            .env
-            .spawn(agents.webhooks.clone().move_to_current_key(webhooks.into_keys().collect()));
+        for (key, stored) in &webhooks {
+            agents.webhooks.restore(key, stored);
+        }
+
+        let webhook_keys = webhooks.into_keys().collect();
+        agents.env.spawn(agents.webhooks.clone().move_to_current_key(webhook_keys));
         agents.env.spawn(agents.clone().collect_garbage());
         agents.env.spawn(agents.values.clone().collect_garbage());
         Ok(agents)
     }
 
+    /// Restores the definitions, schedules the expiry of the results, and continues unfinished
+    /// work.
     fn restore(&self, recovered: Recovered) {
         let Recovered {
             registrations,
@@ -156,26 +162,35 @@ impl Agents {
             saved_steps,
             ..
         } = recovered;
+
         if !registrations.is_empty() {
             registrations.into_values().for_each(|found| self.registry.restore(found));
             self.discovery.index_in_background();
         }
         workflows.into_values().for_each(|found| self.workflows.restore(found));
+
         for (key, FinishedTask { finished_ms, run, invoker }) in finished_tasks {
             // The result of a step is kept for as long as its run.
             let run = run.and_then(|id| runs.get(&run_state::key(&id)));
-            if let Some(finished_ms) = run.map_or(Some(finished_ms), |run| run.finished_ms()) {
+            let retained_from = match run {
+                Some(run) => run.finished_ms(),
+                None => Some(finished_ms),
+            };
+            if let Some(finished_ms) = retained_from {
                 self.env.retain_result(&key, &invoker, finished_ms);
             }
         }
         for key in outputs {
-            // A crash during the start of a retry leaves outputs without a run.
-            let run = runs.get(&run_state::run_key_of(&key));
-            if let Some(finished_ms) = run.map_or(Some(0), |run| run.finished_ms()) {
-                let owner = run.map_or("", |run| run.view.owner.as_str());
-                self.env.retain_result(&key, owner, finished_ms);
+            let Some(run) = runs.get(&run_state::run_key_of(&key)) else {
+                // A crash during the start of a retry leaves outputs without a run.
+                self.env.retain_result(&key, "", 0);
+                continue;
+            };
+            if let Some(finished_ms) = run.finished_ms() {
+                self.env.retain_result(&key, &run.view.owner, finished_ms);
             }
         }
+
         self.tasks.resume(unfinished_tasks.into_values().collect(), saved_steps);
         runs.into_values().for_each(|found| self.runs.restore(found));
     }

@@ -29,6 +29,8 @@ const WAIT_DEFAULT_MS: u64 = 500;
 const WAIT_MARGIN_MS: u64 = 200;
 /// The wait of one poll of a subscription.
 const POLL_WAIT: Duration = Duration::from_secs(30);
+/// The cursor of a priority that a subscription does not read. It is beyond every message.
+const EXCLUDED: u64 = u64::MAX;
 
 /// Executes a request. `operation` is its subject without `$mq9.AI.`.
 pub(crate) async fn call(
@@ -38,11 +40,12 @@ pub(crate) async fn call(
     record: Record,
 ) -> Result<Record> {
     let mut tokens = operation.splitn(3, '.');
-    let area = tokens.next();
-    let command = tokens.next();
+    let area = tokens.next().unwrap_or_default();
+    let command = tokens.next().unwrap_or_default();
     let rest = tokens.next();
+
     let done = || response(&json!({ "error": "" }));
-    match (area.unwrap_or_default(), command.unwrap_or_default(), rest) {
+    match (area, command, rest) {
         ("MAILBOX", "CREATE", None) => create(mailboxes, caller, &record).await,
         ("MAILBOX", "INFO", Some(address)) => {
             Ok(response(&json!({ "error": "", "mailbox": mailboxes.describe(caller, address)? })))
@@ -64,6 +67,8 @@ pub(crate) async fn call(
             let GroupRequest { group_name } = parse("GROUP.DELETE", &record)?;
             mailboxes.delete_group(caller, address, &group_name).await.map(|()| done())
         }
+
+        // The remaining subjects are those of version 1.
         ("MAILBOX", "MSG", Some(rest)) => {
             let (address, priority) = split_priority(rest);
             send(mailboxes, caller, address, priority.and_then(Priority::parse), record).await
@@ -144,6 +149,7 @@ fn new_message(record: Record) -> Result<NewMessage> {
             Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
             Err(_) => Err(Error::invalid(format!("the header {name} must be a number of seconds"))),
         };
+
         match name.to_ascii_lowercase().as_str() {
             "mq9-priority" => message.priority = Priority::parse(&value).unwrap_or_default(),
             "mq9-key" => message.key = Some(value),
@@ -209,6 +215,7 @@ impl<'a> MessageItem<'a> {
         let headers = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let lines: String =
             headers.clone().flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
+
         Self {
             msg_id: message.id,
             payload,
@@ -275,6 +282,7 @@ async fn fetch(
             return Err(Error::invalid("deliver must be latest, earliest, from_time or from_id"));
         }
     };
+
     let wait_ms = config.max_wait_ms.unwrap_or(WAIT_DEFAULT_MS);
     let fetch = Fetch {
         group: given(request.group_name),
@@ -392,34 +400,46 @@ pub(crate) async fn poll(
         "*" | ">" => true,
         name => name == priority.as_str() || name == version_1_name(priority),
     };
-    let is_denied = |priority| {
-        let subject = subject_of(priority).replace('.', "/");
-        let symbols = || subject.bytes().map(security::Symbol::Byte).collect::<Vec<_>>();
-        let permissions = &caller.permissions;
-        permissions.denies(Action::Consume, ResourceKind::Subject, subject.as_bytes())
-            || (permissions.is_explicit()
-                && permissions.forbids_subscription(&symbols(), record.value.as_deref()))
-    };
+    let is_denied =
+        |priority| is_subscription_denied(caller, &subject_of(priority), record.value.as_deref());
+
+    // The key identifies the mailbox, and then has the cursor of each priority.
     let mut state = record.key.clone().unwrap_or_default();
     let mailbox = state.try_get_u64().ok();
     let cursors: Cursors = Priority::ALL.map(|priority| {
         let cursor = state.try_get_u64().unwrap_or(0);
-        if is_selected(priority) && !is_denied(priority) { cursor } else { u64::MAX }
+        if is_selected(priority) && !is_denied(priority) { cursor } else { EXCLUDED }
     });
-    if cursors.iter().all(|cursor| *cursor == u64::MAX) {
+    if cursors.iter().all(|cursor| *cursor == EXCLUDED) {
         return Err(Error::new(ErrorKind::Denied, "permission denied"));
     }
+
     let group = record.value.as_deref().map(String::from_utf8_lossy);
     let mut poll = Poll { mailbox, cursors, group: group.as_deref(), wait: POLL_WAIT };
     let messages = mailboxes.poll(caller, address, &mut poll).await?;
-    let mut state = Vec::new();
-    poll.mailbox.into_iter().chain(poll.cursors).for_each(|number| state.put_u64(number));
+
+    let mut next_state = Vec::new();
+    if let Some(mailbox) = poll.mailbox {
+        next_state.put_u64(mailbox);
+    }
+    for cursor in poll.cursors {
+        next_state.put_u64(cursor);
+    }
     let header = |message: Message| Header {
         name: subject_of(message.priority).into(),
         value: Some(envelope(&message)),
     };
     let headers = messages.into_iter().map(header).collect();
-    Ok(Record { key: Some(state.into()), headers, ..Record::default() })
+    Ok(Record { key: Some(next_state.into()), headers, ..Record::default() })
+}
+
+/// Returns `true` if the caller must not subscribe to a NATS subject with this queue group.
+fn is_subscription_denied(caller: &Caller, subject: &str, group: Option<&[u8]>) -> bool {
+    let subject = subject.replace('.', "/");
+    let symbols = || subject.bytes().map(security::Symbol::Byte).collect::<Vec<_>>();
+    let permissions = &caller.permissions;
+    permissions.denies(Action::Consume, ResourceKind::Subject, subject.as_bytes())
+        || (permissions.is_explicit() && permissions.forbids_subscription(&symbols(), group))
 }
 
 /// Ends the poll of a subscription that has ended.

@@ -51,15 +51,15 @@ pub struct Mq9 {
 impl Mq9 {
     /// Creates the service, and opens the tenants that have used it, so that their deadlines apply.
     pub fn start(context: ServiceContext, limits: Limits, agents: AgentOptions) -> Arc<Self> {
-        let (metrics, tenants, is_loaded) = Default::default();
         let service = Arc::new(Self {
             context: context.clone(),
             limits,
             agents,
-            metrics,
-            tenants,
-            is_loaded,
+            metrics: Arc::default(),
+            tenants: Mutex::default(),
+            is_loaded: watch::Sender::new(false),
         });
+
         let resumed = context.spawn(service.clone().resume());
         let is_loaded = service.is_loaded.clone();
         context.spawn(async move {
@@ -135,13 +135,16 @@ impl Mq9 {
                 None => tenants.entry(name.to_owned()).or_default().clone(),
             }
         };
+
         let mut open = slot.lock().await;
         if let Some(tenant) = open.as_ref().filter(|tenant| !tenant.mailboxes.is_closed()) {
             return Ok(tenant.clone());
         }
+
         *open = None;
         let tenant = Box::pin(self.open(name)).await?;
         *open = Some(tenant.clone());
+
         // The memory of a deleted tenant is freed without another call.
         let mailboxes = tenant.mailboxes.clone();
         let slot = slot.clone();
@@ -169,12 +172,14 @@ impl Mq9 {
         if !caller.permissions.has_deny(action, kind) && !caller.permissions.is_explicit() {
             return Ok(());
         }
+
         let subject = render::nats::parse(format!("$mq9.AI.{operation}").as_bytes());
         let subject =
             subject.map_err(|error| Error::invalid(format!("invalid subject: {error}")))?;
         if !caller.permissions.forbids_publishing(subject.as_bytes()) {
             return Ok(());
         }
+
         self.context.audit_denial(caller, format!("publish subject {subject}"));
         Err(Error::new(
             ErrorKind::Denied,
@@ -186,6 +191,7 @@ impl Mq9 {
         let operation = std::str::from_utf8(&call.operation);
         let operation = operation.map_err(|_| Error::invalid("the subject is not UTF-8"))?;
         let tenant = self.tenant(&caller.tenant).await?;
+
         match operation.split_once(' ') {
             Some(("poll", rest)) => {
                 return commands::poll(&tenant.mailboxes, caller, rest, &call.record).await;
@@ -193,6 +199,7 @@ impl Mq9 {
             Some(("end-poll", rest)) => return commands::end_poll(&tenant.mailboxes, caller, rest),
             Some(_) | None => self.check_denies(caller, operation)?,
         }
+
         if operation.starts_with("AGENT.") || operation.starts_with("API.") {
             // The future is large, and must not enlarge that of every mailbox request.
             let reply = agents::subjects::call(&tenant.agents, caller, operation, &call.record);

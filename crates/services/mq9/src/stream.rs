@@ -81,6 +81,7 @@ impl InternalStream {
             let message = format!("cannot create the stream mq9.{}: {reason}", self.token);
             Error::new(ErrorKind::Unavailable, message)
         };
+
         match self.inspect(client).await? {
             Some(details) if self.is_own(&details) => return Ok(()),
             Some(details) if details.contents.end > 0 => {
@@ -92,6 +93,7 @@ impl InternalStream {
             }
             None => {}
         }
+
         let filter = Filter::nats(format!("$mq9.{}.>", self.token).as_bytes());
         let private_exchange = Some(self.exchange.clone());
         let declaration = StreamDeclaration {
@@ -103,6 +105,7 @@ impl InternalStream {
             options: StreamOptions { private_exchange, ..StreamOptions::default() },
             dry_run: false,
         };
+
         let declared =
             client.send(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await;
         declared.map(drop).map_err(|error| failed(&error))

@@ -75,7 +75,9 @@ impl GroupClock {
                 && sites.get(site).is_some_and(|(last_ms, was_behind)| {
                     *was_behind || last_ms.saturating_sub(timestamp_ms) > JITTER_MS
                 });
+
             let is_shared = sites.len() > 1;
+            // After a restart of the windows, the site is no longer behind them.
             sites.insert(site.to_owned(), (timestamp_ms, is_behind && is_shared));
             if is_behind {
                 return Some(if is_shared {
@@ -85,10 +87,14 @@ impl GroupClock {
                 });
             }
         }
-        let step =
-            steps.last_from_ms.filter(|ms| is_late && timestamp_ms <= ms + CLOCK_SKEW_MS_MAX)?;
-        let is_new = clock.get_or_insert_default().restarted_for.replace(step) != Some(step);
-        is_new.then_some(StepRemedy::Restart)
+
+        // A step of the server's clock restarts the windows of a group only once.
+        let step_from_ms = steps.last_from_ms?;
+        if !is_late || timestamp_ms > step_from_ms + CLOCK_SKEW_MS_MAX {
+            return None;
+        }
+        let previous = clock.get_or_insert_default().restarted_for.replace(step_from_ms);
+        if previous == Some(step_from_ms) { None } else { Some(StepRemedy::Restart) }
     }
 
     /// Returns the estimated memory in bytes.
@@ -104,7 +110,9 @@ impl GroupClock {
 fn site_of(input: &InputRecord) -> Option<&str> {
     let mut tokens = input.subject.tokens();
     let is_backlog = || input.record.headers.iter().any(|header| header.name == "Sync-Backlog");
-    tokens.next().filter(|first| *first == b"sites" && !is_backlog())?;
+    if tokens.next()? != b"sites" || is_backlog() {
+        return None;
+    }
     std::str::from_utf8(tokens.next().filter(|name| name.len() <= SITE_NAME_BYTES_MAX)?).ok()
 }
 

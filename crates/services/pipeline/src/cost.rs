@@ -49,9 +49,10 @@ impl Steps {
     /// expression has absorbed that error, as `||` can. `size` is that of the expression.
     pub(crate) fn count<T>(&self, size: usize, evaluate: impl FnOnce() -> T) -> Option<T> {
         USED.set(self.0.get());
-        let result = spend(size).then(evaluate);
+        let is_within_limit = spend(size);
+        let result = if is_within_limit { Some(evaluate()) } else { None };
         self.0.set(USED.get());
-        result.filter(|_| USED.get() <= STEPS_MAX)
+        if USED.get() <= STEPS_MAX { result } else { None }
     }
 }
 
@@ -103,7 +104,7 @@ fn count_first<'b, 'v>(arguments: Vec<CowVal<'b, 'v>>, factor: usize) -> Counted
 
 /// Counts the steps of an operation, which must not run if this fails.
 pub(crate) fn charge(steps: usize) -> Result<(), ExecutionError> {
-    spend(steps).then_some(()).ok_or_else(|| ExecutionError::function_error(READ, "too many steps"))
+    if spend(steps) { Ok(()) } else { Err(ExecutionError::function_error(READ, "too many steps")) }
 }
 
 /// Returns `false` if the limit is reached.
@@ -116,9 +117,12 @@ fn spend(steps: usize) -> bool {
 pub(crate) fn weigh(value: &(dyn Val + '_), factor: usize) -> bool {
     let text = value.downcast_ref::<CelString<'_>>().map(|text| text.inner().len());
     let bytes = text.or_else(|| Some(value.downcast_ref::<CelBytes<'_>>()?.inner().len()));
-    if !spend((1 + bytes.unwrap_or(0) / BYTES_PER_STEP) * factor) {
-        false
-    } else if let Some(list) = value.downcast_ref::<CelList<'_>>() {
+    let is_within_limit = spend((1 + bytes.unwrap_or(0) / BYTES_PER_STEP) * factor);
+    if !is_within_limit {
+        return false;
+    }
+
+    if let Some(list) = value.downcast_ref::<CelList<'_>>() {
         list.inner().iter().all(|item| weigh(item.as_ref(), factor))
     } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
         map.inner()
@@ -132,63 +136,82 @@ pub(crate) fn weigh(value: &(dyn Val + '_), factor: usize) -> bool {
 
 /// Makes a parsed expression count its steps, including the copy of its result. Returns its size.
 pub(crate) fn instrument(root: &mut IdedExpr) -> Result<usize, String> {
-    let size = Some(visit(root, Some(COPY))?).filter(|size| *size <= SIZE_MAX);
-    size.ok_or_else(|| "it is too large; use fewer macros".to_owned())
+    let size = visit(root, Some(COPY))?;
+    if size > SIZE_MAX {
+        return Err("it is too large; use fewer macros".to_owned());
+    }
+    Ok(size)
 }
 
 /// Instruments the operands of a node, and wraps the node in `counter`. Returns the size of the node.
 fn visit(node: &mut IdedExpr, counter: Option<&str>) -> Result<usize, String> {
     let mut size = 1;
-    let mut operand = |node: &mut IdedExpr, counter: Option<&str>| {
-        visit(node, counter).inspect(|own| size += own)
-    };
-    // A literal is part of the size, and the items of a new list or map are counted one by one. The
-    // interpreter extends the result of a macro in place only if `@result + [item]` keeps its form.
-    let (is_counted, text_bytes) = match &mut node.expr {
-        Expr::Ident(name) => (!name.starts_with('@'), name.len()),
-        Expr::Literal(LiteralValue::String(text)) => (false, text.inner().len() * COPY_FACTOR),
-        Expr::Literal(LiteralValue::Bytes(bytes)) => (false, bytes.inner().len() * COPY_FACTOR),
-        Expr::Literal(_) | Expr::Unspecified => (false, 0),
+    match &mut node.expr {
+        Expr::Ident(name) => size += name.len() / BYTES_PER_STEP,
+        Expr::Literal(LiteralValue::String(text)) => {
+            size += text.inner().len() * COPY_FACTOR / BYTES_PER_STEP
+        }
+        Expr::Literal(LiteralValue::Bytes(bytes)) => {
+            size += bytes.inner().len() * COPY_FACTOR / BYTES_PER_STEP
+        }
+        Expr::Literal(_) | Expr::Unspecified => {}
         Expr::Struct(_) => return Err("message types are not supported; use a map".to_owned()),
         Expr::Select(select) => {
-            operand(&mut select.operand, None)?;
-            (true, select.field.len())
+            size += visit(&mut select.operand, None)?;
+            size += select.field.len() / BYTES_PER_STEP;
         }
         Expr::List(list) => {
             for item in &mut list.elements {
-                operand(item, Some(COPY))?;
+                size += visit(item, Some(COPY))?;
             }
-            (false, list.elements.len() * COPY_FACTOR * BYTES_PER_STEP)
+            size += list.elements.len() * COPY_FACTOR;
         }
         Expr::Map(map) => {
             for entry in &mut map.entries {
                 if let EntryExpr::MapEntry(entry) = &mut entry.expr {
-                    operand(&mut entry.key, Some(COPY))?;
-                    operand(&mut entry.value, Some(COPY))?;
+                    size += visit(&mut entry.key, Some(COPY))?;
+                    size += visit(&mut entry.value, Some(COPY))?;
                 }
             }
-            (false, map.entries.len() * 2 * COPY_FACTOR * BYTES_PER_STEP)
+            size += map.entries.len() * 2 * COPY_FACTOR;
         }
         Expr::Call(CallExpr { func_name, target, args }) => {
             for (index, argument) in target.as_deref_mut().into_iter().chain(args).enumerate() {
-                operand(argument, counter_of(func_name, index))?;
+                size += visit(argument, counter_of(func_name, index))?;
             }
-            (true, 0)
         }
         Expr::Comprehension(inner) => {
-            operand(&mut inner.iter_range, None)?;
-            operand(&mut inner.accu_init, Some(COPY))?;
-            operand(&mut inner.result, Some(COPY))?;
-            let body = operand(&mut inner.loop_cond, None)? + operand(&mut inner.loop_step, None)?;
-            let body = Expr::Literal(LiteralValue::Int(CelInt::from(body as i64)));
-            wrap(&mut inner.iter_range, LOOP, Some(IdedExpr { id: 0, expr: body }));
-            (true, 0)
+            size += visit(&mut inner.iter_range, None)?;
+            size += visit(&mut inner.accu_init, Some(COPY))?;
+            size += visit(&mut inner.result, Some(COPY))?;
+
+            let body_size = visit(&mut inner.loop_cond, None)? + visit(&mut inner.loop_step, None)?;
+            size += body_size;
+            let literal = Expr::Literal(LiteralValue::Int(CelInt::from(body_size as i64)));
+            wrap(&mut inner.iter_range, LOOP, Some(IdedExpr { id: 0, expr: literal }));
         }
-    };
-    if let Some(counter) = counter.filter(|_| is_counted) {
+    }
+
+    if let Some(counter) = counter
+        && needs_counter(&node.expr)
+    {
         wrap(node, counter, None);
     }
-    Ok(size + text_bytes / BYTES_PER_STEP)
+    Ok(size)
+}
+
+/// Returns `true` if the value of a node must be counted during the evaluation.
+fn needs_counter(expr: &Expr) -> bool {
+    match expr {
+        // The interpreter extends the result of a macro in place only if `@result + [item]` keeps
+        // its form.
+        Expr::Ident(name) => !name.starts_with('@'),
+        Expr::Select(_) | Expr::Call(_) | Expr::Comprehension(_) => true,
+        // A literal is part of the size, and the items of a new list or map are counted one by one.
+        Expr::Literal(_) | Expr::List(_) | Expr::Map(_) | Expr::Struct(_) | Expr::Unspecified => {
+            false
+        }
+    }
 }
 
 /// Returns the function that counts an operand, or `None` if the operation does not depend on its size.

@@ -69,10 +69,12 @@ impl Expression {
         if source.len() > SOURCE_BYTES_MAX {
             return Err(format!("an expression can have at most {SOURCE_BYTES_MAX} bytes"));
         }
+
         let program = ENVIRONMENT.compile(source).map_err(|errors| {
             let reason = errors.errors.first().map_or("syntax error", |error| &error.msg);
             format!("invalid CEL expression {source:?}: {reason}")
         })?;
+
         let mut root = program.expression().clone();
         let size = link(&mut root, &[], used, 1).and_then(|()| cost::instrument(&mut root));
         let size = size.map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
@@ -80,7 +82,7 @@ impl Expression {
     }
 
     fn evaluate(&self, scope: &Scope) -> Result<Value, String> {
-        self.run(scope, || Value::resolve(&self.root, &scope.0))
+        self.run(scope, || Value::resolve(&self.root, &scope.context))
     }
 
     fn run<T>(
@@ -89,7 +91,7 @@ impl Expression {
         evaluate: impl FnOnce() -> Result<T, ExecutionError>,
     ) -> Result<T, String> {
         // A record that makes the interpreter panic must not stop the pipeline for good.
-        match scope.1.count(self.size, || catch_unwind(AssertUnwindSafe(evaluate))) {
+        match scope.steps.count(self.size, || catch_unwind(AssertUnwindSafe(evaluate))) {
             Some(Ok(result)) => result.map_err(|error| self.failed(&error.to_string())),
             Some(Err(_)) => Err(self.failed("internal error")),
             None => Err(self.failed(&cost::limit_reached())),
@@ -126,7 +128,7 @@ impl Expression {
 
     /// Like [`Self::json`], but the result is null if the expression needs a value that is missing or null.
     pub(crate) fn json_or_null(&self, scope: &Scope) -> Result<Json, String> {
-        let value = self.run(scope, || match Value::resolve(&self.root, &scope.0) {
+        let value = self.run(scope, || match Value::resolve(&self.root, &scope.context) {
             Err(ExecutionError::NoSuchKey(_) | ExecutionError::IndexOutOfBounds(_)) => {
                 Ok(Value::Null)
             }
@@ -190,11 +192,12 @@ fn link(
     used: &mut Variables,
     depth: usize,
 ) -> Result<(), String> {
+    if depth > DEPTH_MAX {
+        return Err(format!("it is nested more than {DEPTH_MAX} levels deep"));
+    }
+
     let mut operands: Vec<&mut IdedExpr> = Vec::new();
     match &mut node.expr {
-        _ if depth > DEPTH_MAX => {
-            return Err(format!("it is nested more than {DEPTH_MAX} levels deep"));
-        }
         Expr::Ident(name) if bound.contains(&name.as_str()) => {}
         Expr::Ident(name) => {
             if let Some(variable) = VARIABLES.iter().find(|variable| **variable == name.as_str()) {
@@ -209,14 +212,17 @@ fn link(
         }
         Expr::Comprehension(inner) => {
             let inner = &mut **inner;
-            let mut own = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
-            own.extend(inner.iter_var2.as_deref());
-            own.extend_from_slice(bound);
-            if let Some(name) = own.iter().find(|name| NAMESPACES.contains(name)) {
+            let mut bound_inside = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
+            if let Some(second) = inner.iter_var2.as_deref() {
+                bound_inside.push(second);
+            }
+            bound_inside.extend_from_slice(bound);
+            if let Some(name) = bound_inside.iter().find(|name| NAMESPACES.contains(name)) {
                 return Err(format!("the variable of a macro cannot be named {name}"));
             }
-            link(&mut inner.loop_step, &own, used, depth + 1)?;
-            link(&mut inner.result, &own, used, depth + 1)?;
+
+            link(&mut inner.loop_step, &bound_inside, used, depth + 1)?;
+            link(&mut inner.result, &bound_inside, used, depth + 1)?;
             operands.extend([&mut inner.iter_range, &mut inner.accu_init]);
         }
         Expr::Call(call) => {
@@ -237,11 +243,15 @@ fn link(
         }
         Expr::Struct(_) | Expr::Literal(_) | Expr::Unspecified => {}
     }
+
     operands.into_iter().try_for_each(|operand| link(operand, bound, used, depth + 1))
 }
 
 /// The variables of one record.
-pub(crate) struct Scope(Context<'static, 'static>, Steps);
+pub(crate) struct Scope {
+    context: Context<'static, 'static>,
+    steps: Steps,
+}
 
 impl Scope {
     /// Binds the variables in `used`, except `sparkplug` and `item`. Only `value` parses the payload.
@@ -270,21 +280,23 @@ impl Scope {
                 "user" => record.sender().map_or_else(null, |sender| string(&sender.user)),
                 "raw" => Box::new(CelBytes::from(payload(input)?.to_vec())),
                 "sparkplug" | "item" => continue,
+                // The only remaining variable is `timestamp`.
                 _ => Box::new(CelInt::from(record.timestamp_ms)),
             };
             context.add_variable_as_val(*name, value);
         }
-        Ok(Self(context, Steps::default()))
+
+        Ok(Self { context, steps: Steps::default() })
     }
 
     /// Returns a variable that [`Self::bind`] has set.
     pub(crate) fn json(&self, name: &str) -> Option<Json> {
-        to_json(&Value::try_from(self.0.get_variable(name)?.as_ref()).ok()?)
+        to_json(&Value::try_from(self.context.get_variable(name)?.as_ref()).ok()?)
     }
 
     /// Sets a variable.
     pub(crate) fn bind(&mut self, name: &str, value: Json) {
-        self.0.add_variable_as_val(name, from_json(value));
+        self.context.add_variable_as_val(name, from_json(value));
     }
 }
 
@@ -339,6 +351,7 @@ pub(crate) fn number(value: f64) -> Json {
     if is_whole { Json::from(value as i64) } else { Json::from(value) }
 }
 
+/// Converts a result to JSON. Returns `None` if a part of it has no JSON form.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the variants depend on the library's features")]
 fn to_json(value: &Value) -> Option<Json> {
     Some(match value {
@@ -356,9 +369,12 @@ fn to_json(value: &Value) -> Option<Json> {
             };
             // Equal maps must have equal texts, because `on_change` compares those.
             let mut fields = map.map.iter().map(field).collect::<Option<Vec<_>>>()?;
-            fields.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            fields.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
             Json::Object(fields.into_iter().collect())
         }
-        _ => <&OptionalValue>::try_from(value).ok()?.value().map_or(Some(Json::Null), to_json)?,
+        _ => match <&OptionalValue>::try_from(value).ok()?.value() {
+            Some(present) => to_json(present)?,
+            None => Json::Null,
+        },
     })
 }

@@ -32,6 +32,13 @@ const INVALID_ARGUMENT: &str = "argument";
 type Arguments<'b, 'v> = Vec<CowVal<'b, 'v>>;
 type Evaluated<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
+/// The syntax of a call. The first operand of a method is its target.
+#[derive(Clone, Copy)]
+enum CallKind {
+    Function,
+    Method,
+}
+
 pub(crate) static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut environment = Env::stdlib();
     declare(&mut environment).expect("the functions have different signatures");
@@ -55,6 +62,7 @@ fn declare(environment: &mut Env) -> Result<(), DeclarationError> {
 
 /// Checks a parsed call, and directs it to the function that implements it.
 pub(crate) fn link(call: &mut CallExpr, bound: &[&str]) -> Result<(), String> {
+    // The parser reads `math.abs(x)` as a method of the variable `math`.
     if let Some(IdedExpr { expr: Expr::Ident(namespace), .. }) = call.target.as_deref()
         && NAMESPACES.contains(&namespace.as_str())
     {
@@ -62,11 +70,14 @@ pub(crate) fn link(call: &mut CallExpr, bound: &[&str]) -> Result<(), String> {
         call.target = None;
     }
     check_operands(call, bound)?;
+
     let is_name = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '.');
-    if !call.func_name.chars().all(is_name) {
+    let is_operator = !call.func_name.chars().all(is_name);
+    if is_operator {
         arithmetic::link(call);
         return Ok(());
     }
+
     check(call)?;
     if COSTLY_METHODS.contains(&call.func_name.as_str())
         && let Some(target) = call.target.take()
@@ -92,17 +103,21 @@ pub(crate) fn is_text(node: &IdedExpr, bound: &[&str]) -> bool {
 fn check_operands(call: &CallExpr, bound: &[&str]) -> Result<(), &'static str> {
     let name = call.func_name.as_str();
     let has_text =
-        call.target.as_deref().into_iter().chain(&call.args).any(|one| is_text(one, bound));
+        call.target.as_deref().into_iter().chain(&call.args).any(|operand| is_text(operand, bound));
     let reads_bytes = name.ends_with("BE") || name.ends_with("LE");
-    let has_field = call.args.iter().any(|one| matches!(one.expr, Expr::Select(_)));
+    let has_field = call.args.iter().any(|argument| matches!(argument.expr, Expr::Select(_)));
+
+    if has_text && [op::SUBSTRACT, op::MULTIPLY, op::DIVIDE, op::MODULO].contains(&name) {
+        return Err("a text is not a number; convert it with double()");
+    }
+    if has_field && (reads_bytes || name.starts_with("math.bit")) {
+        return Err("a JSON number is not an integer; convert it with int()");
+    }
+    if has_text && reads_bytes {
+        return Err("a text has no binary numbers; use raw");
+    }
+
     match call.args.get(1).map(|second| &second.expr) {
-        _ if has_text && [op::SUBSTRACT, op::MULTIPLY, op::DIVIDE, op::MODULO].contains(&name) => {
-            Err("a text is not a number; convert it with double()")
-        }
-        _ if has_field && (reads_bytes || name.starts_with("math.bit")) => {
-            Err("a JSON number is not an integer; convert it with int()")
-        }
-        _ if has_text && reads_bytes => Err("a text has no binary numbers; use raw"),
         Some(Expr::Literal(LiteralValue::Int(length)))
             if reads_bytes && !(1..=8_i64).contains(length.inner()) =>
         {
@@ -127,6 +142,7 @@ fn redirect(call: &mut CallExpr, function: &str) {
 /// does not list its functions, so this tries the call with a value of each type for the other operands.
 fn check(call: &CallExpr) -> Result<(), String> {
     let name = &call.func_name;
+    let call_kind = if call.target.is_some() { CallKind::Method } else { CallKind::Function };
     let context = Context::with_env(ENVIRONMENT.clone());
     let operands: Vec<&IdedExpr> = call.target.as_deref().into_iter().chain(&call.args).collect();
     let samples: [Box<dyn Val>; 7] = [
@@ -139,17 +155,21 @@ fn check(call: &CallExpr) -> Result<(), String> {
         Box::new(CelUInt::from(1_u64)),
         Box::new(CelOptional::none()),
     ];
+
+    // With too many operands, one attempt suffices to find out whether the function exists.
     let attempts =
         if operands.len() > OPERANDS_MAX { 1 } else { samples.len().pow(operands.len() as u32) };
     for mut combination in 0..attempts {
+        // Each digit of `combination`, in base `samples.len()`, selects the sample of one operand.
         let mut values = Vec::new();
         for operand in &operands {
             let is_literal = matches!(operand.expr, Expr::Literal(_));
-            let literal = is_literal.then(|| evaluate(operand, &context).ok()).flatten();
+            let literal = if is_literal { evaluate(operand, &context).ok() } else { None };
             values.push(literal.unwrap_or_else(|| samples[combination % samples.len()].clone()));
             combination /= samples.len();
         }
-        match Steps::default().count(0, || invoke(name, call.target.is_some(), values)) {
+
+        match Steps::default().count(0, || invoke(name, call_kind, values)) {
             Some(Err(ExecutionError::NoSuchOverload(_))) => {}
             Some(Err(ExecutionError::UndeclaredReference(_))) => {
                 let kind = if call.target.is_some() { "method" } else { "function" };
@@ -160,9 +180,11 @@ fn check(call: &CallExpr) -> Result<(), String> {
             {
                 return Err(message);
             }
+            // The types are accepted. Any other error can be due to the samples.
             Some(_) | None => return Ok(()),
         }
     }
+
     Err(format!("the arguments of {name} have the wrong number or the wrong types"))
 }
 
@@ -175,10 +197,10 @@ fn evaluate<'v>(
     Value::resolve_val(node, context).map(CowVal::into_owned)
 }
 
-/// Calls a function of the environment. The first operand of a method is its target.
+/// Calls a function of the environment.
 fn invoke<'v>(
     name: &str,
-    is_method: bool,
+    kind: CallKind,
     operands: Vec<Box<dyn Val + 'v>>,
 ) -> Result<Box<dyn Val + 'v>, ExecutionError> {
     let mut context = Context::with_env(ENVIRONMENT.clone());
@@ -187,7 +209,11 @@ fn invoke<'v>(
         context.add_variable_as_val(index.to_string(), operand);
         args.push(IdedExpr { id: 0, expr: Expr::Ident(index.to_string()) });
     }
-    let target = is_method.then(|| Box::new(args.remove(0)));
+
+    let target = match kind {
+        CallKind::Method => Some(Box::new(args.remove(0))),
+        CallKind::Function => None,
+    };
     let expr = Expr::Call(CallExpr { func_name: name.to_owned(), target, args });
     evaluate(&IdedExpr { id: 0, expr }, &context)
 }
@@ -196,22 +222,30 @@ fn invoke<'v>(
 fn call_costly<'b, 'v>(mut arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
     let name = text(&arguments, arguments.len() - 1).to_owned();
     arguments.pop();
+
     let [target, first, second] = [0, 1, 2].map(|index| text(&arguments, index));
     let copies =
         |count: usize, text: &str| count.saturating_mul(text.len() * COPY_FACTOR) / BYTES_PER_STEP;
-    cost::charge(match name.as_str() {
-        "format" => usize::from(
-            arguments.get(1).is_some_and(|list| cost::weigh(list.as_ref(), FORMAT_FACTOR)),
-        ),
+    let steps = match name.as_str() {
+        "format" => {
+            // `weigh` itself spends the steps for the values, so at most one is left to charge.
+            let is_weighed =
+                arguments.get(1).is_some_and(|list| cost::weigh(list.as_ref(), FORMAT_FACTOR));
+            usize::from(is_weighed)
+        }
         "join" => {
             let list = arguments[0].downcast_ref::<CelList<'_>>();
             copies(list.map_or(0, |list| list.inner().len()), first)
         }
         "replace" => copies(target.matches(first).count(), second),
         "split" => target.matches(first).count() * COPY_FACTOR,
+        // `indexOf` and `lastIndexOf` can compare their argument at every position.
         _ => target.len().saturating_mul(first.len()) / BYTES_PER_STEP,
-    })?;
-    invoke(&name, true, arguments.into_iter().map(CowVal::into_owned).collect()).map(CowVal::Owned)
+    };
+    cost::charge(steps)?;
+
+    let operands = arguments.into_iter().map(CowVal::into_owned).collect();
+    invoke(&name, CallKind::Method, operands).map(CowVal::Owned)
 }
 
 /// Returns an argument that is a string, and otherwise an empty text.

@@ -84,30 +84,38 @@ impl Plan {
     /// Returns the first invalid setting.
     pub fn compile(definition: Definition) -> Result<Self, DefinitionError> {
         check(&definition)?;
+
+        // `for_each` and `filter` come first, so that `used` shows whether they use `item`.
         let mut variables = Variables::new();
         let used = &mut variables;
         let for_each = optional("for_each", definition.for_each.as_deref(), used)?;
         require("for_each", !used.contains("item"), "it defines `item`, and cannot use it")?;
         let filter = optional("filter", definition.filter.as_deref(), used)?;
         let filters_items = used.contains("item");
+
         let mut select = Vec::new();
         for (name, source) in &definition.select {
             let expression = Expression::compile(source, used).map_err(invalid("select"))?;
             select.push((name.clone(), expression));
         }
+        // `ALL_FIELDS` comes first, so that the other fields replace its values.
         select.sort_by_key(|(name, _)| name != ALL_FIELDS);
+
         let text = optional("text", definition.text.as_deref(), used)?;
         let group_by = optional("group_by", definition.group_by.as_deref(), used)?;
         let on_change = optional("on_change", definition.on_change.as_deref(), used)?;
-        let window = definition.window.as_ref().map(|one| compile_window(one, used)).transpose()?;
+        let window =
+            definition.window.as_ref().map(|window| compile_window(window, used)).transpose()?;
         require(
             "for_each",
             for_each.is_some() || !used.contains("item"),
             "the variable `item` needs it",
         )?;
+
         let outputs = example_outputs(&definition).map_err(invalid("to"))?;
         let is_loop = outputs.iter().any(|output| definition.input.filter.matches(output));
         require("to", !is_loop, "the output matches `from`, so the pipeline would read it again")?;
+
         let example_output = outputs[0].clone();
         Ok(Self {
             definition,
@@ -184,12 +192,14 @@ fn example_outputs(definition: &Definition) -> Result<Vec<Subject>, String> {
         .collect()
 }
 
+/// Checks the ranges of the settings, and their combinations.
 fn check(definition: &Definition) -> Result<(), DefinitionError> {
     let Definition { select, on_change, to, .. } = definition;
     require("select", select.len() <= FIELDS_MAX, "expected at most 64 fields")?;
     let is_json = !select.is_empty() || definition.window.is_some() || definition.batch.is_some();
     let message = "it cannot be combined with `select`, `window` or `batch_size`";
     require("text", definition.text.is_none() || !is_json, message)?;
+
     if definition.window.is_some() {
         require("select", select.is_empty(), "the result of a window is defined by `aggregate`")?;
         let message = "it cannot be combined with `window`; use a second pipeline";
@@ -199,6 +209,7 @@ fn check(definition: &Definition) -> Result<(), DefinitionError> {
         let message = "it has no effect without `window`, `on_change` or {group} in `to`";
         require("group_by", on_change.is_some() || to.uses_group(), message)?;
     }
+
     if let Some(ms) = definition.repeat_after_ms {
         require("repeat_after", on_change.is_some(), "it has no effect without `on_change`")?;
         duration("repeat_after", ms, 1)?;
@@ -207,6 +218,7 @@ fn check(definition: &Definition) -> Result<(), DefinitionError> {
         require("batch_size", (1..=BATCH_SIZE_MAX).contains(&batch.size), "expected 1 to 100000")?;
         duration("batch_timeout", batch.timeout_ms, 1)?;
     }
+
     duration("key_expiry", definition.key_expiry_ms, 1)?;
     require("max_keys", definition.max_keys > 0, "expected at least 1")?;
     require("max_state_bytes", definition.max_state_bytes >= 64 << 10, "expected at least 64KiB")
@@ -226,6 +238,7 @@ fn compile_window(
     let panes = (window.size_ms + window.lateness_ms) / window.slide_ms;
     let message = "`window` plus `allowed_lateness` can be at most 600 times `slide`";
     require("window", panes <= PANES_MAX, message)?;
+
     let message = "expected 1 to 64 aggregates, as in { mean = \"mean(value.temp)\" }";
     require("aggregate", (1..=FIELDS_MAX).contains(&window.aggregates.len()), message)?;
     let mut fields = Vec::new();
@@ -242,6 +255,7 @@ fn compile_window(
         fields.push((name.clone(), optional("aggregate", argument, variables)?));
         functions.push(function);
     }
+
     Ok(WindowPlan {
         geometry,
         idle_ms: duration("idle_timeout", window.idle_ms, 1)?,
@@ -281,7 +295,9 @@ pub fn find_cycle(plans: &[Arc<Plan>]) -> Option<usize> {
                     && definition.input.filter.matches(&subject)
                 {
                     *visited = true;
-                    subjects.extend(example(definition, &subject.to_string()).ok());
+                    if let Ok(output) = example(definition, &subject.to_string()) {
+                        subjects.push(output);
+                    }
                 }
             }
         }

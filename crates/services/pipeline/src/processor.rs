@@ -129,6 +129,8 @@ impl Processor {
             BIRTH => self.insert_birth(name.to_owned(), serde_json::from_slice(value).ok()?),
             _ => return None,
         }
+
+        // The entry is already stored, so the next commit need not write it.
         self.changes = Changes::default();
         Some(())
     }
@@ -188,10 +190,12 @@ impl Processor {
         while !self.is_commit_full(output, 1) {
             let is_due = self.next_deadline_ms().is_some_and(|ms| ms <= time_ms);
             let clock = &mut self.state.clock;
-            let Some((ms, timer)) = is_due.then(|| self.timers.pop_first()).flatten() else {
+            let due = if is_due { self.timers.pop_first() } else { None };
+            let Some((ms, timer)) = due else {
                 clock.ms = clock.ms.max(time_ms.saturating_add(clock.lead_ms));
                 return true;
             };
+
             clock.ms = clock.ms.max(ms);
             match timer {
                 Timer::Group(name) => self.on_group_timer(&name, ms, output),
@@ -221,6 +225,7 @@ impl Processor {
         })
     }
 
+    /// Processes a record. An error is the reason for its dead letter.
     fn process(
         &mut self,
         input: &InputRecord,
@@ -232,6 +237,7 @@ impl Processor {
         if plan.decodes_sparkplug() && model::system_subjects::is_birth(input.subject.as_bytes()) {
             self.remember_birth(&input.subject, &input.record)?;
         }
+
         let mut scope = Scope::new(input, &plan.variables)?;
         let is_skipped = |scope: &Scope| match &plan.filter {
             Some(filter) if !plan.filters_items => filter.condition(scope).map(|passes| !passes),
@@ -244,18 +250,22 @@ impl Processor {
                 // A message that the filter skips because of its topic is no dead letter.
                 Err(reason) => {
                     scope.bind("sparkplug", sparkplug::topic_fields(&input.subject)?);
-                    return (is_skipped(&scope) == Ok(true))
-                        .then_some(Outcome::Filtered)
-                        .ok_or(reason);
+                    if is_skipped(&scope) == Ok(true) {
+                        return Ok(Outcome::Filtered);
+                    }
+                    return Err(reason);
                 }
             }
         }
+
         if is_skipped(&scope)? {
             return Ok(Outcome::Filtered);
         }
         let Some(for_each) = &plan.for_each else {
             return self.apply(&scope, input, now_ms, output);
         };
+
+        // The record is dropped if any item is, and filtered only if all items are.
         let mut outcome = Outcome::Filtered;
         let mut failures = FailedItems::default();
         for (index, item) in for_each.items(&scope)?.into_iter().enumerate() {
@@ -266,14 +276,20 @@ impl Processor {
                 failures.push(index, "the results do not fit into one commit".to_owned());
                 continue;
             }
+
             scope.bind("item", item);
             match self.apply(&scope, input, now_ms, output) {
-                Ok(own) if own == Outcome::Dropped || outcome == Outcome::Filtered => outcome = own,
+                Ok(Outcome::Dropped) => outcome = Outcome::Dropped,
+                Ok(item_outcome) if outcome == Outcome::Filtered => outcome = item_outcome,
                 Ok(_) => {}
                 Err(reason) => failures.push(index, reason),
             }
         }
-        failures.describe().map_or(Ok(outcome), Err)
+
+        match failures.describe() {
+            Some(reason) => Err(reason),
+            None => Ok(outcome),
+        }
     }
 
     /// Processes a record or one of its items. An error leaves the windows, the batches and the output
@@ -292,21 +308,26 @@ impl Processor {
         {
             return Ok(Outcome::Filtered);
         }
+
         let subject = String::from_utf8_lossy(input.subject.as_bytes());
         let computed = plan.group_by.as_ref().map(|group_by| group_by.text(scope)).transpose()?;
         let group = computed.as_deref().unwrap_or(&subject);
         if let Some(window) = &plan.window {
-            let time =
-                event_time(window, scope, input, self.state.clock.steps.latest_event_ms(now_ms))?;
+            let latest_ms = self.state.clock.steps.latest_event_ms(now_ms);
+            let time = event_time(window, scope, input, latest_ms)?;
             return self.aggregate(window, scope, input, group, time, output);
         }
+
         let to = self.output_subject(&subject, group)?;
         let record = reshape(&plan, scope, input)?;
-        if let Some(on_change) = &plan.on_change
-            && !self.has_changed(group, stored_value(&on_change.json(scope)?)?)?
-        {
-            return Ok(Outcome::Filtered);
+        if let Some(on_change) = &plan.on_change {
+            let value = stored_value(&on_change.json(scope)?)?;
+            let has_changed = self.observe_value(group, value)?;
+            if !has_changed {
+                return Ok(Outcome::Filtered);
+            }
         }
+
         self.emit(to, record, output);
         Ok(Outcome::Used)
     }
@@ -335,6 +356,7 @@ impl Processor {
         if self.plan.definition.input.filter.matches(birth) {
             return;
         }
+
         let subject = birth.to_string();
         if let Some(known) = self.state.births.0.get_mut(&subject)
             && known.timestamp_ms < certificate_ms
@@ -361,9 +383,11 @@ impl Processor {
             self.changes.note(BIRTH, &subject, entry_bytes(&subject));
             growth = Growth::ExistingKey;
         }
+
         self.check_room(growth, 0)?;
         let parsed = Birth::parse(&record.payload())
             .and_then(|birth| self.check_room(growth, birth.bytes(&subject)).map(|()| birth));
+
         // A rejected birth stays without metrics, so that not every message parses its certificate.
         let (mut birth, result) = match parsed {
             Ok(birth) => (birth, Ok(())),
@@ -405,6 +429,7 @@ impl Processor {
             }
             self.check_room(Growth::NewKey, 0)?;
         }
+
         let group = self.state.groups.entry(name.to_owned()).or_default();
         if group.bytes > GROUP_STATE_BYTES_MAX {
             return Err(format!("the windows of the group exceed {GROUP_STATE_BYTES_MAX} bytes"));
@@ -415,15 +440,19 @@ impl Processor {
     /// Checks that the state is below its limits, also with `added` further bytes.
     fn check_room(&self, growth: Growth, added: usize) -> Result<(), String> {
         let bytes = self.state_bytes + added;
-        if bytes >= self.plan.definition.max_state_bytes / 8 * growth as usize {
+        let eighths = growth as usize;
+        if bytes >= self.plan.definition.max_state_bytes / 8 * eighths {
             return Err(
                 "the state of the pipeline has reached its limit (max_state_bytes)".to_owned()
             );
         }
-        if let Some(memory) = self.memory.as_ref().filter(|_| bytes > GUARANTEED_STATE_BYTES) {
+
+        if let Some(memory) = &self.memory
+            && bytes > GUARANTEED_STATE_BYTES
+        {
             // The storage engine will need memory for the changed entries too.
             let uncharged = bytes.saturating_sub(memory.bytes()) + self.changes.bytes;
-            if memory.long_lived_percent(uncharged) >= BUDGET_PERCENT_MAX / 8 * growth as u64 {
+            if memory.long_lived_percent(uncharged) >= BUDGET_PERCENT_MAX / 8 * eighths as u64 {
                 return Err(
                     "the state of the pipeline has no memory left; raise memory.budget or the \
                         tenant's quota memory_bytes"
@@ -434,14 +463,19 @@ impl Processor {
         Ok(())
     }
 
-    fn has_changed(&mut self, name: &str, value: String) -> Result<bool, String> {
+    /// Registers the `on_change` value of a group. Returns `true` if it has changed, or if its
+    /// repetition is due.
+    fn observe_value(&mut self, name: &str, value: String) -> Result<bool, String> {
         let clock_ms = self.state.clock.ms;
-        let room = self.check_room(Growth::ExistingKey, 0);
         let repeat_after_ms = self.plan.definition.repeat_after_ms.map_or(i64::MAX, |ms| ms as i64);
+
+        // A lack of room is an error only if the value grows.
+        let room = self.check_room(Growth::ExistingKey, 0);
         let group = self.group(name)?;
         if group.last.as_ref().is_some_and(|(last, _)| value.len() > last.len()) {
             room?;
         }
+
         let has_changed = match &group.last {
             Some((last, passed_ms)) => *last != value || clock_ms - passed_ms >= repeat_after_ms,
             None => true,
@@ -454,6 +488,7 @@ impl Processor {
         Ok(has_changed)
     }
 
+    /// Adds a record with this event time to the group `name`, and emits the windows that close.
     fn aggregate(
         &mut self,
         plan: &WindowPlan,
@@ -463,18 +498,12 @@ impl Processor {
         time: i64,
         output: &mut Output,
     ) -> Result<Outcome, String> {
-        let mut values = Vec::with_capacity(plan.fields.len());
-        for ((_, argument), function) in plan.fields.iter().zip(&plan.functions) {
-            values.push(match argument {
-                None => Accumulator::number(1.0),
-                Some(argument) if *function == Function::Last => {
-                    Accumulator::Last(time, stored_value(&argument.json(scope)?)?)
-                }
-                Some(argument) => Accumulator::number(argument.number(scope)?),
-            });
-        }
+        let values = aggregate_values(plan, scope, time)?;
+
+        // A lack of room is an error only if the windows grow.
         let room = self.check_room(Growth::ExistingKey, 0);
         if !self.state.groups.contains_key(name) {
+            // An invalid subject must fail now, because a closing window has no record to reject.
             self.output_subject("", name)?;
         }
         let InputClock { ms: clock_ms, steps, .. } = self.state.clock;
@@ -483,26 +512,34 @@ impl Processor {
         {
             room?;
         }
+
         let windows = group.windows.get_or_insert_default();
         let is_late = windows.is_late(plan.geometry, time);
         let mut closed = Vec::new();
-        let remedy = GroupClock::observe(&mut group.clock, steps, input, is_late);
-        let time = if remedy == Some(StepRemedy::UseCurrentWindow) {
-            windows.current_time()
-        } else {
-            time
+        let time = match GroupClock::observe(&mut group.clock, steps, input, is_late) {
+            Some(StepRemedy::UseCurrentWindow) => windows.current_time(),
+            Some(StepRemedy::Restart) => {
+                let mut old = std::mem::take(windows);
+                while let Some(window) = old.close_next(plan.geometry, &plan.functions) {
+                    closed.push(window);
+                }
+                time
+            }
+            None if is_late => {
+                // Even a late record can have changed the group's clock.
+                self.on_group_changed(name);
+                if plan.drop_late {
+                    return Ok(Outcome::Dropped);
+                }
+                return Err(format!("the record is late: the window of time {time} is closed"));
+            }
+            None => time,
         };
-        if remedy == Some(StepRemedy::Restart) {
-            let mut old = std::mem::take(windows);
-            closed.extend(std::iter::from_fn(|| old.close_next(plan.geometry, &plan.functions)));
-        } else if is_late && remedy.is_none() {
-            self.on_group_changed(name);
-            let reason = || format!("the record is late: the window of time {time} is closed");
-            return if plan.drop_late { Ok(Outcome::Dropped) } else { Err(reason()) };
-        }
+
         closed.extend(windows.add(plan.geometry, &plan.functions, time, values));
         group.seen_ms = clock_ms;
         self.on_group_changed(name);
+
         for window in closed {
             self.emit_window(plan, name, window, output);
         }
@@ -517,8 +554,10 @@ impl Processor {
             + group.last.as_ref().map_or(0, |(value, _)| value.len())
             + group.windows.as_ref().map_or(0, Windows::memory)
             + group.clock.as_deref().map_or(0, GroupClock::memory);
-        self.state_bytes = self.state_bytes + bytes - std::mem::replace(&mut group.bytes, bytes);
+        self.state_bytes = self.state_bytes + bytes - group.bytes;
+        group.bytes = bytes;
         self.changes.note(GROUP, name, bytes);
+
         let deadline_ms = group.deadline_ms(&self.plan);
         if group.timer_ms.is_none_or(|timer_ms| deadline_ms < timer_ms) {
             if let Some(timer_ms) = group.timer_ms.replace(deadline_ms) {
@@ -528,20 +567,28 @@ impl Processor {
         }
     }
 
+    /// Closes the next window of an idle group, or forgets the group if it has none.
     fn on_group_timer(&mut self, name: &str, timer_ms: i64, output: &mut Output) {
         let plan = self.plan.clone();
         let Some(group) = self.state.groups.get_mut(name) else { return };
+
+        // Records can have postponed the deadline since the timer was set.
         let deadline_ms = group.deadline_ms(&plan);
-        group.timer_ms = (deadline_ms > timer_ms).then_some(deadline_ms);
-        if group.timer_ms.is_some() {
+        if deadline_ms > timer_ms {
+            group.timer_ms = Some(deadline_ms);
             self.timers.insert((deadline_ms, Timer::Group(name.to_owned())));
-        } else if let Some((plan, windows)) = plan.window.as_ref().zip(group.windows.as_mut())
+            return;
+        }
+
+        group.timer_ms = None;
+        if let Some(plan) = &plan.window
+            && let Some(windows) = &mut group.windows
             && let Some(window) = windows.close_next(plan.geometry, &plan.functions)
         {
             self.emit_window(plan, name, window, output);
             self.on_group_changed(name);
         } else {
-            self.state_bytes -= self.state.groups.remove(name).map_or(0, |one| one.bytes);
+            self.state_bytes -= self.state.groups.remove(name).map_or(0, |group| group.bytes);
             self.changes.note(GROUP, name, entry_bytes(name));
         }
     }
@@ -565,8 +612,10 @@ impl Processor {
     /// Adds a record to the output, or its JSON payload to the batch of its subject.
     fn emit(&mut self, to: Subject, record: Record, output: &mut Output) {
         let Some(limits) = self.plan.definition.batch else {
-            return output.push(to, record, self.plan.definition.retain);
+            output.push(to, record, self.plan.definition.retain);
+            return;
         };
+
         let subject = to.to_string();
         let due_ms = self.state.clock.ms + limits.timeout_ms as i64;
         let batch = self.state.batches.entry(subject.clone()).or_insert_with(|| {
@@ -574,6 +623,7 @@ impl Processor {
             self.state_bytes += entry_bytes(&subject);
             Batch { values: String::new(), count: 0, due_ms, timestamp_ms: 0 }
         });
+
         let before = batch.values.len();
         if batch.count > 0 {
             batch.values.push(',');
@@ -583,6 +633,7 @@ impl Processor {
         batch.timestamp_ms = batch.timestamp_ms.max(record.timestamp_ms);
         self.state_bytes += batch.values.len() - before;
         self.changes.note(BATCH, &subject, entry_bytes(&subject) + batch.values.len());
+
         if batch.count >= limits.size
             || batch.values.len() >= BATCH_BYTES_MAX
             || self.check_room(Growth::Batch, 0).is_err()
@@ -608,6 +659,44 @@ fn entry_bytes(name: &str) -> usize {
     ENTRY_BYTES + 2 * name.len()
 }
 
+/// Returns the contribution of a record with this event time to each aggregate.
+#[inline]
+fn aggregate_values(
+    plan: &WindowPlan,
+    scope: &Scope,
+    time: i64,
+) -> Result<Vec<Accumulator>, String> {
+    let mut values = Vec::with_capacity(plan.fields.len());
+    for ((_, argument), function) in plan.fields.iter().zip(&plan.functions) {
+        values.push(match argument {
+            // Only `count()` has no argument.
+            None => Accumulator::number(1.0),
+            Some(argument) if *function == Function::Last => {
+                Accumulator::Last(time, stored_value(&argument.json(scope)?)?)
+            }
+            Some(argument) => Accumulator::number(argument.number(scope)?),
+        });
+    }
+    Ok(values)
+}
+
+/// Returns the object with the fields of `select`.
+#[inline]
+fn select_fields(plan: &Plan, scope: &Scope) -> Result<Json, String> {
+    let mut fields = Map::new();
+    for (name, expression) in &plan.select {
+        let value = expression.json_or_null(scope)?;
+        if name != ALL_FIELDS {
+            fields.insert(name.clone(), value);
+        } else if let Json::Object(object) = value {
+            fields.extend(object);
+        } else if !value.is_null() {
+            return Err("the value of \"*\" in `select` is not an object".to_owned());
+        }
+    }
+    Ok(Json::Object(fields))
+}
+
 /// Returns the result for a record or for one of its items, in a pipeline without windows.
 fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, String> {
     let Record { key, headers, timestamp_ms, .. } = &input.record;
@@ -618,21 +707,11 @@ fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, St
             ..Record::default()
         }
     } else if !plan.select.is_empty() {
-        let mut fields = Map::new();
-        for (name, expression) in &plan.select {
-            match (name == ALL_FIELDS, expression.json_or_null(scope)?) {
-                (false, value) => _ = fields.insert(name.clone(), value),
-                (true, Json::Object(all)) => fields.extend(all),
-                (true, Json::Null) => {}
-                (true, _) => {
-                    return Err("the value of \"*\" in `select` is not an object".to_owned());
-                }
-            }
-        }
-        json_record(Json::Object(fields).to_string(), *timestamp_ms)
+        json_record(select_fields(plan, scope)?.to_string(), *timestamp_ms)
     } else if plan.for_each.is_some() {
         json_record(scope.json("item").unwrap_or_default().to_string(), *timestamp_ms)
     } else {
+        // A batch is a JSON array, so each payload must be valid JSON.
         if plan.definition.batch.is_some() {
             parse_payload(input)?;
         }
@@ -643,6 +722,7 @@ fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, St
         }
         return Ok(record);
     };
+
     Ok(Record { key: key.clone(), headers: headers.clone(), ..record })
 }
 

@@ -26,6 +26,7 @@ pub fn run_samples(
     let mut output = Output::default();
     let mut result = PipelineTestResult::default();
     result.samples = samples.len() as u64;
+
     for sample in samples {
         if !plan.definition.input.filter.matches(&sample.subject) {
             result.filtered += 1;
@@ -40,9 +41,11 @@ pub fn run_samples(
             Outcome::Used | Outcome::Rejected => {}
         }
     }
+
     if !processor.advance(i64::MAX, &mut output) {
         return Err(TOO_LARGE);
     }
+
     let view = |subject: String, record: &Record, error| {
         let payload = String::from_utf8_lossy(&record.payload()).into_owned();
         PipelineOutput { subject, payload, error }
@@ -50,7 +53,8 @@ pub fn run_samples(
     let records = output.records.iter().map(|(to, record)| view(to.to_string(), record, None));
     let dead_letter = plan.definition.dead_letter.to_string();
     let rejected = output.rejected.into_iter();
-    let rejected = rejected.map(|one| view(dead_letter.clone(), &one.record, Some(one.reason)));
+    let rejected =
+        rejected.map(|letter| view(dead_letter.clone(), &letter.record, Some(letter.reason)));
     result.records = records.chain(rejected).collect();
     Ok(result)
 }

@@ -117,6 +117,7 @@ impl Birth {
                 skip_field(kind, tag, &mut rest, DecodeContext::default()).map_err(malformed)?;
                 continue;
             }
+
             let Declaration { name, alias, datatype } =
                 Declaration::decode_length_delimited(&mut rest).map_err(malformed)?;
             bytes += 2 * (name.len() + ENTRY_BYTES);
@@ -124,8 +125,12 @@ impl Birth {
                 return Err(format!(
                     "the names of the birth need more than {BIRTH_BYTES_MAX} bytes"
                 ));
-            } else if !name.is_empty() {
-                birth.names.extend(alias.map(|alias| (alias, name.clone())));
+            }
+
+            if !name.is_empty() {
+                if let Some(alias) = alias {
+                    birth.names.insert(alias, name.clone());
+                }
                 birth.types.insert(name, datatype);
             }
         }
@@ -154,16 +159,25 @@ impl Births {
         let birth = self.0.get(&topic.birth());
         let mut converter = Converter::default();
         converter.count(payload.metrics.len() * VALUES_PER_METRIC)?;
+
         let mut metrics = Vec::new();
         let mut values = Map::new();
         for mut metric in payload.metrics {
+            // The birth supplies a name or a type that the metric omits.
             let name = metric.name.take().filter(|name| !name.is_empty());
             let name = name.or_else(|| birth?.names.get(&metric.alias?).cloned());
             // An alias is much shorter than the name that it stands for.
             converter.count(name.as_ref().map_or(0, |name| name.len() / ENTRY_BYTES))?;
-            let datatype = Some(metric.datatype).filter(|datatype| *datatype > 0);
-            let datatype =
-                datatype.or_else(|| birth?.types.get(name.as_ref()?).copied()).unwrap_or(0);
+            let datatype = if metric.datatype > 0 {
+                metric.datatype
+            } else if let Some(birth) = birth
+                && let Some(name) = &name
+            {
+                birth.types.get(name).copied().unwrap_or(0)
+            } else {
+                0
+            };
+
             let properties = metric.properties.take().unwrap_or_default();
             let mut fields = json!({
                 "name": name,
@@ -175,10 +189,13 @@ impl Births {
             });
             fields["properties"] = converter.properties(*properties)?;
             let value = converter.value(metric, datatype)?;
-            values.extend(name.map(|name| (name, value.clone())));
+            if let Some(name) = name {
+                values.insert(name, value.clone());
+            }
             fields["value"] = value;
             metrics.push(fields);
         }
+
         let mut message = topic_fields(subject)?;
         message["timestamp"] = payload.timestamp.into();
         message["seq"] = payload.seq.into();
@@ -202,6 +219,7 @@ fn decompress(payload: &[u8], bytes_max: usize) -> Result<Cow<'_, [u8]>, String>
     let mut plain = Cow::Borrowed(payload);
     if uuid == COMPRESSED {
         let decoder: Box<dyn Read + '_> = match body[..] {
+            // These bytes are the magic number of GZIP.
             [0x1f, 0x8b, ..] => Box::new(GzDecoder::new(&body[..])),
             _ => Box::new(ZlibDecoder::new(&body[..])),
         };
@@ -209,6 +227,7 @@ fn decompress(payload: &[u8], bytes_max: usize) -> Result<Cow<'_, [u8]>, String>
         let read = decoder.take(bytes_max as u64 + 1).read_to_end(plain.to_mut());
         read.map_err(|error| format!("failed to decompress the Sparkplug payload: {error}"))?;
     }
+
     if plain.len() > bytes_max {
         return Err(format!("the payload exceeds the limit of {bytes_max} bytes"));
     }

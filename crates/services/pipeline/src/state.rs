@@ -49,10 +49,13 @@ pub(crate) struct Group {
 impl Group {
     /// Returns the input clock at which the next window closes or the group is forgotten.
     pub(crate) fn deadline_ms(&self, plan: &Plan) -> i64 {
-        let until_idle = plan.window.as_ref().zip(self.windows.as_ref());
-        let until_idle = until_idle
-            .and_then(|(plan, windows)| Some(windows.remaining(plan.geometry)? + plan.idle_ms));
-        self.seen_ms + until_idle.unwrap_or(plan.definition.key_expiry_ms as i64)
+        if let Some(window) = &plan.window
+            && let Some(windows) = &self.windows
+            && let Some(remaining_ms) = windows.remaining(window.geometry)
+        {
+            return self.seen_ms + remaining_ms + window.idle_ms;
+        }
+        self.seen_ms + plan.definition.key_expiry_ms as i64
     }
 }
 
@@ -103,6 +106,7 @@ impl Changes {
         self.bytes -= self.sizes.insert((kind, name.to_owned()), bytes).unwrap_or(0);
     }
 
+    /// Encodes the changed entries. One that is gone, or a birth that is too large, has no value.
     pub(crate) fn encode(self, state: &State) -> serde_json::Result<Entries> {
         let mut entries = Entries::with_capacity(self.sizes.len());
         for (kind, name) in self.sizes.into_keys() {

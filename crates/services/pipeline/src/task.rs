@@ -71,13 +71,14 @@ impl Pipeline {
         let monitor = TaskMonitor::new(context, "pipeline", status, state_name, creator);
         monitor.capture(&definition.input, plan.needs_sender());
         let pipeline = Self { plan, monitor, key: format!("pipeline/{state_name}").into() };
-        let own = pipeline.clone();
-        let own_context = context.clone();
+
+        let task_pipeline = pipeline.clone();
+        let task_context = context.clone();
         let attempt = move |client, is_paused| {
-            let pipeline = own.clone();
-            let tenant = &own.plan.definition.tenant;
-            let state_memory = own_context.memory(tenant);
-            let memory = own_context.memory(tenant);
+            let pipeline = task_pipeline.clone();
+            let tenant = &task_pipeline.plan.definition.tenant;
+            let state_memory = task_context.memory(tenant);
+            let batch_memory = task_context.memory(tenant);
             async move {
                 let mut attempt = Box::pin(Attempt::open(pipeline, client, state_memory)).await?;
                 if is_paused {
@@ -85,7 +86,7 @@ impl Pipeline {
                     drop(attempt);
                     return std::future::pending().await;
                 }
-                attempt.run(memory).await
+                attempt.run(batch_memory).await
             }
         };
         pipeline.monitor.spawn(pipeline.monitor.clone().supervise(attempt));
@@ -101,17 +102,18 @@ impl Pipeline {
     /// the last commit of the pipeline can have been in flight.
     pub async fn forget(&self, successor: Option<&Plan>) -> Result<(), TaskError> {
         let client = self.monitor.connect_system()?;
-        let own = find_partition(&client, &self.plan.example_output).await?;
+        let current = find_partition(&client, &self.plan.example_output).await?;
         if let Some(successor) = successor {
             let next = find_partition(&client, &successor.example_output).await?;
-            if next.id != own.id {
+            if next.id != current.id {
                 let (mut slot, _) = read_checkpoint(&client, next.reference(), &self.key).await?;
-                let moved = Box::pin(slot.take_from(&client, own.reference())).await;
+                let moved = Box::pin(slot.take_from(&client, current.reference())).await;
                 moved.map_err(|error| TaskError::failed("move the checkpoint", error))?;
             }
             return Ok(());
         }
-        for partition in [own.reference(), default_partition()] {
+
+        for partition in [current.reference(), default_partition()] {
             let removed = CheckpointSlot::remove(&client, &partition, self.key.as_bytes()).await;
             removed.map_err(|error| TaskError::failed("delete the checkpoint", error))?;
         }
@@ -189,6 +191,7 @@ impl Attempt {
                 String::from_utf8_lossy(&target.name)
             )));
         }
+
         let (mut slot, mut stored) = read_checkpoint(&system, target.reference(), &key).await?;
         if stored.is_none() {
             stored = Box::pin(take_former_checkpoint(&system, &mut slot, &target)).await?;
@@ -196,11 +199,13 @@ impl Attempt {
         let layout = plan.state_layout();
         let (processor, position) =
             Box::pin(restore(&plan, &monitor, &system, &mut slot, stored, memory)).await?;
+
         let input = definition.input.clone();
         let by_time = plan.window.is_some();
         let reader =
             StreamReader::open(client.clone(), monitor.clone(), input, position, by_time).await?;
         let letters = find_partition(&system, &definition.dead_letter).await?;
+
         Ok(Self {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
             commits_dead_letters: letters.id == target.id,
@@ -237,9 +242,13 @@ impl Attempt {
 
     /// Processes the input until a commit is due.
     async fn process(&mut self) -> Result<(), TaskError> {
-        if self.advancing_to_ms.is_some_and(|clock_ms| !self.advance(clock_ms)) {
+        // The previous commit can have interrupted the closing of windows.
+        if let Some(clock_ms) = self.advancing_to_ms
+            && !self.advance(clock_ms)
+        {
             return Ok(());
         }
+
         loop {
             if self.look_ahead_until.is_none()
                 && self.output.is_empty()
@@ -248,23 +257,26 @@ impl Attempt {
                 self.process_replay(replay).await;
                 return Ok(());
             }
+
             if self.has_buffered && !self.process_buffered().await {
                 return Ok(());
             }
+
+            // The wall clock closes windows and batches only while there is no backlog.
             let checked_ms = self.read_clock();
             let is_caught_up = self.plan.has_state() && self.reader.is_caught_up().await?;
             if is_caught_up {
                 self.processor.rewind(checked_ms);
+                if !self.advance(checked_ms) {
+                    return Ok(());
+                }
             }
-            if (is_caught_up && !self.advance(checked_ms))
-                || self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now())
-            {
+            if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
                 return Ok(());
             }
-            let timer = self.processor.next_deadline_ms().filter(|_| is_caught_up).map(|ms| {
-                Instant::now() + Duration::from_millis((ms - now_ms()).max(1).unsigned_abs())
-            });
-            let deadline = self.commit_deadline().into_iter().chain(timer).min();
+
+            let timer = if is_caught_up { self.next_timer() } else { None };
+            let deadline = [self.commit_deadline(), timer].into_iter().flatten().min();
             self.has_buffered = self.reader.fill(deadline).await?;
             if self.has_buffered && is_caught_up {
                 // The records have just arrived, even if their timestamps are old. They may have
@@ -277,15 +289,24 @@ impl Attempt {
         }
     }
 
+    /// Returns the time at which a window or a batch may be due.
+    fn next_timer(&self) -> Option<Instant> {
+        let due_ms = self.processor.next_deadline_ms()?;
+        Some(Instant::now() + Duration::from_millis((due_ms - now_ms()).max(1).unsigned_abs()))
+    }
+
     /// Processes dead letters until the output is full.
     async fn process_replay(&mut self, mut replay: ReplayBatch) {
         let plan = self.plan.clone();
         let destinations = plan.destinations();
         let is_output = |to: &Subject| {
-            let covers =
-                |one: &Destination| matches!(one, Destination::Subjects(all) if all.matches(to));
+            let covers = |destination: &Destination| match destination {
+                Destination::Subjects(filter) => filter.matches(to),
+                Destination::Queue(_) => false,
+            };
             destinations.iter().any(covers) && !plan.definition.input.filter.matches(to)
         };
+
         while !self.processor.is_commit_full(&self.output, 1)
             && let Some(letter) = replay.pop()
         {
@@ -294,7 +315,8 @@ impl Attempt {
             let to = letter.local_subject().filter(|to| letter.position.is_none() && is_output(to));
             let items = FailedItems::parse(&letter.reason);
             let outcome = if let Some(to) = to {
-                self.output.push(to, letter.record, false);
+                let retain = false;
+                self.output.push(to, letter.record, retain);
                 Outcome::Used
             } else if let Some(input) = letter.into_input(&plan.definition.input) {
                 self.look_up_birth(&input.subject, now_ms());
@@ -302,13 +324,17 @@ impl Attempt {
             } else {
                 Outcome::Filtered
             };
+
             self.monitor.count_dropped(usize::from(outcome == Outcome::Dropped), "they were late");
             self.monitor.update(|status| {
                 status.received += 1;
-                status.filtered += u64::from(outcome == Outcome::Filtered);
+                if outcome == Outcome::Filtered {
+                    status.filtered += 1;
+                }
             });
             self.monitor.yield_after(began.elapsed()).await;
         }
+
         self.replay = Some(replay);
     }
 
@@ -336,12 +362,14 @@ impl Attempt {
         let mut received = 0;
         let mut filtered = 0;
         let mut late = 0;
+
         while let Some(timestamp_ms) = self.reader.peek().map(|next| next.record.timestamp_ms) {
             // The position of a commit at this point must not include the next record.
             if !self.advance(timestamp_ms.min(now_ms)) {
                 break;
             }
             let Some(input) = self.reader.pop() else { break };
+
             received += 1;
             self.look_up_birth(&input.subject, timestamp_ms);
             match self.processor.push(input, now_ms, &mut self.output) {
@@ -349,11 +377,13 @@ impl Attempt {
                 Outcome::Dropped => late += 1,
                 Outcome::Used | Outcome::Rejected => {}
             }
+
             if began.elapsed() >= TIME_SLICE {
                 self.monitor.yield_after(began.elapsed()).await;
                 began = Instant::now();
             }
         }
+
         if self.look_ahead_until.is_none() {
             self.reader.report_position();
         }
@@ -362,6 +392,7 @@ impl Attempt {
             status.received += received;
             status.filtered += filtered;
         });
+
         self.processor.charge_memory(&self.output);
         self.has_buffered = self.advancing_to_ms.is_some();
         !self.has_buffered
@@ -369,17 +400,24 @@ impl Attempt {
 
     /// Gives the processor the birth for a Sparkplug message, if the server has one that it lacks.
     fn look_up_birth(&mut self, subject: &Subject, message_ms: i64) -> Option<()> {
-        let birth = self.plan.decodes_sparkplug().then(|| birth_subject(subject))??;
+        if !self.plan.decodes_sparkplug() {
+            return None;
+        }
+
+        let birth = birth_subject(subject)?;
         let certificate = self.system.with_handle(|handle, _| handle.birth_certificate(&birth))?;
         self.processor.forget_stale_aliases(&birth, certificate.timestamp_ms);
         if !self.processor.needs_certificate(&birth, certificate.timestamp_ms, message_ms) {
             return None;
         }
+
+        // The privileged client has read the certificate, so the pipeline's permission is checked.
         let stream = default_partition().stream;
         let filter = Filter::literal(&birth);
         self.client
             .with_handle(|handle, conn| handle.check_reads_all(conn, &stream, &filter))
             .ok()?;
+
         // After a failure, the messages with aliases become dead letters.
         self.processor.remember_birth(&birth, &certificate).ok()
     }
@@ -413,6 +451,8 @@ impl Attempt {
         if let Some(committed) = self.committed.clone() {
             self.reader.report(committed);
         }
+
+        // This is the number of records in `self.output` that the stream has been offered.
         let mut tried = 0;
         loop {
             let mut check = OutputCheck { client: &self.client, slot: &self.slot };
@@ -424,15 +464,18 @@ impl Attempt {
                 self.look_ahead_until = None;
                 return Ok(());
             }
+
             self.check_target().await?;
-            if self.processor.is_commit_full(&self.output, 1) && tried == self.output.records.len()
-            {
+            let has_tried_all = tried == self.output.records.len();
+            if has_tried_all && self.processor.is_commit_full(&self.output, 1) {
+                // The refused results make room for later ones.
                 self.output = Output::default();
                 tried = 0;
                 // The attempt ends without a further commit.
                 drop(self.processor.take_changes());
                 self.refusals.skip();
             }
+
             self.look_ahead_until = Some(Instant::now() + LOOK_AHEAD_INTERVAL);
             self.process().await?;
             results = self.output.records[tried..].to_vec();
@@ -454,10 +497,12 @@ impl CopyTask for Attempt {
         if self.committed.is_some() {
             self.process().await?;
         }
+
         let began = Instant::now();
         let mut output = std::mem::take(&mut self.output);
         self.processor.charge_memory(&self.output);
         self.dead_letters.drop_repeated(&mut output.rejected);
+
         let position = self.reader.position();
         let layout = self.layout.clone();
         let changes = self.processor.take_changes();
@@ -476,20 +521,28 @@ impl CopyTask for Attempt {
 
     async fn write(&mut self, batch: &mut PipelineBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let Output { records, rejected, .. } = &mut batch.output;
-        let letters = &self.dead_letters;
+        let dead_letters = &self.dead_letters;
         if batch.has_separate_letters {
-            letters.publish(&self.client, std::mem::take(rejected)).await?;
+            dead_letters.publish(&self.client, std::mem::take(rejected)).await?;
         }
         if self.plan.definition.retain {
             let retained = set_retained(&self.client, records).await;
             retained.map_err(|error| TaskError::failed("retain the output", error))?;
         }
+
         // A write is authorized by its records, and one without records by its whole stream.
         let is_empty = records.is_empty() && rejected.is_empty();
         let client = if is_empty { &*self.system } else { &*self.client };
-        let letters = rejected.iter().map(|one| (letters.subject().clone(), letters.letter(one)));
-        let all = records.iter().cloned().chain(letters);
-        let records = all.map(|(to, record)| NewRecord::new(Address::shared(to), record)).collect();
+        let letters = rejected
+            .iter()
+            .map(|rejected| (dead_letters.subject().clone(), dead_letters.letter(rejected)));
+        let records = records
+            .iter()
+            .cloned()
+            .chain(letters)
+            .map(|(to, record)| NewRecord::new(Address::shared(to), record))
+            .collect();
+
         self.slot.stage(batch.entries.clone());
         let slot = &mut self.slot;
         let position = batch.checkpoint.clone();
@@ -503,16 +556,21 @@ impl CopyTask for Attempt {
         error: RequestError,
     ) -> Result<(), TaskError> {
         let Output { records, rejected, .. } = &mut batch.output;
+        // An error that no single result can have caused ends the attempt.
         refusal(&error)?;
         self.check_target().await?;
         let mut refused = self.output_check().send(records).await?;
         if refused.is_empty() && rejected.is_empty() {
             return Err(TaskError::failed("store the output", &error));
         }
-        if !refused.is_empty() && refused.len() == records.len() && self.replay.is_none() {
+
+        // If all results are refused, the fault can lie with the stream and not with them.
+        let is_all_refused = !refused.is_empty() && refused.len() == records.len();
+        if is_all_refused && self.replay.is_none() {
             Box::pin(self.wait_for_output(records.clone())).await?;
             refused = self.output_check().send(records).await?;
         }
+
         for (removed, (index, rejection)) in refused.into_iter().enumerate() {
             let (to, record) = records.remove(index - removed);
             let subject = to.to_string();
@@ -529,15 +587,21 @@ impl CopyTask for Attempt {
         if let Some(replay) = self.replay.take() {
             replay.finish();
         }
+
         self.dead_letters.count(batch.output.rejected.len());
         self.monitor.update(|status| status.sent += batch.output.records.len() as u64);
+
+        // The pause limits the rate at which large entries are rewritten.
         let rewritten = batch.entries.iter().filter(|(name, _)| name[0] != BIRTH);
         let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
         let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
         let pause = Duration::from_secs_f64(bytes as f64 / CHECKPOINT_BYTES_PER_SECOND);
         self.pause = pause.min(COMMIT_INTERVAL_MAX);
         self.committed_at = batch.began;
-        if self.committed.replace(batch.position).is_none() {
+
+        let is_first_commit = self.committed.is_none();
+        self.committed = Some(batch.position);
+        if is_first_commit {
             self.reader.count_gaps();
             self.monitor.set_state(StreamTaskState::Running);
         }
@@ -563,11 +627,13 @@ async fn restore(
         slot.remove_entries(client, &[], None).await.map_err(failed)?;
         return Ok((Processor::new(plan.clone(), InputClock::default(), memory), None));
     };
+
     let saved: Saved = serde_json::from_slice(&stored).map_err(|_| invalid())?;
     if saved.layout != plan.state_layout() {
         let groups = slot.remove_entries(client, &[GROUP], Some(stored)).await.map_err(failed)?;
         tracing::warn!("{} has changed; discarded the state of {groups} groups", monitor.label());
     }
+
     let mut processor = Processor::new(plan.clone(), saved.clock, memory);
     let mut from = Bytes::new();
     loop {
@@ -575,6 +641,7 @@ async fn restore(
         if page.is_empty() {
             return Ok((processor, Some(saved.position)));
         }
+
         let began = Instant::now();
         for (name, value) in page {
             processor.restore(&name, &value).ok_or_else(invalid)?;
@@ -590,12 +657,16 @@ async fn take_former_checkpoint(
     slot: &mut CheckpointSlot,
     target: &TargetPartition,
 ) -> Result<Option<Bytes>, TaskError> {
-    let mut former: Vec<_> = (!target.is_default).then(default_partition).into_iter().collect();
+    let mut former = Vec::new();
+    if !target.is_default {
+        former.push(default_partition());
+    }
     for buffer in [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM] {
         if target.name != buffer {
             former.push(PartitionRef { stream: StreamRef::Name(buffer.into()), partition: 0 });
         }
     }
+
     for partition in former {
         match slot.take_from(client, partition).await {
             Ok(None) | Err(RequestError::NotFound) => {}

@@ -139,10 +139,11 @@ impl Windows {
 
     /// Returns `true` if a record can increase the memory.
     pub(crate) fn grows(&self, geometry: Geometry, time: i64, values: &[Accumulator]) -> bool {
-        let at = self.panes.binary_search_by_key(&(time - time % geometry.slide), |one| one.start);
-        at.ok().is_none_or(|at| {
-            self.panes[at].values.iter().zip(values).any(|(old, new)| new.memory() > old.memory())
-        })
+        let start = time - time % geometry.slide;
+        let Ok(index) = self.panes.binary_search_by_key(&start, |pane| pane.start) else {
+            return true;
+        };
+        self.panes[index].values.iter().zip(values).any(|(old, new)| new.memory() > old.memory())
     }
 
     /// Adds a record that is not late, and returns the windows that its time closes.
@@ -154,18 +155,21 @@ impl Windows {
         values: Vec<Accumulator>,
     ) -> Vec<ClosedWindow> {
         let pane = Pane { start: time - time % geometry.slide, records: 1, values };
-        match self.panes.binary_search_by_key(&pane.start, |one| one.start) {
+        match self.panes.binary_search_by_key(&pane.start, |existing| existing.start) {
             Ok(index) => self.panes[index].merge(&pane, functions),
             Err(index) => {
                 self.panes.reserve_exact(1);
                 self.panes.insert(index, pane);
             }
         }
+
         self.max_time = self.max_time.max(time);
         let watermark = self.max_time - geometry.lateness;
         let mut closed = Vec::new();
-        while self.next_end(geometry).is_some_and(|end| end <= watermark) {
-            closed.extend(self.close_next(geometry, functions));
+        while self.next_end(geometry).is_some_and(|end| end <= watermark)
+            && let Some(window) = self.close_next(geometry, functions)
+        {
+            closed.push(window);
         }
         self.closed_until = self.closed_until.max(watermark);
         closed
@@ -194,8 +198,11 @@ impl Windows {
         for pane in self.panes.iter().skip(1).take_while(|pane| pane.start < end) {
             total.merge(pane, functions);
         }
+
+        // The later panes also belong to the next window.
         self.panes.retain(|pane| pane.start > start);
         self.closed_until = end;
+
         let values = total.values.iter().zip(functions);
         let values = values.map(|(value, function)| value.finish(*function, total.records));
         Some(ClosedWindow { start, end, values: values.collect() })

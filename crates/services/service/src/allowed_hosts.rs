@@ -66,10 +66,12 @@ fn split(address: &str) -> Option<(String, u16)> {
 
 impl Entry {
     fn parse(text: &str) -> Option<Self> {
-        let (host, port) = match split(text).filter(|_| text.parse::<IpNet>().is_err()) {
-            Some((host, port)) => (host, Some(port)),
-            None => (text.trim_matches(['[', ']']).to_ascii_lowercase(), None),
+        // The last group of an IPv6 address can look like a port.
+        let (host, port) = match split(text) {
+            Some((host, port)) if text.parse::<IpNet>().is_err() => (host, Some(port)),
+            Some(_) | None => (text.trim_matches(['[', ']']).to_ascii_lowercase(), None),
         };
+
         let hosts = match (host.parse(), host.strip_prefix('*')) {
             (Ok(network), _) => Hosts::Network(network),
             (_, Some(end)) if end.is_empty() || (end.starts_with('.') && is_name(end)) => {
@@ -123,9 +125,12 @@ impl AllowedHosts {
     pub fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let denied = |message| io::Error::new(io::ErrorKind::PermissionDenied, message);
         self.check(address).map_err(denied)?;
+
         let (host, port) = split(address).unwrap_or_default();
         let mut found: Vec<_> = (host.as_str(), port).to_socket_addrs()?.collect();
         let first = found.first().map_or(Ipv4Addr::UNSPECIFIED.into(), SocketAddr::ip);
+
+        // A host that is allowed by its exact name can have any address.
         if !self.on_port(port).any(|hosts| matches!(hosts, Hosts::Name(name) if *name == host)) {
             found.retain(|one| self.allows_address(port, one.ip(), |end| host.ends_with(end)));
         }
@@ -182,7 +187,9 @@ mod http {
                 named.and_then(|(scheme, host)| DefaultResolver::host_and_port(scheme, host));
             let found = Self::resolve(self, &address.ok_or(Error::HostNotFound)?)?;
             let mut addresses = self.empty();
-            found.into_iter().take(ADDRESSES).for_each(|address| addresses.push(address));
+            for address in found.into_iter().take(ADDRESSES) {
+                addresses.push(address);
+            }
             Ok(addresses)
         }
     }

@@ -66,7 +66,8 @@ pub async fn describe_stream(
     client: &LocalClient,
     name: Bytes,
 ) -> Result<StreamStatus, RequestError> {
-    let request = Call::describe_streams(Some(vec![StreamRef::Name(name)]), false);
+    let create = false;
+    let request = Call::describe_streams(Some(vec![StreamRef::Name(name)]), create);
     let mut streams = client.send(request).await?;
     let mut stream = streams.pop().ok_or(RequestError::UnknownOutcome)?;
     stream.error.take().map_or(Ok(stream), Err)

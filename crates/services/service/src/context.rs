@@ -118,7 +118,9 @@ impl ServiceContext {
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let mut task: BoxFuture<'static, T> = Box::pin(task);
-        if let Some(turn) = self.turn.as_ref().filter(|_| self.tenants.count() > 1) {
+        if let Some(turn) = &self.turn
+            && self.tenants.count() > 1
+        {
             task = Box::pin(turn.clone().run(task));
         }
         if let Some(executor) = &self.executor {

@@ -55,6 +55,7 @@ impl MemoryCharge {
         {
             return Err(OutOfMemory);
         }
+
         self.set(self.bytes + bytes);
         Ok(())
     }

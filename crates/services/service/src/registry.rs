@@ -48,24 +48,27 @@ impl Connections {
     fn admit(&self, conn: ConnId, bytes: usize) -> Result<watch::Receiver<()>, RequestError> {
         let mut connections = self.lock();
         let idle = || InFlight { calls: 0, bytes: 0, connection: watch::Sender::new(()) };
-        let own = connections.entry(conn).or_insert_with(idle);
-        if own.calls >= CALLS_MAX || own.bytes >= CALL_BYTES_MAX {
+        let in_flight = connections.entry(conn).or_insert_with(idle);
+        if in_flight.calls >= CALLS_MAX || in_flight.bytes >= CALL_BYTES_MAX {
             let limit = Limit::ServiceCallsInFlight;
             model::reached_limits::report(limit.name());
             return Err(RequestError::Limit(limit));
         }
-        own.calls += 1;
-        own.bytes += bytes;
-        Ok(own.connection.subscribe())
+
+        in_flight.calls += 1;
+        in_flight.bytes += bytes;
+        Ok(in_flight.connection.subscribe())
     }
 
     fn finish(&self, conn: ConnId, bytes: usize) {
         let mut connections = self.lock();
-        let Some(own) = connections.get_mut(&conn) else { return };
-        own.calls = own.calls.saturating_sub(1);
-        own.bytes = own.bytes.saturating_sub(bytes);
+        // The connection can have closed during the call.
+        let Some(in_flight) = connections.get_mut(&conn) else { return };
+        in_flight.calls = in_flight.calls.saturating_sub(1);
+        in_flight.bytes = in_flight.bytes.saturating_sub(bytes);
+
         // A service can keep a caller to recognize its connection and to learn of its end.
-        if own.calls == 0 && own.connection.is_closed() {
+        if in_flight.calls == 0 && in_flight.connection.is_closed() {
             connections.remove(&conn);
         }
     }
@@ -149,23 +152,34 @@ impl ServiceHost for ServiceRegistry {
     fn call(&self, conn: ConnId, caller: CallerInfo, call: ServiceCall, done: ServiceCompletion) {
         let (context, service) = match self.find(&caller.tenant, &call) {
             Ok(found) => found,
-            Err(error) => return done(Err(error)),
+            Err(error) => {
+                done(Err(error));
+                return;
+            }
         };
+
         let mut charge = MemoryCharge::new(caller.memory.clone());
         let bytes = CALL_OVERHEAD + call.operation.len() + call.record.size();
         let connection = match self.connections.admit(conn, bytes) {
             Ok(connection) => connection,
-            Err(error) => return done(Err(error)),
+            Err(error) => {
+                done(Err(error));
+                return;
+            }
         };
+
         // A single small call is always served, so that clients can still acknowledge and delete.
         if charge.try_add(bytes).is_err() {
-            let is_single = self.connections.lock().get(&conn).is_some_and(|own| own.calls == 1);
+            let is_single =
+                self.connections.lock().get(&conn).is_some_and(|in_flight| in_flight.calls == 1);
             if !is_single || bytes > 2 * CALL_OVERHEAD {
                 self.connections.finish(conn, bytes);
-                return done(Err(RequestError::ResourceExhausted));
+                done(Err(RequestError::ResourceExhausted));
+                return;
             }
             charge.set(bytes);
         }
+
         let connections = self.connections.clone();
         let active = ActiveCall { connections, conn, charge, done: Some(done), response: None };
         let caller = Caller::connected(caller, connection);

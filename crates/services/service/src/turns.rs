@@ -32,6 +32,7 @@ impl RunQueue {
                 tokio::task::yield_now().await;
                 *used -= TIME_SLICE;
             }
+
             // The task is polled once. When it is woken, it queues for the turn again.
             let mut turn = Some(used);
             let poll_once = poll_fn(|cx| {

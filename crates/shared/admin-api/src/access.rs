@@ -343,13 +343,18 @@ pub fn subject_glob(pattern: &str) -> String {
         |token: &str| !token.is_empty() && !token.contains(['*', '>', '+', '#', '\\', '/']);
     let is_dotted = pattern.split('.').any(is_wildcard)
         && pattern.split('.').all(|token| is_wildcard(token) || is_plain(token));
+
     let levels: Vec<_> = pattern.split(if is_dotted { '.' } else { '/' }).collect();
-    let convert = |(index, level): (usize, &&str)| match (*level, index + 1 == levels.len()) {
-        ("+", _) => "*".to_owned(),
-        ("#", true) => "**".to_owned(),
-        // Unlike `#` and `**`, this wildcard does not match its parent.
-        (">", true) if is_dotted => "*/**".to_owned(),
-        (other, _) => other.to_owned(),
-    };
-    levels.iter().enumerate().map(convert).collect::<Vec<_>>().join("/")
+    let mut converted = Vec::with_capacity(levels.len());
+    for (index, &level) in levels.iter().enumerate() {
+        let is_last = index + 1 == levels.len();
+        converted.push(match level {
+            "+" => "*",
+            "#" if is_last => "**",
+            // Unlike `#` and `**`, this wildcard does not match its parent.
+            ">" if is_last && is_dotted => "*/**",
+            other => other,
+        });
+    }
+    converted.join("/")
 }

@@ -69,6 +69,7 @@ impl RawJson {
         let mut bytes = self.get().bytes();
         while let Some(byte) = bytes.next() {
             match byte {
+                // An escaped quote does not end the string.
                 b'\\' => _ = bytes.next(),
                 b'"' => in_string = !in_string,
                 b'[' | b'{' if !in_string => depth += 1,

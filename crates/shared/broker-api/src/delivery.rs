@@ -82,11 +82,14 @@ impl FrameCache {
                     let frame = encode();
                     return match slot.set((encoding, frame.clone())) {
                         Ok(()) => frame,
+                        // Another thread has filled the slot meanwhile.
                         Err((_, frame)) => frame,
                     };
                 }
             }
         }
+
+        // All slots hold other encodings.
         encode()
     }
 }

@@ -87,6 +87,7 @@ impl Request {
             Self::Publish(publish) if publishes_directly && publish.extras.delay_ms == 0 => {
                 Destination::Address(&publish.to, publish.record.key.as_ref())
             }
+
             Self::Write(request) => request.destination(publishes_directly),
             Self::Read(request) => request.destination(),
             Self::Session(request) => request.destination(),
@@ -95,6 +96,7 @@ impl Request {
                 let consumer = &request.consumer;
                 Destination::Partition(StreamKey::Name(&consumer.stream), consumer.partition)
             }
+
             Self::Stream(StreamRequest::Describe { streams: Some(_), create }) => {
                 Destination::Any { creates: *create }
             }
@@ -114,6 +116,7 @@ impl Request {
 impl WriteRequest {
     fn destination(&self, publishes_directly: bool) -> Destination<'_> {
         match self {
+            // A transactional batch goes to the home instead, whose coordinator must admit it.
             Self::Append(append) if append.transaction.is_none() => {
                 Destination::Partition((&append.stream).into(), append.partition)
             }
@@ -121,14 +124,15 @@ impl WriteRequest {
                 WriteTarget::Publish(Some(partition))
                 | WriteTarget::Copy { partition, .. }
                 | WriteTarget::Batches { partition, .. } => partition.into(),
-                WriteTarget::Publish(None) => {
-                    write.records.first().map_or(Destination::Home, |first| {
-                        Destination::Address(&first.to, first.record.key.as_ref())
-                    })
-                }
+                // All records must have the same partition, so the first one decides.
+                WriteTarget::Publish(None) => match write.records.first() {
+                    Some(first) => Destination::Address(&first.to, first.record.key.as_ref()),
+                    None => Destination::Home,
+                },
             },
             Self::ReadCheckpoint(read) => (&read.partition).into(),
             Self::Purge(purge) => Destination::Partition((&purge.stream).into(), purge.partition),
+
             Self::PublishSystem(_) if publishes_directly => {
                 Destination::Monitoring { needs_home: true }
             }
@@ -156,13 +160,16 @@ impl ReadRequest {
                 (StreamSelector::One(stream, partition), _) => {
                     Destination::Partition(stream.into(), *partition)
                 }
-                (_, StreamDetail::Contents { .. } | StreamDetail::Usage) => {
-                    Destination::Several(Spread::EachShard)
-                }
-                (_, StreamDetail::Bounds | StreamDetail::Deleted(_) | StreamDetail::Producers) => {
-                    Destination::Receiver
-                }
+                (
+                    StreamSelector::Page { .. },
+                    StreamDetail::Contents { .. } | StreamDetail::Usage,
+                ) => Destination::Several(Spread::EachShard),
+                (
+                    StreamSelector::Page { .. },
+                    StreamDetail::Bounds | StreamDetail::Deleted(_) | StreamDetail::Producers,
+                ) => Destination::Receiver,
             },
+
             Self::ApiCall(ApiCall::Admit(_)) => Destination::Any { creates: false },
             Self::ApiCall(ApiCall::Count { .. }) => Destination::Monitoring { needs_home: false },
             Self::ApiCall(ApiCall::Attempt(..)) | Self::Reread(_) | Self::CountReceivers(_) => {

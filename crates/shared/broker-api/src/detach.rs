@@ -28,6 +28,13 @@ fn detach_bytes(bytes: &mut Bytes) {
     *bytes = Bytes::copy_from_slice(bytes);
 }
 
+#[inline]
+fn detach_optional(bytes: &mut Option<Bytes>) {
+    if let Some(bytes) = bytes {
+        detach_bytes(bytes);
+    }
+}
+
 /// Returns a copy of an address that does not reference a read buffer.
 pub fn detached_address(address: &Address) -> Address {
     let mut copy = address.clone();
@@ -44,28 +51,43 @@ fn detach_address(address: &mut Address) {
 
 /// Copies the fields of a record so that it does not reference a read buffer.
 pub fn detach_record(record: &mut Record) {
-    record.key.iter_mut().chain(&mut record.value).for_each(detach_bytes);
+    detach_optional(&mut record.key);
+    detach_optional(&mut record.value);
     for header in &mut record.headers {
         detach_bytes(&mut header.name);
-        header.value.iter_mut().for_each(detach_bytes);
+        detach_optional(&mut header.value);
     }
-    let Some(properties) = &mut record.properties else { return };
-    properties
-        .forwarded
-        .iter_mut()
-        .flat_map(|forwarded| &mut forwarded.groups)
-        .for_each(detach_bytes);
-    properties.schedule_author.iter_mut().for_each(detach_bytes);
-    properties.published_subject.iter_mut().for_each(|subject| *subject = subject.detached());
-    if let Some(sender) = properties.sender.as_mut().map(Arc::make_mut) {
-        [&mut sender.client, &mut sender.user].into_iter().for_each(detach_bytes);
+    if let Some(properties) = &mut record.properties {
+        detach_properties(properties);
     }
-    let Properties { content_type, reply_to, correlation, message_id, raw, deaths, .. } =
-        &mut **properties;
-    [content_type, correlation, message_id].into_iter().flatten().for_each(detach_bytes);
-    reply_to.iter_mut().for_each(detach_address);
-    raw.iter_mut().for_each(|native| detach_bytes(&mut native.block));
-    for death in deaths {
+}
+
+#[inline]
+fn detach_properties(properties: &mut Properties) {
+    detach_optional(&mut properties.content_type);
+    detach_optional(&mut properties.correlation);
+    detach_optional(&mut properties.message_id);
+    detach_optional(&mut properties.schedule_author);
+
+    if let Some(forwarded) = &mut properties.forwarded {
+        forwarded.groups.iter_mut().for_each(detach_bytes);
+    }
+    if let Some(subject) = &mut properties.published_subject {
+        *subject = subject.detached();
+    }
+    if let Some(sender) = &mut properties.sender {
+        let sender = Arc::make_mut(sender);
+        detach_bytes(&mut sender.client);
+        detach_bytes(&mut sender.user);
+    }
+    if let Some(reply_to) = &mut properties.reply_to {
+        detach_address(reply_to);
+    }
+    if let Some(raw) = &mut properties.raw {
+        detach_bytes(&mut raw.block);
+    }
+
+    for death in &mut properties.deaths {
         detach_bytes(&mut death.queue);
         detach_address(&mut death.address);
     }

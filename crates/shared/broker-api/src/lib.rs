@@ -134,8 +134,8 @@ pub use search::{RecordFilter, RecordState, RecordStatus, SearchPage, SearchRequ
 pub use security::Action;
 pub use service::ServiceCall;
 pub use session::{
-    ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol, RequestId,
-    Session, SessionStats, ShardRouting, SlowReceiver,
+    ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol,
+    ProtocolCounter, RequestId, Session, SessionStats, ShardRouting, SlowReceiver,
 };
 pub use shard::{
     Login, MovePartition, MoveStatus, PlacementChange, PublishStage, ShardId, ShardNodes,

@@ -264,7 +264,11 @@ impl ReadOutcome {
     ///
     /// Returns the denial, or the error that has prevented the check.
     pub fn authorization(self) -> Result<(), RequestError> {
-        self.error.filter(|error| *error != RequestError::NotFound).map_or(Ok(()), Err)
+        match self.error {
+            // The check reads a partition that does not exist, so `NotFound` is no denial.
+            None | Some(RequestError::NotFound) => Ok(()),
+            Some(error) => Err(error),
+        }
     }
 }
 

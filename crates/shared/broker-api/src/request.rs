@@ -105,10 +105,14 @@ impl Publish {
             is_response,
             extras,
         } = self;
+
         // A deny also applies to the reply address, unless that is an inbox.
         let reply_to =
             record.properties.as_ref().and_then(|properties| properties.reply_to.as_ref());
-        let is_inbox = |to: &Address| matches!(to, Address::Subject(exchange, subject) if exchange.is_shared() && subject.is_inbox());
+        let is_inbox = |to: &Address| match to {
+            Address::Subject(exchange, subject) => exchange.is_shared() && subject.is_inbox(),
+            Address::Queue(_) => false,
+        };
         extras.is_empty() && !retain_only && !is_response && reply_to.is_none_or(is_inbox)
     }
 

@@ -33,8 +33,10 @@ static COUNTS: RoundTripCounts = RoundTripCounts {
 /// Replaces values with their decoded encodings. Every method panics if a value cannot be decoded.
 #[derive(Debug, Default)]
 pub struct RoundTrips {
-    /// The last delivered message and its decoded copy.
-    last: (Weak<Message>, Weak<Message>),
+    /// The last delivered message.
+    last_message: Weak<Message>,
+    /// Its decoded copy.
+    last_copy: Weak<Message>,
 }
 
 impl RoundTrips {
@@ -62,17 +64,20 @@ impl RoundTrips {
     /// a link sends a message once for all its receivers.
     pub fn delivery(&mut self, delivery: Delivery) -> Delivery {
         let message = &delivery.message;
-        let is_copy = |copy: &Arc<Message>| {
-            self.last.0.as_ptr() == Arc::as_ptr(message)
-                && (&copy.position, &copy.reply_alias) == (&message.position, &message.reply_alias)
-        };
-        if let Some(message) = self.last.1.upgrade().filter(is_copy) {
+        // The position and the alias can have been set since the message was copied.
+        if let Some(copy) = self.last_copy.upgrade()
+            && self.last_message.as_ptr() == Arc::as_ptr(message)
+            && copy.position == message.position
+            && copy.reply_alias == message.reply_alias
+        {
             let empty = Message::new(Address::Queue(Bytes::new()), Record::default(), None);
-            let rest = Delivery { message: Arc::new(empty), ..delivery };
-            return Delivery { message, ..counted(&rest, &COUNTS.deliveries) };
+            let without_message = Delivery { message: Arc::new(empty), ..delivery };
+            return Delivery { message: copy, ..counted(&without_message, &COUNTS.deliveries) };
         }
+
         let copy = counted(&delivery, &COUNTS.deliveries);
-        self.last = (Arc::downgrade(message), Arc::downgrade(&copy.message));
+        self.last_message = Arc::downgrade(message);
+        self.last_copy = Arc::downgrade(&copy.message);
         copy
     }
 }

@@ -401,6 +401,17 @@ pub struct Peer {
     pub node: Arc<Node>,
 }
 
+/// The reading of a metric that only one protocol counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProtocolCounter {
+    /// The name of the metric.
+    pub name: &'static str,
+    /// The help text.
+    pub help: &'static str,
+    /// The current value.
+    pub value: u64,
+}
+
 /// A wire protocol, as registered with the server.
 pub trait Protocol: Send + Sync {
     /// Returns the lowercase name, which is used as the configuration section and the metric label.
@@ -567,8 +578,8 @@ pub trait Protocol: Send + Sync {
         Vec::new()
     }
 
-    /// Returns the name, the help text and the value of each metric that only this protocol counts.
-    fn counters(&self, _node: &Node) -> Vec<(&'static str, &'static str, u64)> {
+    /// Returns the metrics that only this protocol counts.
+    fn counters(&self, _node: &Node) -> Vec<ProtocolCounter> {
         Vec::new()
     }
 

@@ -87,7 +87,8 @@ impl StreamPlacement {
         key: Option<&Bytes>,
         publisher: u64,
     ) -> Option<u32> {
-        let hash = match (matches!(&self.filters[..], [one] if one.is_literal()), key) {
+        let has_single_subject = matches!(&self.filters[..], [filter] if filter.is_literal());
+        let hash = match (has_single_subject, key) {
             (false, _) => subject_hash(subject),
             (true, Some(key)) => partition_hash(key),
             (true, None) => publisher,

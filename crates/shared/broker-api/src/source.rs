@@ -99,27 +99,34 @@ impl StreamSource {
         );
         parts.join(&0)
     }
+
+    fn memory(&self) -> usize {
+        let deliver_prefix =
+            self.deliver_prefix.as_ref().map_or(0, |prefix| prefix.as_bytes().len());
+        let consumer_subject =
+            self.consumer.as_ref().map_or(0, |(_, subject)| subject.as_bytes().len());
+
+        size_of::<Self>()
+            + self.creator.len()
+            + 3 * self.key().len()
+            + deliver_prefix
+            + consumer_subject
+            + memory_of_filters(&self.filters)
+            + size_of_val(&self.transforms[..])
+    }
+}
+
+fn memory_of_filters(filters: &[Filter]) -> usize {
+    size_of_val(filters) + filters.iter().map(Filter::memory).sum::<usize>()
 }
 
 impl StreamSources {
     /// Estimates the memory of the definition in bytes.
     pub fn memory(&self) -> usize {
-        let of_filter = |filter: &Filter| size_of::<Filter>() + filter.memory();
-        let of_source = |source: &StreamSource| {
-            let subjects = source
-                .deliver_prefix
-                .iter()
-                .chain(source.consumer.iter().map(|consumer| &consumer.1));
-            size_of::<StreamSource>()
-                + source.creator.len()
-                + 3 * source.key().len()
-                + subjects.map(|subject| subject.as_bytes().len()).sum::<usize>()
-                + source.filters.iter().map(of_filter).sum::<usize>()
-                + size_of_val(&source.transforms[..])
-        };
         size_of::<Self>()
-            + self.sources.iter().map(of_source).sum::<usize>()
-            + self.former_origins.iter().map(|one| size_of_val(one) + one.0.len()).sum::<usize>()
-            + self.renamed_filters.iter().map(of_filter).sum::<usize>()
+            + self.sources.iter().map(StreamSource::memory).sum::<usize>()
+            + size_of_val(&self.former_origins[..])
+            + self.former_origins.iter().map(|(name, _)| name.len()).sum::<usize>()
+            + memory_of_filters(&self.renamed_filters)
     }
 }

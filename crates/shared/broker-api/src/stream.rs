@@ -107,7 +107,8 @@ impl StreamOptions {
         if self.dedup_window_ms > 0 || self.sources.is_some() || name == DEFAULT_STREAM.as_bytes() {
             return self.dedup_window_ms;
         }
-        let max_age_ms = retention.max_age_ms.filter(|_| retention.cleanup.expires());
+
+        let max_age_ms = if retention.cleanup.expires() { retention.max_age_ms } else { None };
         max_age_ms.unwrap_or(u64::MAX).min(Self::DEFAULT_DEDUP_WINDOW_MS)
     }
 }

@@ -116,6 +116,7 @@ impl Calls {
     pub async fn run<F: Future>(&self, executor: &dyn RequestExecutor, task: F) -> F::Output {
         let mut task = std::pin::pin!(task);
         loop {
+            // No waker is needed, because this loop supplies every reply and then polls again.
             let progress = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             let requests = self.take_requests();
             assert!(
@@ -143,11 +144,15 @@ impl Calls {
 
     /// Passes a reply to the task that waits for it, if one still does.
     pub fn complete(&self, id: RequestId, reply: Reply) {
-        let waker = self.table().awaited.get_mut(&id).and_then(|awaited| {
-            awaited.reply = Some(Box::new(reply));
-            awaited.waker.take()
-        });
-        waker.into_iter().for_each(Waker::wake);
+        let mut table = self.table();
+        let Some(awaited) = table.awaited.get_mut(&id) else { return };
+        awaited.reply = Some(Box::new(reply));
+        let waker = awaited.waker.take();
+        drop(table);
+
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 

@@ -163,8 +163,8 @@ impl MemoryBudget {
     pub fn release(&self, class: MemoryClass, bytes: usize) {
         let counter = self.counter(class);
         let less = |used: u64| Some(used.saturating_sub(bytes as u64));
-        // The update cannot fail, because the closure always returns `Some`.
-        let _ = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        let updated = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        debug_assert!(updated.is_ok(), "the closure always returns a new value");
     }
 
     /// Sets the usage of a class that is measured as a whole.
@@ -221,8 +221,13 @@ impl MemoryAccount {
     /// Creates an empty account whose quota is the whole of `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Self {
         let quota = AtomicU64::new(budget.limit());
-        let (usage, measured, long_lived) = Default::default();
-        Self { budget, usage, measured, long_lived, quota }
+        Self {
+            budget,
+            usage: ClassCounters::default(),
+            measured: ClassCounters::default(),
+            long_lived: ClassCounters::default(),
+            quota,
+        }
     }
 
     /// Returns the quota in bytes.

@@ -22,14 +22,17 @@ impl Counter {
     /// Adds `count`, and wraps on overflow.
     #[inline]
     pub fn add(&self, count: u64) {
-        let relaxed = Ordering::Relaxed;
-        let is_added = self.stripes.get().is_none() && {
-            let before = self.base.load(relaxed);
-            self.base.compare_exchange(before, before.wrapping_add(count), relaxed, relaxed).is_ok()
-        };
-        if !is_added {
-            self.add_to_stripe(count);
+        if self.stripes.get().is_none() {
+            let before = self.base.load(Ordering::Relaxed);
+            let after = before.wrapping_add(count);
+            // The exchange fails if another thread has collided with this one.
+            let exchanged =
+                self.base.compare_exchange(before, after, Ordering::Relaxed, Ordering::Relaxed);
+            if exchanged.is_ok() {
+                return;
+            }
         }
+        self.add_to_stripe(count);
     }
 
     fn add_to_stripe(&self, count: u64) {

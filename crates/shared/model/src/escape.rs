@@ -74,15 +74,17 @@ impl Escape {
         if !text.iter().any(|&byte| Some(byte) == first) {
             return Cow::Borrowed(text);
         }
+
         let mut raw = Vec::with_capacity(text.len());
         let mut rest = text;
         while let Some((&byte, after)) = rest.split_first() {
             if let Some(mark) = self.mark(rest) {
-                let (text, after) = rest.split_at(mark.len);
+                let (mark_text, after) = rest.split_at(mark.len);
                 if mark.stuffed == 0 {
                     raw.push(mark.byte);
                 } else {
-                    self.push_unstuffed(text, &mut raw);
+                    // The raw text only looked like a mark, so `encode` has stuffed it.
+                    self.push_unstuffed(mark_text, &mut raw);
                 }
                 rest = after;
             } else {
@@ -121,10 +123,12 @@ impl Escape {
         })
     }
 
+    /// Parses a text that is exactly one mark.
     fn whole(&self, text: &[u8]) -> Option<EscapeSequence> {
         self.mark(text).filter(|mark| mark.len == text.len())
     }
 
+    /// Parses the mark at the start of a text, if it stands for a byte that this scheme escapes.
     fn mark(&self, text: &[u8]) -> Option<EscapeSequence> {
         let mut digits = text.strip_prefix(self.intro)?;
         let mut stuffed = 0;
@@ -132,6 +136,7 @@ impl Escape {
             digits = after;
             stuffed += 1;
         }
+
         let (&[high, low], after) = digits.split_first_chunk::<2>()?;
         let byte = nibble(high)? << 4 | nibble(low)?;
         (self.escapes)(byte).then(|| EscapeSequence {

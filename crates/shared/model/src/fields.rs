@@ -297,10 +297,12 @@ pub fn markdown() -> String {
          the\noriginal properties. This page is generated from `crates/shared/model/src/fields.rs`.\n\n\
          | Field | MQTT 5 | Kafka | NATS | AMQP 0-9-1 | RocketMQ |\n|---|---|---|---|---|---|\n",
     );
+
     for row in FIELD_MAP {
         let cells = [row.mqtt, row.kafka, row.nats, row.amqp, row.rocketmq].map(cell);
         page.push_str(&format!("| {:?} | {} |\n", row.field, cells.join(" | ")));
     }
+
     page.push_str(
         "\nMQTT 3.1 and 3.1.1 carry only the topic name and the payload. *Read-only* means that a \
          publisher\nof that protocol cannot set the field.\n",

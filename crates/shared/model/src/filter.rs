@@ -126,6 +126,10 @@ enum OverlapState {
     ValidSubject,
 }
 
+impl OverlapState {
+    const COUNT: usize = 3;
+}
+
 impl Filter {
     /// Parses an MQTT topic filter (MQTT 5.0 §4.7.1) without copying. A `$share/...` prefix is not
     /// interpreted.
@@ -156,6 +160,7 @@ impl Filter {
             return Err(SubjectError::Empty);
         }
         check_utf8(subject)?;
+
         let mut text = BytesMut::with_capacity(subject.len() + 2);
         let mut tokens = subject.split(|&byte| byte == b'.').enumerate().peekable();
         while let Some((at, token)) = tokens.next() {
@@ -340,18 +345,21 @@ impl Filter {
         if !self.is_in_scope(subject) {
             return false;
         }
+
         // The leading literal levels are compared as bytes, which is faster than splitting them.
-        let mut separator = 0;
-        for (at, (wanted, byte)) in self.text.iter().zip(subject).enumerate() {
+        let mut last_separator = 0;
+        for (index, (wanted, byte)) in self.text.iter().zip(subject).enumerate() {
             match wanted {
                 b'+' | b'#' => break,
                 _ if wanted != byte => return false,
-                b'/' => separator = at,
+                b'/' => last_separator = index,
                 _ => {}
             }
         }
-        let mut levels = Levels(Tokens::of(&self.text[separator..]));
-        let mut tokens = Tokens::of(&subject[separator..]);
+
+        // Both remainders keep that separator, which gives them the same empty first token.
+        let mut levels = Levels(Tokens::of(&self.text[last_separator..]));
+        let mut tokens = Tokens::of(&subject[last_separator..]);
         // The backtracking point: the levels after the last `#` and the tokens that it has not
         // consumed. Only the last `#` needs to be retried, because it can consume anything that an
         // earlier one could.
@@ -368,12 +376,14 @@ impl Filter {
                 None if tokens.rest().is_none() => return true,
                 None => false,
             };
+
             if !fits {
-                let Some((after, unconsumed)) = &mut retry else { return false };
+                // The last `#` consumes one more token, and the levels after it are tried again.
+                let Some((levels_after_any, unconsumed)) = &mut retry else { return false };
                 if unconsumed.next().is_none() {
                     return false;
                 }
-                levels = after.clone();
+                levels = levels_after_any.clone();
                 tokens = unconsumed.clone();
             }
         }
@@ -386,11 +396,13 @@ impl Filter {
         let is_in_scope = match inner.levels().next() {
             Some(Level::Literal(first)) => self.is_in_scope(first),
             Some(Level::One | Level::Any) | None => {
+                // `All` is the widest scope and `Public` is the narrowest.
                 self.scope == WildcardScope::All
                     || self.scope == inner.scope
                     || inner.scope == WildcardScope::Public
             }
         };
+
         let mut ours = self.levels();
         let mut theirs = inner.levels();
         loop {
@@ -408,53 +420,87 @@ impl Filter {
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         // Most pairs differ in a literal level before any `#`, and need no search.
-        let differ = |pair| matches!(pair, (Level::Literal(a), Level::Literal(b)) if a != b);
-        let aligned = |pair: &(Level<'_>, Level<'_>)| pair.0 != Level::Any && pair.1 != Level::Any;
-        if self.levels().zip(other.levels()).take_while(aligned).any(differ) {
-            return false;
+        for pair in self.levels().zip(other.levels()) {
+            match pair {
+                (Level::Any, _) | (_, Level::Any) => break,
+                (Level::Literal(our), Level::Literal(their)) if our != their => return false,
+                _ => {}
+            }
         }
+        self.search_common_subject(other)
+    }
+
+    /// Returns `true` if a subject can be built, token by token, that takes both filters to their
+    /// ends. This is a depth-first search over the pairs of their positions.
+    fn search_common_subject(&self, other: &Self) -> bool {
         let ours: Vec<_> = self.levels().collect();
         let theirs: Vec<_> = other.levels().collect();
-        let width = theirs.len() + 1;
-        let mut seen = vec![false; (ours.len() + 1) * width * 3];
-        // Each search state is a position in both filters and the kind of tokens chosen so far.
-        let mut open = vec![(0, 0, OverlapState::NoTokens)];
-        while let Some((i, j, state)) = open.pop() {
-            let slot = (i * width + j) * 3 + state as usize;
-            if seen.get_mut(slot).is_none_or(|seen| std::mem::replace(seen, true)) {
+        let their_positions = theirs.len() + 1;
+        let mut visited = vec![false; (ours.len() + 1) * their_positions * OverlapState::COUNT];
+
+        let mut pending: Vec<(usize, usize, OverlapState)> = vec![(0, 0, OverlapState::NoTokens)];
+        while let Some((our_index, their_index, state)) = pending.pop() {
+            let pair_index = our_index * their_positions + their_index;
+            let slot = pair_index * OverlapState::COUNT + state as usize;
+            if visited[slot] {
                 continue;
             }
-            let (our, their) = match (ours.get(i), theirs.get(j)) {
-                // A single empty token is not a valid subject.
-                (None, None) if state == OverlapState::OneEmptyToken => continue,
-                (None, None) => return true,
-                pair => pair,
-            };
-            if our == Some(&Level::Any) {
-                open.push((i + 1, j, state));
+            visited[slot] = true;
+
+            let our = ours.get(our_index).copied();
+            let their = theirs.get(their_index).copied();
+            // A single empty token is not a valid subject.
+            if our.is_none() && their.is_none() && state != OverlapState::OneEmptyToken {
+                return true;
             }
-            if their == Some(&Level::Any) {
-                open.push((i, j + 1, state));
+
+            // A `#` can end without a further token.
+            if our == Some(Level::Any) {
+                pending.push((our_index + 1, their_index, state));
             }
-            let (Some(our), Some(their)) = (our, their) else { continue };
-            let token = match (our, their) {
-                (Level::Literal(a), Level::Literal(b)) if a != b => continue,
-                (Level::Literal(token), _) | (_, Level::Literal(token)) => Some(*token),
-                (Level::One | Level::Any, Level::One | Level::Any) => None,
-            };
-            let mut next_state = OverlapState::ValidSubject;
-            if let (OverlapState::NoTokens, Some(token)) = (state, token) {
-                if !self.is_in_both_scopes(other, token) {
-                    continue;
-                }
-                if token.is_empty() {
-                    next_state = OverlapState::OneEmptyToken;
-                }
+            if their == Some(Level::Any) {
+                pending.push((our_index, their_index + 1, state));
             }
-            let step = |level: &Level<'_>| usize::from(*level != Level::Any);
-            open.push((i + step(our), j + step(their), next_state));
+
+            // Both levels can consume the same token. A `#` then stays, to consume more.
+            if let Some(our) = our
+                && let Some(their) = their
+                && let Some(next_state) = self.after_common_token(other, our, their, state)
+            {
+                let our_next = if our == Level::Any { our_index } else { our_index + 1 };
+                let their_next = if their == Level::Any { their_index } else { their_index + 1 };
+                pending.push((our_next, their_next, next_state));
+            }
         }
         false
+    }
+
+    /// Returns the state after a token that matches both `our` level and `their` level of `other`,
+    /// or `None` if there is no such token.
+    fn after_common_token<'a>(
+        &self,
+        other: &Self,
+        our: Level<'a>,
+        their: Level<'a>,
+        state: OverlapState,
+    ) -> Option<OverlapState> {
+        let token = match (our, their) {
+            (Level::Literal(a), Level::Literal(b)) if a != b => return None,
+            (Level::Literal(token), _) | (_, Level::Literal(token)) => token,
+            // Two wildcards agree on any ordinary token.
+            (Level::One | Level::Any, Level::One | Level::Any) => {
+                return Some(OverlapState::ValidSubject);
+            }
+        };
+
+        let is_first_token = state == OverlapState::NoTokens;
+        if is_first_token && !self.is_in_both_scopes(other, token) {
+            None
+        } else if is_first_token && token.is_empty() {
+            Some(OverlapState::OneEmptyToken)
+        } else {
+            Some(OverlapState::ValidSubject)
+        }
     }
 
     fn is_in_both_scopes(&self, other: &Self, token: &[u8]) -> bool {
@@ -493,6 +539,7 @@ impl Filter {
         if let Some(subject) = self.as_literal() {
             return Ok(render::nats::to_bytes(&subject));
         }
+
         let mut out = BytesMut::with_capacity(self.text.len());
         for (at, token) in self.tokens().enumerate() {
             if at > 0 {
@@ -528,6 +575,7 @@ impl Filter {
                 Level::Any => out.put_u8(b'#'),
             }
         }
+
         if out.len() > render::amqp::ROUTING_KEY_BYTES_MAX {
             return Err(RenderError::TooLong(render::amqp::ROUTING_KEY_BYTES_MAX));
         }
@@ -553,6 +601,7 @@ impl Filter {
             None => (filter_of(&[&self.text]), None),
             Some(prefix) if prefix.ends_with(b"+/") => (filter_of(&[prefix, b"#"]), None),
             Some(prefix) => {
+                // `a/#` becomes `a/+/#` and `a`.
                 let parent = prefix.strip_suffix(b"/").filter(|parent| !parent.is_empty());
                 (filter_of(&[prefix, b"+/#"]), parent.map(|parent| filter_of(&[parent])))
             }

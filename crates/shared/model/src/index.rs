@@ -57,7 +57,7 @@ impl<'a, T> Items<'a, T> {
 pub struct FilterIndex<T> {
     literals: ShardedMap<Box<[u8]>, SmallSet<T>, FixedState>,
     /// Filters that begin with a literal token and have a wildcard later, and those of
-    /// [`Reach::All`].
+    /// [`WildcardScope::All`].
     all: Node<T>,
     inboxes: Node<T>,
     public: Node<T>,
@@ -140,6 +140,7 @@ impl<T> FilterIndex<T> {
         if self.all.is_empty() && self.inboxes.is_empty() && self.public.is_empty() {
             return;
         }
+
         let mut tokens = Vec::with_capacity(16);
         tokens.extend(subject.tokens().map(|token| Token::new(token, &self.hasher)));
         walk(&self.all, &tokens, &self.hasher, &mut report);
@@ -162,20 +163,28 @@ impl<T> FilterIndex<T> {
         if self.literals.get(subject.as_bytes()).is_some() {
             report(keys.hash_one(subject.as_bytes()));
         }
+
         let tokens: Vec<&[u8]> = subject.tokens().collect();
-        let mut open: Vec<(&Node<T>, usize, u64)> =
+        // Each pending node has the number of tokens and the key of the levels that lead to it.
+        let mut pending: Vec<(&Node<T>, usize, u64)> =
             vec![(&self.all, 0, 0), (&self.inboxes, 0, 0), (&self.public, 0, 0)];
-        while let Some((node, depth, key)) = open.pop() {
-            let key_with = |level| extend_key(key, level, keys);
+        while let Some((node, depth, key)) = pending.pop() {
+            // A key ends at the first `#`, so the nodes below that need no visit.
             if node.any.is_some() {
-                report(key_with(Level::Any));
+                report(extend_key(key, Level::Any, keys));
             }
-            if let Some(&token) = tokens.get(depth) {
-                let child = node.children.get(Token::new(token, &self.hasher));
-                open.extend(child.map(|child| (child, depth + 1, key_with(Level::Literal(token)))));
-                open.extend(node.one.as_deref().map(|one| (one, depth + 1, key_with(Level::One))));
-            } else if !node.items.is_empty() {
-                report(key);
+
+            let Some(&token) = tokens.get(depth) else {
+                if !node.items.is_empty() {
+                    report(key);
+                }
+                continue;
+            };
+            if let Some(child) = node.children.get(Token::new(token, &self.hasher)) {
+                pending.push((child, depth + 1, extend_key(key, Level::Literal(token), keys)));
+            }
+            if let Some(child) = node.one.as_deref() {
+                pending.push((child, depth + 1, extend_key(key, Level::One, keys)));
             }
         }
     }
@@ -186,6 +195,7 @@ impl<T> FilterIndex<T> {
             let filter = Filter::from_text(text, WildcardScope::All);
             members.report(&mut |items| report(&filter, items));
         }
+
         let roots = [
             (&self.all, WildcardScope::All),
             (&self.inboxes, WildcardScope::Inboxes),
@@ -212,10 +222,10 @@ impl<T: Ord + Clone> FilterIndex<T> {
     /// Inserts a pair. Returns `false` if it is already present.
     pub fn insert(&mut self, filter: &Filter, item: T) -> bool {
         let hasher = self.hasher.clone();
-        let mut grown = 0;
+        let mut added_bytes = 0;
         let members = if filter.is_literal() {
             self.literals.get_or_insert_with(filter.text(), || {
-                grown = literal_bytes::<T>(filter.text());
+                added_bytes = literal_bytes::<T>(filter.text());
                 (filter.text().into(), SmallSet::None)
             })
         } else {
@@ -228,16 +238,22 @@ impl<T: Ord + Clone> FilterIndex<T> {
                 };
                 // Only a new node is empty.
                 if node.is_empty() {
-                    grown += node_bytes::<T>(level);
+                    added_bytes += node_bytes::<T>(level);
                 }
             }
             &mut node.items
         };
-        let is_inline = members.is_empty();
-        let added = members.insert(item);
-        self.len += usize::from(added);
-        self.memory += grown + usize::from(added && !is_inline) * item_bytes::<T>();
-        added
+
+        // The first item of a filter is stored inline.
+        if !members.is_empty() {
+            added_bytes += item_bytes::<T>();
+        }
+        let is_new = members.insert(item);
+        if is_new {
+            self.len += 1;
+            self.memory += added_bytes;
+        }
+        is_new
     }
 
     /// Removes a pair. Returns `false` if it is not present.
@@ -339,6 +355,7 @@ impl<T> Node<T> {
         if !self.items.is_empty() {
             report(path.get(1..).unwrap_or_default(), &self.items);
         }
+
         let mut descend = |level: &[u8], node: &'a Self| {
             let length = path.len();
             path.push(b'/');
@@ -350,8 +367,12 @@ impl<T> Node<T> {
             Children::List(list) => list.iter().for_each(|(token, node)| descend(token, node)),
             Children::Table(table) => table.iter().for_each(|(token, node)| descend(token, node)),
         }
-        self.one.iter().for_each(|node| descend(b"+", node));
-        self.any.iter().for_each(|node| descend(b"#", node));
+        if let Some(node) = self.one.as_deref() {
+            descend(b"+", node);
+        }
+        if let Some(node) = self.any.as_deref() {
+            descend(b"#", node);
+        }
     }
 
     fn is_leaf(&self) -> bool {
@@ -394,32 +415,42 @@ impl<T> Children<T> {
         child.map(|(_, node)| node)
     }
 
+    /// Returns the child for a token, creating it if necessary. A full list then becomes a table.
     fn get_or_insert(&mut self, token: &[u8], hasher: &FixedState) -> &mut Node<T> {
         let is_child = |child: &Child<T>| *child.0 == *token;
         let hash = |child: &Child<T>| hasher.hash_one(&*child.0);
+
         if let Self::List(list) = self
             && list.len() >= LINEAR_CHILDREN_MAX
             && !list.iter().any(is_child)
         {
             let mut table = ShardedTable::default();
             for child in std::mem::take(list) {
+                // The children are distinct, so none needs to be compared.
                 table.find_or_insert(hash(&child), |_| false, hash, || child);
             }
             *self = Self::Table(Box::new(table));
         }
+
         match self {
             Self::List(list) => {
-                let at = list.iter().position(is_child).unwrap_or_else(|| {
-                    // Most nodes have one child, and a vector would reserve space for four.
-                    list.reserve_exact(1);
-                    list.push((token.into(), Node::default()));
-                    list.len() - 1
-                });
-                &mut list[at].1
+                let index = match list.iter().position(is_child) {
+                    Some(index) => index,
+                    None => {
+                        // Most nodes have one child, and a vector would reserve space for four.
+                        list.reserve_exact(1);
+                        list.push((token.into(), Node::default()));
+                        list.len() - 1
+                    }
+                };
+                let (_, node) = &mut list[index];
+                node
             }
             Self::Table(table) => {
                 let create = || (token.into(), Node::default());
-                &mut table.find_or_insert(hasher.hash_one(token), is_child, hash, create).1
+                let (_, node) =
+                    table.find_or_insert(hasher.hash_one(token), is_child, hash, create);
+                node
             }
         }
     }
@@ -444,7 +475,11 @@ impl<T> Children<T> {
 
 /// Removes an item from a set. Returns the freed bytes, or `None` if it is not present.
 fn remove_item<T: Ord + Clone>(items: &mut SmallSet<T>, item: &T) -> Option<usize> {
-    items.remove(item).then(|| usize::from(!items.is_empty()) * item_bytes::<T>())
+    if !items.remove(item) {
+        return None;
+    }
+    // The only item of a filter is stored inline.
+    Some(if items.is_empty() { 0 } else { item_bytes::<T>() })
 }
 
 /// Removes an item below `node` and prunes the nodes that become empty. Returns the freed bytes, or
@@ -465,6 +500,7 @@ fn remove<T: Ord + Clone>(
     if !child.is_empty() {
         return Some(freed);
     }
+
     match level {
         Level::Literal(token) => node.children.remove(Token::new(token, hasher), hasher),
         Level::One => node.one = None,
@@ -482,13 +518,16 @@ fn walk<'a, T, F: FnMut(Items<'a, T>)>(
 ) {
     if let Some(any) = &node.any {
         if any.is_leaf() {
+            // A final `#` matches all remaining tokens.
             any.items.report(report);
         } else {
             walk_multi_level(any, tokens, hasher, report);
         }
     }
+
     let Some((token, rest)) = tokens.split_first() else {
-        return node.items.report(report);
+        node.items.report(report);
+        return;
     };
     if let Some(child) = node.children.get(*token) {
         walk(child, rest, hasher, report);
@@ -508,25 +547,34 @@ fn walk_multi_level<'a, T, F: FnMut(Items<'a, T>)>(
     hasher: &FixedState,
     report: &mut F,
 ) {
-    let mut loops =
+    let mut multi_level =
         MultiLevelNodes { nodes: Vec::new(), seen: HashSet::with_hasher(hasher.clone()) };
-    loops.enter(start);
-    let mut live: Vec<&Node<T>> = Vec::new();
+    multi_level.enter(start);
+
+    // The active nodes other than `#`, before and after the current token.
+    let mut active: Vec<&Node<T>> = Vec::new();
     let mut next: Vec<&Node<T>> = Vec::new();
     for token in tokens {
         next.clear();
-        for node in live.iter().chain(&loops.nodes) {
-            next.extend(node.children.get(*token));
-            next.extend(node.one.as_deref());
-        }
-        for node in &next {
-            if let Some(any) = &node.any {
-                loops.enter(any);
+        for node in active.iter().chain(&multi_level.nodes) {
+            if let Some(child) = node.children.get(*token) {
+                next.push(child);
+            }
+            if let Some(child) = node.one.as_deref() {
+                next.push(child);
             }
         }
-        std::mem::swap(&mut live, &mut next);
+
+        // A `#` can match zero tokens, so it becomes active together with its parent.
+        for node in &next {
+            if let Some(any) = &node.any {
+                multi_level.enter(any);
+            }
+        }
+        std::mem::swap(&mut active, &mut next);
     }
-    for node in live.iter().chain(&loops.nodes) {
+
+    for node in active.iter().chain(&multi_level.nodes) {
         node.items.report(report);
     }
 }

@@ -93,11 +93,13 @@ impl KeyChecker {
                 (Position::OutsideString, _) | (Position::InString, b'"') => {
                     Position::OutsideString
                 }
+
                 (Position::InString, b'\\') => Position::AfterBackslash,
                 (Position::InString, _) => self.push(byte.into()),
                 (Position::AfterBackslash, b'u') => Position::InCode { digits: 0, code: 0 },
                 // The key has none of the characters for which the short escapes stand.
                 (Position::AfterBackslash, _) => self.push(0),
+
                 (Position::InCode { digits, code }, _) => {
                     let code = code * 16 + char::from(byte).to_digit(16).unwrap_or(0);
                     let digits = digits + 1;
@@ -108,10 +110,13 @@ impl KeyChecker {
         Ok(())
     }
 
-    /// Adds a character to the current string.
+    /// Compares the next character of the current string with the key. Returns the next position.
     fn push(&mut self, code: u32) -> Position {
-        let expected = |at: usize| RESERVED_KEY.as_bytes().get(at).copied().map(u32::from);
-        self.matched = self.matched.filter(|at| expected(*at) == Some(code)).map(|at| at + 1);
+        let expected = |index: usize| RESERVED_KEY.as_bytes().get(index).copied().map(u32::from);
+        self.matched = match self.matched {
+            Some(length) if expected(length) == Some(code) => Some(length + 1),
+            Some(_) | None => None,
+        };
         Position::InString
     }
 }

@@ -119,28 +119,34 @@ impl PackedMap {
     pub fn insert(&mut self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         let mut encoded = Vec::with_capacity(8 + key.len() + value.len());
         let Some(page) = self.page_mut(key) else {
+            // The key precedes all pages. Its new page starts at the empty key, so it is the first.
             put_entry(&mut encoded, 0, key, value);
             self.bytes += encoded.len();
             self.pages.insert(Box::default(), encoded);
             self.len += 1;
             return None;
         };
+
         let (span, shared, old) = match find(page, key) {
             KeyPosition::Found(entry) => (entry.span, entry.shared, Some(entry.value.to_vec())),
             // The next key shares at least as much with the new key as with the previous one.
             KeyPosition::Vacant(at, shared) => (at..at, shared, None),
         };
         put_entry(&mut encoded, shared, &key[shared..], value);
+
         let before = page.len();
         replace(page, span, &encoded);
-        let upper = (page.len() > PAGE_BYTES).then(|| split(page)).flatten();
+        let upper = if page.len() > PAGE_BYTES { split(page) } else { None };
         let after = page.len();
         self.bytes = self.bytes + after - before;
         if let Some((start, upper)) = upper {
             self.bytes += start.len() + upper.len();
             self.pages.insert(start, upper);
         }
-        self.len += usize::from(old.is_none());
+
+        if old.is_none() {
+            self.len += 1;
+        }
         old
     }
 
@@ -149,17 +155,23 @@ impl PackedMap {
         let page = self.page_mut(key)?;
         let KeyPosition::Found(entry) = find(page, key) else { return None };
         let old = entry.value.to_vec();
+
+        // If the next key omits bytes that only this entry stores, it is rewritten with them.
         let mut span = entry.span;
         let mut encoded = Vec::new();
-        if let Some(next) = entry_at(page, span.end).filter(|next| next.shared > entry.shared) {
+        if let Some(next) = entry_at(page, span.end)
+            && next.shared > entry.shared
+        {
             let suffix = [&key[entry.shared..next.shared], next.suffix].concat();
             put_entry(&mut encoded, entry.shared, &suffix, next.value);
             span.end = next.span.end;
         }
+
         let before = page.len();
         replace(page, span, &encoded);
         let after = page.len();
         self.bytes = self.bytes + after - before;
+
         if after < PAGE_BYTES / 4 {
             self.merge_with_previous(key);
         }
@@ -170,15 +182,22 @@ impl PackedMap {
     /// Appends the page of a key to the previous page if it fits there, or drops it if it is empty.
     fn merge_with_previous(&mut self, key: &[u8]) {
         let mut pages = self.pages.range_mut::<[u8], _>((Unbounded, Included(key)));
-        let Some((start, page)) = pages.next_back() else { return };
+        let Some((start, page)) = pages.next_back() else {
+            debug_assert!(false, "the key was just removed from a page");
+            return;
+        };
+
         if !page.is_empty() {
-            let fits = |previous: &[u8]| previous.len() + page.len() <= PAGE_BYTES;
-            let Some((_, previous)) = pages.next_back().filter(|(_, other)| fits(other)) else {
+            // The first page has no previous one.
+            let Some((_, previous)) = pages.next_back() else { return };
+            if previous.len() + page.len() > PAGE_BYTES {
                 return;
-            };
+            }
+            // The first entry of a page has its whole key, so no entry needs to be rewritten.
             previous.reserve_exact(page.len());
             previous.extend_from_slice(page);
         }
+
         let start = start.clone();
         self.bytes -= start.len();
         self.pages.remove(&start);
@@ -234,10 +253,11 @@ fn entry_at(page: &[u8], at: usize) -> Option<Entry<'_>> {
     let mut rest = page.get(at..).filter(|rest| !rest.is_empty())?;
     let mut length = || usize::try_from(take_varint(&mut rest)).ok();
     let shared = length()?;
-    let suffix = length()?;
-    let value = length()?;
-    let (suffix, rest) = rest.split_at_checked(suffix)?;
-    let (value, rest) = rest.split_at_checked(value)?;
+    let suffix_len = length()?;
+    let value_len = length()?;
+
+    let (suffix, rest) = rest.split_at_checked(suffix_len)?;
+    let (value, rest) = rest.split_at_checked(value_len)?;
     Some(Entry { shared, suffix, value, span: at..page.len() - rest.len() })
 }
 
@@ -282,6 +302,7 @@ fn replace(page: &mut Vec<u8>, span: Range<usize>, with: &[u8]) {
 
 /// Moves the upper half of a page with several entries into a new page. Returns it with its key.
 fn split(page: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
+    // The upper page begins at the middle, but both pages get at least one entry.
     let mut entry = entry_at(page, 0)?;
     let mut previous = Vec::new();
     while entry.span.start == 0
@@ -291,12 +312,16 @@ fn split(page: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
         previous.extend_from_slice(entry.suffix);
         entry = entry_at(page, entry.span.end)?;
     }
+
     let key = [&previous[..entry.shared], entry.suffix].concat();
     let mut upper = Vec::with_capacity(page.len() - entry.span.start + entry.shared + 2);
     put_entry(&mut upper, 0, &key, entry.value);
     upper.extend_from_slice(&page[entry.span.end..]);
     *page = page[..entry.span.start].to_vec();
-    Some((key[..=common_prefix(&previous, &key)].into(), upper))
+
+    // The key of the page is the shortest prefix that is greater than all keys of the lower page.
+    let page_key = &key[..=common_prefix(&previous, &key)];
+    Some((page_key.into(), upper))
 }
 
 #[cfg(test)]

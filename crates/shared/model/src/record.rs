@@ -178,31 +178,18 @@ impl Record {
     /// Returns the approximate heap memory of the record in bytes. Unlike [`Record::size`], it
     /// includes the properties and the overhead of each header.
     pub fn memory(&self) -> usize {
-        let memory_of = |bytes: &Option<Bytes>| heap_bytes(bytes.as_ref().map_or(0, Bytes::len));
-        let of_header = |header: &Header| heap_bytes(header.name.len()) + memory_of(&header.value);
-        let of_death = |death: &Death| {
-            size_of::<Death>() + heap_bytes(death.queue.len()) + death.address.memory()
-        };
-        let properties = self.properties.as_deref().map_or(0, |properties| {
-            size_of::<Properties>()
-                + memory_of(&properties.content_type)
-                + memory_of(&properties.correlation)
-                + memory_of(&properties.message_id)
-                + memory_of(&properties.schedule_author)
-                + properties
-                    .published_subject
-                    .as_ref()
-                    .map_or(0, |to| heap_bytes(to.as_bytes().len()))
-                + properties.reply_to.as_ref().map_or(0, Address::memory)
-                + properties.raw.as_ref().map_or(0, |raw| heap_bytes(raw.block.len()))
-                + properties.forwarded.as_deref().map_or(0, Forwarded::memory)
-                + properties.sender.as_deref().map_or(0, Sender::memory)
-                + properties.deaths.iter().map(of_death).sum::<usize>()
-        });
+        let of_header =
+            |header: &Header| heap_bytes(header.name.len()) + memory_of(header.value.as_ref());
         let headers = self.headers.len() * size_of::<Header>()
             + self.headers.iter().map(of_header).sum::<usize>();
-        memory_of(&self.key) + memory_of(&self.value) + headers + properties
+        let properties = self.properties.as_deref().map_or(0, Properties::memory);
+        memory_of(self.key.as_ref()) + memory_of(self.value.as_ref()) + headers + properties
     }
+}
+
+#[inline]
+fn memory_of(bytes: Option<&Bytes>) -> usize {
+    heap_bytes(bytes.map_or(0, Bytes::len))
 }
 
 /// The properties that the field map carries between protocols; all are optional.
@@ -249,6 +236,27 @@ pub struct Properties {
     pub sender: Option<Arc<Sender>>,
     /// Set if the message has arrived over a link from another server. It is not stored.
     pub forwarded: Option<Box<Forwarded>>,
+}
+
+impl Properties {
+    #[inline]
+    fn memory(&self) -> usize {
+        let of_death = |death: &Death| {
+            size_of::<Death>() + heap_bytes(death.queue.len()) + death.address.memory()
+        };
+
+        size_of::<Self>()
+            + memory_of(self.content_type.as_ref())
+            + memory_of(self.correlation.as_ref())
+            + memory_of(self.message_id.as_ref())
+            + memory_of(self.schedule_author.as_ref())
+            + memory_of(self.published_subject.as_ref().map(Subject::bytes))
+            + self.reply_to.as_ref().map_or(0, Address::memory)
+            + self.raw.as_ref().map_or(0, |raw| heap_bytes(raw.block.len()))
+            + self.forwarded.as_deref().map_or(0, Forwarded::memory)
+            + self.sender.as_deref().map_or(0, Sender::memory)
+            + self.deaths.iter().map(of_death).sum::<usize>()
+    }
 }
 
 /// The client that has published a message.

@@ -57,6 +57,7 @@ impl<T> ShardedTable<T> {
         if self.len >= self.shards.len() * SHARD_ENTRIES {
             self.add_shard(&hasher);
         }
+
         let shard = self.shard_of(hash);
         let entry = self.shards[shard].entry(hash, is_match, hasher).or_insert_with(|| {
             self.len += 1;
@@ -76,6 +77,7 @@ impl<T> ShardedTable<T> {
         let shard = self.shards.get_mut(shard)?;
         let (entry, _) = shard.find_entry(hash, is_match).ok()?.remove();
         self.len -= 1;
+
         if self.len == 0 {
             self.shards = Vec::new();
         } else if shard.capacity() > 16 && shard.len() < shard.capacity() / 4 {
@@ -99,6 +101,7 @@ impl<T> ShardedTable<T> {
     fn shard_of(&self, hash: u64) -> usize {
         let mask = self.shards.len().next_power_of_two() - 1;
         let shard = (hash >> 32) as usize & mask;
+        // The entries of a shard that does not exist yet are in the one that it will split from.
         if shard < self.shards.len() { shard } else { shard & (mask >> 1) }
     }
 
@@ -110,10 +113,13 @@ impl<T> ShardedTable<T> {
             self.shards = vec![HashTable::new()];
             return;
         }
+
+        // The index of the shard to split is the new index without its highest bit.
         let source = new - (1 << new.ilog2());
         let half = self.shards[source].len() / 2;
         let entries = std::mem::replace(&mut self.shards[source], HashTable::with_capacity(half));
         self.shards.push(HashTable::with_capacity(half));
+
         for entry in entries {
             let hash = hasher(&entry);
             let shard = self.shard_of(hash);

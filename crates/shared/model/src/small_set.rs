@@ -27,6 +27,7 @@ impl<T: Ord + Clone> SmallSet<T> {
             Self::Few(items) if items.contains(&item) => return false,
             Self::None | Self::One(_) | Self::Few(_) => {}
         }
+
         *self = match std::mem::replace(self, Self::None) {
             Self::None => Self::One(item),
             Self::One(one) => Self::Few(vec![one, item]),
@@ -44,16 +45,19 @@ impl<T: Ord + Clone> SmallSet<T> {
     pub(crate) fn remove(&mut self, item: &T) -> bool {
         match self {
             Self::None => false,
-            Self::One(one) => {
-                let found = one == item;
-                if found {
-                    *self = Self::None;
+            Self::One(only) => {
+                if only != item {
+                    return false;
                 }
-                found
+                *self = Self::None;
+                true
             }
             Self::Few(items) => {
-                let Some(at) = items.iter().position(|other| other == item) else { return false };
-                items.swap_remove(at);
+                let Some(index) = items.iter().position(|other| other == item) else {
+                    return false;
+                };
+                items.swap_remove(index);
+
                 if items.len() == 1
                     && let Some(last) = items.pop()
                 {
@@ -64,11 +68,12 @@ impl<T: Ord + Clone> SmallSet<T> {
                 true
             }
             Self::Many(set) => {
-                let found = set.remove(item);
+                let is_removed = set.remove(item);
+                // The threshold is lower than in `insert`, so the representations do not alternate.
                 if set.len() <= LINEAR_ITEMS_MAX / 2 {
                     *self = Self::Few(set.iter().cloned().collect());
                 }
-                found
+                is_removed
             }
         }
     }

@@ -46,9 +46,13 @@ impl<T> SortedSet<T> {
         &self,
         is_skipped: F,
     ) -> impl Iterator<Item = &T> + use<'_, T, F> {
-        let at = self.chunks.partition_point(|chunk| chunk.last().is_some_and(&is_skipped));
-        let mut chunks = self.chunks[at..].iter();
-        let first = chunks.next().map_or(&[][..], |all| &all[all.partition_point(&is_skipped)..]);
+        let skipped_chunks =
+            self.chunks.partition_point(|chunk| chunk.last().is_some_and(&is_skipped));
+        let mut chunks = self.chunks[skipped_chunks..].iter();
+        let first: &[T] = match chunks.next() {
+            Some(chunk) => &chunk[chunk.partition_point(&is_skipped)..],
+            None => &[],
+        };
         first.iter().chain(chunks.flat_map(|chunk| chunk.iter()))
     }
 }
@@ -56,17 +60,18 @@ impl<T> SortedSet<T> {
 impl<T: Ord + Clone> SortedSet<T> {
     /// Inserts an item. Returns `false` if it is already present.
     pub(crate) fn insert(&mut self, item: T) -> bool {
-        let (at, Err(index)) = self.search(&item) else { return false };
+        let (chunk_index, Err(index)) = self.search(&item) else { return false };
         let chunks = Arc::make_mut(&mut self.chunks);
         if chunks.is_empty() {
             chunks.push(Arc::default());
         }
-        let chunk = Arc::make_mut(&mut chunks[at]);
+
+        let chunk = Arc::make_mut(&mut chunks[chunk_index]);
         chunk.insert(index, item);
         if chunk.len() >= CHUNK_ITEMS {
             let upper = chunk.split_off(CHUNK_ITEMS / 2);
             chunk.shrink_to_fit();
-            chunks.insert(at + 1, Arc::new(upper));
+            chunks.insert(chunk_index + 1, Arc::new(upper));
         }
         self.len += 1;
         true
@@ -74,18 +79,21 @@ impl<T: Ord + Clone> SortedSet<T> {
 
     /// Removes an item. Returns `false` if it is not present.
     pub(crate) fn remove(&mut self, item: &T) -> bool {
-        let (at, Ok(index)) = self.search(item) else { return false };
+        let (chunk_index, Ok(index)) = self.search(item) else { return false };
         let chunks = Arc::make_mut(&mut self.chunks);
-        Arc::make_mut(&mut chunks[at]).remove(index);
+        Arc::make_mut(&mut chunks[chunk_index]).remove(index);
         self.len -= 1;
-        let len = chunks[at].len();
+
+        // Sparse chunks are merged or shrunk, so that the memory falls with the number of items.
+        let len = chunks[chunk_index].len();
+        let next_index = chunk_index + 1;
         if len == 0 {
-            chunks.remove(at);
-        } else if chunks.get(at + 1).is_some_and(|next| len + next.len() <= CHUNK_ITEMS / 2) {
-            let next = Arc::unwrap_or_clone(chunks.remove(at + 1));
-            Arc::make_mut(&mut chunks[at]).extend(next);
-        } else if len < chunks[at].capacity() / 4 {
-            Arc::make_mut(&mut chunks[at]).shrink_to(2 * len);
+            chunks.remove(chunk_index);
+        } else if chunks.get(next_index).is_some_and(|next| len + next.len() <= CHUNK_ITEMS / 2) {
+            let next = Arc::unwrap_or_clone(chunks.remove(next_index));
+            Arc::make_mut(&mut chunks[chunk_index]).extend(next);
+        } else if len < chunks[chunk_index].capacity() / 4 {
+            Arc::make_mut(&mut chunks[chunk_index]).shrink_to(2 * len);
         }
         true
     }

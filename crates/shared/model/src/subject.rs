@@ -42,12 +42,14 @@ fn is_ordinary(text: &[u8]) -> bool {
     let Some(last) = text.last_chunk() else {
         return text.iter().all(|byte| (b','..0x80).contains(byte));
     };
+
     // Any other byte has its high bit set before or after the subtraction.
     let is_ordinary = |bytes: &[u8; 8]| {
         let word = u64::from_ne_bytes(*bytes);
         (word | word.wrapping_sub(u64::from_ne_bytes([b','; 8]))) & u64::from_ne_bytes([0x80; 8])
             == 0
     };
+    // The last eight bytes include those that do not fill a chunk.
     is_ordinary(last) && text.as_chunks().0.iter().all(is_ordinary)
 }
 
@@ -148,7 +150,9 @@ impl Subject {
             count += 1;
             check_length(&out)?;
         }
+
         if count == 1 && out.is_empty() {
+            // The canonical form would equal that of the subject without tokens.
             return Err(SubjectError::EmptyToken);
         }
         Self::from_canonical(out.freeze())

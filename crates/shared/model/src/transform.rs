@@ -80,35 +80,11 @@ impl SubjectTransform {
     /// Returns [`TransformError`] if either text is malformed, a function refers to a wildcard that
     /// the source does not have, or only one of the two ends with `>`.
     pub fn parse(source: &str, destination: &str) -> Result<Self, TransformError> {
-        let invalid = |reason: &str| TransformError::Destination(reason.to_owned());
         let pattern = if source.is_empty() { ">" } else { source };
         let filter = Filter::nats(pattern.as_bytes()).map_err(TransformError::Source)?;
-        if destination.len() > DESTINATION_BYTES_MAX {
-            return Err(invalid("it is longer than 4,096 bytes"));
-        }
-        let positions = |wildcard: &'static str| {
-            pattern
-                .split('.')
-                .enumerate()
-                .filter(move |(_, token)| *token == wildcard)
-                .map(|(at, _)| at)
-        };
-        let wildcards = positions("*").collect::<Vec<_>>();
-        let rest = positions(">").next();
-        if rest.is_some() != (destination.rsplit('.').next() == Some(">")) {
-            return Err(invalid("it must end with '>' exactly if the source does"));
-        }
-        let part = |token: &str| match (token, rest) {
-            (">", Some(at)) => Ok(Part::Rest(at)),
-            _ => Part::parse(token, &wildcards)
-                .ok_or_else(|| invalid(&format!("the token {token:?} is not a valid function"))),
-        };
-        let parts = destination.split('.').map(part).collect::<Result<Vec<_>, _>>()?;
-        let shape: Vec<&str> = parts.iter().map(Part::shape).collect();
-        // The tokens after a part of unknown length have no fixed position.
-        let fixed = shape.iter().position(|token| *token == ">").map_or(shape.len(), |at| at + 1);
-        let results = Filter::nats(shape[..fixed].join(".").as_bytes())
-            .map_err(|error| invalid(&error.to_string()))?;
+
+        let parts = parse_destination(pattern, destination)?;
+        let results = filter_of_results(&parts)?;
         for (index, part) in parts.iter().enumerate() {
             if let Part::Literal(text) = part {
                 render::nats::parse(text.as_bytes())
@@ -117,6 +93,7 @@ impl SubjectTransform {
                 return Err(invalid("'>' must be its last token"));
             }
         }
+
         Ok(Self(Arc::new(Rule {
             source_text: source.to_owned(),
             destination_text: destination.to_owned(),
@@ -132,6 +109,7 @@ impl SubjectTransform {
         if !self.0.source.matches(subject) {
             return None;
         }
+
         let name = render::nats::to_bytes(subject);
         let tokens: Vec<&[u8]> = name.split(|byte| *byte == b'.').collect();
         let mut out = Vec::with_capacity(name.len() + self.0.destination_text.len());
@@ -141,6 +119,7 @@ impl SubjectTransform {
                 return None;
             }
         }
+
         // Each token is followed by a dot.
         out.pop();
         render::nats::parse(&out).ok()
@@ -176,17 +155,72 @@ impl SubjectTransform {
     }
 }
 
+fn invalid(reason: &str) -> TransformError {
+    TransformError::Destination(reason.to_owned())
+}
+
+/// Parses the tokens of a destination, which refer to the wildcards of the NATS filter `source`.
+fn parse_destination(source: &str, destination: &str) -> Result<Vec<Part>, TransformError> {
+    if destination.len() > DESTINATION_BYTES_MAX {
+        return Err(invalid("it is longer than 4,096 bytes"));
+    }
+    let rest_position = source.split('.').position(|token| token == ">");
+    let ends_with_rest = destination.rsplit('.').next() == Some(">");
+    if rest_position.is_some() != ends_with_rest {
+        return Err(invalid("it must end with '>' exactly if the source does"));
+    }
+
+    let mut wildcards = Vec::new();
+    for (position, token) in source.split('.').enumerate() {
+        if token == "*" {
+            wildcards.push(position);
+        }
+    }
+
+    let parse_token = |token: &str| match (token, rest_position) {
+        (">", Some(position)) => Ok(Part::Rest(position)),
+        _ => Part::parse(token, &wildcards)
+            .ok_or_else(|| invalid(&format!("the token {token:?} is not a valid function"))),
+    };
+    destination.split('.').map(parse_token).collect()
+}
+
+/// Returns a filter that matches every subject that the parts can produce.
+fn filter_of_results(parts: &[Part]) -> Result<Filter, TransformError> {
+    let mut tokens: Vec<&str> = parts.iter().map(Part::shape).collect();
+    // The tokens after a part of unknown length have no fixed position.
+    if let Some(index) = tokens.iter().position(|token| *token == ">") {
+        tokens.truncate(index + 1);
+    }
+    Filter::nats(tokens.join(".").as_bytes()).map_err(|error| invalid(&error.to_string()))
+}
+
+/// Computes the 32-bit FNV-1a hash.
+#[inline]
+fn fnv1a<'a>(bytes: impl Iterator<Item = &'a u8>) -> u32 {
+    const OFFSET_BASIS: u32 = 0x811c_9dc5;
+    const PRIME: u32 = 0x0100_0193;
+    bytes.fold(OFFSET_BASIS, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(PRIME))
+}
+
 impl Part {
     /// Parses a token. `wildcards` has the position of each `*` of the source.
     fn parse(token: &str, wildcards: &[usize]) -> Option<Self> {
-        let position =
-            |text: &str| wildcards.get(text.parse::<usize>().ok()?.checked_sub(1)?).copied();
-        if let Some(number) = token.strip_prefix('$').filter(|rest| rest.parse::<usize>().is_ok()) {
+        // The destination numbers the wildcards from 1.
+        let position = |number: &str| {
+            let index = number.parse::<usize>().ok()?.checked_sub(1)?;
+            wildcards.get(index).copied()
+        };
+
+        if let Some(number) = token.strip_prefix('$')
+            && number.parse::<usize>().is_ok()
+        {
             return position(number).map(Self::Token);
         }
         let Some(call) = token.strip_prefix("{{").and_then(|rest| rest.strip_suffix("}}")) else {
             return Some(Self::Literal(token.to_owned()));
         };
+
         let (name, arguments) = call.trim().strip_suffix(')')?.split_once('(')?;
         let arguments: Vec<&str> = arguments.split(',').map(str::trim).collect();
         let cut = match (&name.trim().to_ascii_lowercase()[..], &arguments[..]) {
@@ -207,6 +241,7 @@ impl Part {
             ("right", _) => Cut::Right,
             _ => return None,
         };
+
         let [index, size] = arguments[..] else { return None };
         Some(Self::Cut(position(index)?, cut, size.parse().ok()?))
     }
@@ -220,7 +255,8 @@ impl Part {
         }
     }
 
-    /// Appends at least one token, each followed by a dot.
+    /// Appends this part's result for the subject `name`, which consists of `tokens`. Each appended
+    /// token is followed by a dot. Returns `None` if the part produces no token.
     fn write(&self, name: &[u8], tokens: &[&[u8]], out: &mut Vec<u8>) -> Option<()> {
         let start = out.len();
         let mut push = |token: &[u8]| {
@@ -229,37 +265,46 @@ impl Part {
                 out.push(b'.');
             }
         };
+
         match self {
             Self::Literal(text) => push(text.as_bytes()),
             Self::Rest(from) => tokens.get(*from..)?.iter().copied().for_each(push),
-            Self::Token(at) => push(tokens.get(*at)?),
+            Self::Token(position) => push(tokens.get(*position)?),
             Self::Partition(count, positions) => {
-                let whole = positions.is_empty().then_some(name);
-                let chosen = positions.iter().filter_map(|at| tokens.get(*at).copied());
-                let hash = chosen.chain(whole).flatten().fold(0x811c_9dc5_u32, |hash, byte| {
-                    (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-                });
+                let hash = if positions.is_empty() {
+                    fnv1a(name.iter())
+                } else {
+                    let chosen = positions.iter().filter_map(|index| tokens.get(*index).copied());
+                    fnv1a(chosen.flatten())
+                };
                 push((hash % *count).to_string().as_bytes());
             }
-            Self::Split(at, text) => {
-                let token = std::str::from_utf8(tokens.get(*at)?).ok()?;
-                token.split(text.as_str()).for_each(|piece| push(piece.as_bytes()));
+            Self::Split(position, separator) => {
+                let token = std::str::from_utf8(tokens.get(*position)?).ok()?;
+                token.split(separator.as_str()).for_each(|piece| push(piece.as_bytes()));
             }
-            Self::Cut(at, cut, size) => {
-                let token = *tokens.get(*at)?;
-                let left = token.split_at(size.get().min(token.len()));
-                let right = token.split_at(token.len().saturating_sub(size.get()));
+            Self::Cut(position, cut, size) => {
+                let token = *tokens.get(*position)?;
+                let (head, after_head) = token.split_at(size.get().min(token.len()));
+                let (before_tail, tail) = token.split_at(token.len().saturating_sub(size.get()));
                 match cut {
-                    Cut::SplitFromLeft => [left.0, left.1].into_iter().for_each(push),
-                    Cut::SplitFromRight => [right.0, right.1].into_iter().for_each(push),
+                    Cut::SplitFromLeft => {
+                        push(head);
+                        push(after_head);
+                    }
+                    Cut::SplitFromRight => {
+                        push(before_tail);
+                        push(tail);
+                    }
                     Cut::SliceFromLeft => token.chunks(size.get()).for_each(push),
                     Cut::SliceFromRight => token.rchunks(size.get()).rev().for_each(push),
-                    Cut::Left => push(left.0),
-                    Cut::Right => push(right.1),
+                    Cut::Left => push(head),
+                    Cut::Right => push(tail),
                 }
             }
         }
-        (out.len() > start).then_some(())
+
+        if out.len() > start { Some(()) } else { None }
     }
 }
 

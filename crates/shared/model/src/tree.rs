@@ -127,6 +127,7 @@ impl<'a, V> Matching<'a, V> {
             self.done = true;
             return None;
         };
+
         match scan_action(&self.filter, key.0.as_bytes()) {
             ScanAction::Match => return Some((&key.0, value)),
             ScanAction::Next => {}
@@ -168,49 +169,61 @@ pub enum ScanAction {
 pub fn scan_action(filter: &Filter, text: &[u8]) -> ScanAction {
     let scope = filter.scope();
     if scope != WildcardScope::All && is_private(text) {
-        // Skip all subjects that begin with `$`.
+        // Skip all subjects that begin with `$`. The next byte in ASCII is `%`.
         return ScanAction::Seek(seek_key(b"%", b""));
     }
     if scope == WildcardScope::Public && is_inbox(text) {
         return skip_subtree(INBOX);
     }
+
     let mut levels = filter.levels();
     let mut tokens = Tokens::of(text);
-    // `taken` is the prefix consumed by the levels so far. `sibling` is the prefix up to the last
-    // token that a wildcard consumed: the next candidate is a sibling of that token.
-    let mut taken: Option<&[u8]> = None;
-    let mut sibling: Option<&[u8]> = None;
+    // The prefix of `text` that the levels have matched so far.
+    let mut matched: Option<&[u8]> = None;
+    // The prefix that ends with the last token that a wildcard has matched.
+    let mut wildcard_prefix: Option<&[u8]> = None;
     loop {
         let level = levels.next();
         if level == Some(Level::Any) {
+            // A `#` before further levels can match any number of tokens, so no seek is possible.
             return match levels.next() {
                 None => ScanAction::Match,
                 Some(_) if filter.matches_canonical(text) => ScanAction::Match,
                 Some(_) => ScanAction::Next,
             };
         }
+
         let Some(token) = tokens.next() else {
+            // The subject ends here. If the filter goes on, only subjects below it can match.
             return match level {
                 None => ScanAction::Match,
-                Some(Level::Literal(literal)) => ScanAction::Seek(child(taken, literal)),
+                Some(Level::Literal(literal)) => ScanAction::Seek(child(matched, literal)),
                 Some(Level::One | Level::Any) => ScanAction::Next,
             };
         };
-        let prefix = match tokens.rest() {
+
+        let through_token = match tokens.rest() {
             Some(rest) => text.get(..text.len() - rest.len() - 1).unwrap_or(text),
             None => text,
         };
         match level {
-            None => return sibling.map_or(ScanAction::End, skip_subtree),
+            None => return advance_wildcard(wildcard_prefix),
             Some(Level::Literal(literal)) => match token.cmp(literal) {
                 Ordering::Equal => {}
-                Ordering::Less => return ScanAction::Seek(child(taken, literal)),
-                Ordering::Greater => return sibling.map_or(ScanAction::End, skip_subtree),
+                Ordering::Less => return ScanAction::Seek(child(matched, literal)),
+                Ordering::Greater => return advance_wildcard(wildcard_prefix),
             },
-            Some(Level::One | Level::Any) => sibling = Some(prefix),
+            Some(Level::One | Level::Any) => wildcard_prefix = Some(through_token),
         }
-        taken = Some(prefix);
+        matched = Some(through_token);
     }
+}
+
+/// Seeks to the next token for the last wildcard, after the scan has passed all matches below the
+/// current one. Without a wildcard, no match remains.
+#[inline]
+fn advance_wildcard(wildcard_prefix: Option<&[u8]>) -> ScanAction {
+    wildcard_prefix.map_or(ScanAction::End, skip_subtree)
 }
 
 /// Returns the seek key of the first subject that the filter can match.

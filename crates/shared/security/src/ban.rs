@@ -65,12 +65,16 @@ impl FromStr for IpNet {
     type Err = BanError;
 
     fn from_str(text: &str) -> Result<Self, BanError> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (address, bits) = match text.split_once('/') {
+            Some((address, bits)) => (address, Some(bits)),
+            None => (text, None),
+        };
         let address: IpAddr = address.parse().map_err(|_| BanError::Address)?;
         let bits = match bits {
             Some(bits) => bits.parse().map_err(|_| BanError::Address)?,
             None => address_bits(address),
         };
+
         if bits > address_bits(address) {
             Err(BanError::Address)
         } else {
@@ -243,7 +247,9 @@ impl Bans {
         let expired: Vec<BanTarget> = expired.map(|ban| ban.who.clone()).collect();
         if !expired.is_empty() {
             let all = Arc::make_mut(&mut self.all);
-            expired.iter().for_each(|who| drop(all.remove(who)));
+            for target in &expired {
+                all.remove(target);
+            }
             self.update_prefix_lens();
         }
         expired
@@ -271,8 +277,11 @@ impl Bans {
 
     /// Returns `true` if the client id is banned at `unix_ms`.
     pub fn has_client(&self, client: &[u8], unix_ms: i64) -> bool {
-        let client = std::str::from_utf8(client).ok().filter(|_| !self.is_empty());
-        client.is_some_and(|client| self.has(&BanTarget::Client(client.to_owned()), unix_ms))
+        if self.is_empty() {
+            return false;
+        }
+        let Ok(client) = std::str::from_utf8(client) else { return false };
+        self.has(&BanTarget::Client(client.to_owned()), unix_ms)
     }
 
     /// Returns `true` if the address is banned at `unix_ms`.

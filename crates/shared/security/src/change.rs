@@ -155,11 +155,13 @@ impl AccessPolicy {
                 true => Ok(Grantee::User(name)),
                 false => Err(ChangeError::NotFound(Grantee::User(name).to_string())),
             },
+
             Change::PutRole(role) => self.put_checked_role(role),
             Change::RemoveRole(name) => match self.remove_role(&name)? {
                 true => Ok(Grantee::Role(name)),
                 false => Err(ChangeError::NotFound(Grantee::Role(name).to_string())),
             },
+
             Change::Grant(grantee, grant) => self.edit(grantee, |grants| {
                 if !grants.contains(&grant) {
                     grants.push(grant.clone());
@@ -171,42 +173,57 @@ impl AccessPolicy {
                 grants.retain(|existing| *existing != grant);
                 grants.len() < before
             }),
-            Change::PutQuota(grantee, quota) => {
-                let exists = match &grantee {
-                    Grantee::User(name) => self.user(name).is_some(),
-                    Grantee::Role(name) => self.role(name).is_some(),
-                    // The policy does not know the tenants, so the caller checks that it exists.
-                    Grantee::Tenant(_) => true,
-                };
-                if !exists {
-                    return Err(ChangeError::NotFound(grantee.to_string()));
-                }
-                self.put_quota(grantee.clone(), quota);
-                Ok(grantee)
-            }
+            Change::PutQuota(grantee, quota) => self.put_checked_quota(grantee, quota),
+
             Change::PutScram(name, credentials) => {
-                let mut user = self.user(&name).map_or_else(|| User::new(&name), |u| (**u).clone());
+                let mut user = self.cloned_or_new_user(&name);
                 user.set_password(credentials);
                 self.put_checked(user)
             }
-            Change::RemoveScram(name, mechanism) => {
-                let missing = || {
-                    ChangeError::NotFound(format!(
-                        "{} credential of user {name}",
-                        mechanism.as_str()
-                    ))
-                };
-                let mut user = (**self.user(&name).ok_or_else(missing)?).clone();
-                if !user.credentials.iter().any(|existing| existing.name() == mechanism.as_str()) {
-                    return Err(missing());
-                }
-                user.credentials.retain(|existing| {
-                    let is_hash = matches!(existing, Credential::Password { .. });
-                    !is_hash && existing.name() != mechanism.as_str()
-                });
-                self.put_checked(user)
-            }
+            Change::RemoveScram(name, mechanism) => self.remove_scram(&name, mechanism),
         }
+    }
+
+    fn cloned_or_new_user(&self, name: &str) -> User {
+        match self.user(name) {
+            Some(user) => (**user).clone(),
+            None => User::new(name),
+        }
+    }
+
+    fn put_checked_quota(
+        &mut self,
+        grantee: Grantee,
+        quota: Quota,
+    ) -> Result<Grantee, ChangeError> {
+        let exists = match &grantee {
+            Grantee::User(name) => self.user(name).is_some(),
+            Grantee::Role(name) => self.role(name).is_some(),
+            // The policy does not know the tenants, so the caller checks that it exists.
+            Grantee::Tenant(_) => true,
+        };
+        if !exists {
+            return Err(ChangeError::NotFound(grantee.to_string()));
+        }
+
+        self.put_quota(grantee.clone(), quota);
+        Ok(grantee)
+    }
+
+    /// Applies [`Change::RemoveScram`].
+    fn remove_scram(&mut self, name: &str, mechanism: Mechanism) -> Result<Grantee, ChangeError> {
+        let missing =
+            || ChangeError::NotFound(format!("{} credential of user {name}", mechanism.as_str()));
+        let mut user = (**self.user(name).ok_or_else(missing)?).clone();
+        if !user.credentials.iter().any(|existing| existing.name() == mechanism.as_str()) {
+            return Err(missing());
+        }
+
+        user.credentials.retain(|existing| {
+            let is_hash = matches!(existing, Credential::Password { .. });
+            !is_hash && existing.name() != mechanism.as_str()
+        });
+        self.put_checked(user)
     }
 
     /// Checks that the change from `before` to this policy does not lock out its author `by`, by
@@ -222,17 +239,22 @@ impl AccessPolicy {
     ) -> Result<(), AccessPolicyError> {
         // Check the user rather than the token in use, because users can delete their own tokens.
         let by = Identity { scope: None, credential_digest: None, ..by.clone() };
+        if !before.can_change_users(&by) {
+            return Ok(());
+        }
+
         let is_local =
             |policy: &Self| policy.user(&by.user).is_some_and(|user| user.has_local_credential());
         // An externally authenticated user who gets a local password becomes a local user and loses
         // the external roles.
         let became_local = is_local(self) && !is_local(before);
         let after = if became_local { Identity::builtin(&by.user) } else { by.clone() };
-        let is_lost = before.can_change_users(&by)
-            && (!self.can_change_users(&after)
-                || self.tenant(&after) != before.tenant(&by)
-                || (is_local(before) && !is_local(self)));
-        if is_lost { Err(AccessPolicyError::SelfLockout) } else { Ok(()) }
+
+        let lost_credential = is_local(before) && !is_local(self);
+        let is_locked_out = !self.can_change_users(&after)
+            || self.tenant(&after) != before.tenant(&by)
+            || lost_credential;
+        if is_locked_out { Err(AccessPolicyError::SelfLockout) } else { Ok(()) }
     }
 
     /// Returns `true` if the identity can manage the users of the server or of its tenant.
@@ -240,7 +262,8 @@ impl AccessPolicy {
         self.permissions(identity, b"").allows(Action::Alter, ResourceKind::Admin, b"users")
     }
 
-    /// Edits the grants of a user or role. `change` returns `false` if it found nothing to change.
+    /// Edits the grants of a user or role, which is created if necessary. `change` returns `false`
+    /// to report that the grant was not found.
     fn edit(
         &mut self,
         grantee: Grantee,
@@ -248,16 +271,17 @@ impl AccessPolicy {
     ) -> Result<Grantee, ChangeError> {
         match &grantee {
             Grantee::User(name) => {
-                let mut user = self.user(name).map_or_else(|| User::new(name), |u| (**u).clone());
+                let mut user = self.cloned_or_new_user(name);
                 if !change(&mut user.grants) {
                     return Err(ChangeError::NotFound(format!("grant of {grantee}")));
                 }
                 self.put_checked(user)
             }
             Grantee::Role(name) => {
-                let role = self.role(name).map(|role| (*role).clone());
-                let mut role =
-                    role.unwrap_or_else(|| Role { name: name.clone(), ..Role::default() });
+                let mut role = match self.role(name) {
+                    Some(role) => (*role).clone(),
+                    None => Role { name: name.clone(), ..Role::default() },
+                };
                 if !change(&mut role.grants) {
                     return Err(ChangeError::NotFound(format!("grant of {grantee}")));
                 }

@@ -63,8 +63,13 @@ impl PermissionsCompiler {
     /// removes the stream. Returns `false` if nothing has changed.
     pub fn set_captures(&mut self, stream: &[u8], filters: &[Vec<Symbol>]) -> bool {
         let separator = ResourceKind::Subject.separator();
-        let globs: Arc<[Glob]> = filters.iter().map(|it| Glob::of_filter(it, separator)).collect();
-        if self.captures.get(stream).map_or(globs.is_empty(), |known| *known == globs) {
+        let globs: Arc<[Glob]> =
+            filters.iter().map(|filter| Glob::of_filter(filter, separator)).collect();
+        let is_unchanged = match self.captures.get(stream) {
+            Some(known) => *known == globs,
+            None => globs.is_empty(),
+        };
+        if is_unchanged {
             return false;
         }
 
@@ -92,8 +97,10 @@ impl PermissionsCompiler {
         let mut denied = HashMap::<&[u8], Actions>::new();
         let mut implied = Vec::new();
         for Rule { grant, actions, glob, source, .. } in stream_denies {
-            let named = glob.converted(ResourceKind::Subject.separator(), self.to_subject);
-            let mut rule = Rule::new(grant, *actions, named, source);
+            let subjects = glob.converted(ResourceKind::Subject.separator(), self.to_subject);
+            let mut rule = Rule::new(grant, *actions, subjects, source);
+
+            // A deny for all subjects already includes the filters of every stream.
             if !rule.glob.is_everything() {
                 for (name, filters) in self.captures_of(glob) {
                     let known = denied.entry(name).or_default();
@@ -131,21 +138,24 @@ impl PermissionsCompiler {
         // Only denies depend on the streams.
         let generation = if effect == Effect::Deny { self.generation } else { 0 };
         let entry = shared.by_source.get(&key);
-        let is_current =
-            entry.is_some_and(|it| it.origin.ptr_eq(&origin) && it.generation == generation);
+        let is_current = entry
+            .is_some_and(|entry| entry.origin.ptr_eq(&origin) && entry.generation == generation);
 
         let rules = match entry.and_then(|entry| entry.rules.upgrade()) {
-            Some(known) if is_current => return known,
-            known => {
-                let new = compile();
-                known.filter(|known| **known == new).unwrap_or_else(|| Arc::new(new))
+            Some(cached) if is_current => return cached,
+            Some(cached) => {
+                let compiled = compile();
+                if *cached == compiled { cached } else { Arc::new(compiled) }
             }
+            None => Arc::new(compile()),
         };
 
+        // The map must double between sweeps, so their amortized cost is constant.
         if shared.by_source.len() >= shared.sweep_at {
             shared.by_source.retain(|_, entry| entry.rules.strong_count() > 0);
             shared.sweep_at = 2 * shared.by_source.len() + 16;
         }
+
         let entry = SharedEntry { origin, generation, rules: Arc::downgrade(&rules) };
         shared.by_source.insert(key, entry);
         rules

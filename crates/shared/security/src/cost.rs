@@ -138,6 +138,7 @@ impl GrantCost {
             let steps = check_steps(grant);
             for action in grant.actions.iter() {
                 cost.steps[grant.kind as usize][action as usize] += steps;
+                // A deny for streams also compiles to a rule for their subjects.
                 if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Stream) {
                     cost.steps[ResourceKind::Subject as usize][action as usize] += steps;
                 }
@@ -156,6 +157,7 @@ impl GrantCost {
                 BYTES_MAX >> 10
             ));
         }
+
         if self.client_bytes > CLIENT_BYTES_MAX && self.client_bytes > before().client_bytes {
             return Some(format!(
                 "take {} KiB for each connection, and the limit is {}; use fewer grants with a \
@@ -164,6 +166,7 @@ impl GrantCost {
                 CLIENT_BYTES_MAX >> 10
             ));
         }
+
         for kind in ResourceKind::ALL {
             for action in Action::ALL {
                 let steps = |cost: &Self| cost.steps[kind as usize][action as usize];
@@ -187,6 +190,8 @@ impl AddAssign<&Self> for GrantCost {
         self.bytes += other.bytes;
         self.client_bytes += other.client_bytes;
         let steps = self.steps.as_flattened_mut().iter_mut();
-        steps.zip(other.steps.as_flattened()).for_each(|(own, other)| *own += other);
+        for (sum, added) in steps.zip(other.steps.as_flattened()) {
+            *sum += added;
+        }
     }
 }

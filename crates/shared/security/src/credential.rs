@@ -215,8 +215,10 @@ impl Credential {
     /// Creates the credential of a hash such as `$salted-sha256$SALT$HASH`. Returns `None` for an
     /// unknown format, and for argon2id, whose parameters could exhaust the memory.
     pub fn imported(hash: &str) -> Option<Self> {
-        let is_valid = !hash.starts_with(CHOSEN) && hash.len() <= PASSWORD_MAX;
-        crate::PasswordHash::parse(hash).filter(|_| is_valid)?;
+        crate::PasswordHash::parse(hash)?;
+        if hash.starts_with(CHOSEN) || hash.len() > PASSWORD_MAX {
+            return None;
+        }
         Some(Self::Password { hash: hash.to_owned() })
     }
 
@@ -270,6 +272,7 @@ impl Credential {
             return Err(CredentialError::Password);
         }
         check_scram_params(salt, iterations)?;
+
         let salted = mechanism.derive(prepared.as_bytes(), salt, iterations);
         Self::scram_salted(mechanism, &salted, salt, iterations)
     }
@@ -289,6 +292,7 @@ impl Credential {
         if salted.len() != mechanism.hash(b"").len() {
             return Err(CredentialError::Salt);
         }
+
         let client_key = mechanism.hmac(salted, b"Client Key");
         Ok(Self::Scram {
             mechanism,
@@ -347,6 +351,7 @@ impl Credential {
         if password.len() > PASSWORD_MAX {
             return false;
         }
+
         match self {
             Self::Password { hash } if self.is_generated() => {
                 generated_hash(password).as_bytes().ct_eq(hash.as_bytes()).into()

@@ -63,7 +63,8 @@ impl fmt::Display for Edit {
 }
 
 impl Edit {
-    /// Returns the updated user, or `None` if the user or the token does not exist.
+    /// Returns the updated user, or `None` if the user, the token to remove or the hash to replace
+    /// does not exist.
     pub fn apply(self, name: &str, user: Option<&User>) -> Option<User> {
         let mut user = match (user, &self) {
             (Some(user), _) => user.clone(),
@@ -79,6 +80,7 @@ impl Edit {
                 | Self::RemoveAccessKey(_),
             ) => return None,
         };
+
         match self {
             Self::Permissions { enabled, tenant, roles, grants, nkeys } => {
                 user.enabled = enabled;
@@ -86,11 +88,12 @@ impl Edit {
                 user.roles = roles;
                 user.grants = grants;
                 if let Some(nkeys) = nkeys {
-                    user.credentials.retain(|one| !matches!(one, Credential::Nkey { .. }));
+                    user.credentials.retain(|stored| !matches!(stored, Credential::Nkey { .. }));
                     user.credentials.extend(nkeys);
                 }
             }
             Self::Grants { remove, add } => {
+                // The added grants are removed first, so that an existing one is not duplicated.
                 #[expect(clippy::mutable_key_type, reason = "a compiled pattern is not hashed")]
                 let replaced: HashSet<&Grant> = remove.iter().chain(&add).collect();
                 user.grants.retain(|grant| !replaced.contains(grant));
@@ -98,25 +101,17 @@ impl Edit {
             }
             Self::Rehash(imported, _) if !user.credentials.contains(&imported) => return None,
             Self::Password(forms) | Self::Rehash(_, forms) => user.set_password(forms),
-            Self::AddToken(token, now) => {
-                let expired = |one: &Credential| matches!(one, Credential::Token { expires_ms: Some(end), .. } if *end <= now);
-                user.credentials.retain(|one| !expired(one));
-                if user.credentials.len() >= CREDENTIALS_MAX
-                    && let Some(index) = first_to_expire(&user.credentials, &token)
-                {
-                    user.credentials.remove(index);
-                }
-                user.credentials.push(token);
-            }
+            Self::AddToken(token, now_ms) => add_token(&mut user.credentials, token, now_ms),
             Self::AddAccessKey(key) => user.credentials.push(key),
-            Self::RemoveAccessKey(name) => user
-                .credentials
-                .retain(|one| !matches!(one, Credential::AccessKey { key, .. } if *key == name)),
+            Self::RemoveAccessKey(name) => user.credentials.retain(
+                |stored| !matches!(stored, Credential::AccessKey { key, .. } if *key == name),
+            ),
             Self::RemoveToken(digest) => {
                 let before = user.credentials.len();
-                user.credentials.retain(
-                    |one| !matches!(one, Credential::Token { sha256, .. } if *sha256 == digest),
-                );
+                user.credentials.retain(|stored| {
+                    let Credential::Token { sha256, .. } = stored else { return true };
+                    *sha256 != digest
+                });
                 if user.credentials.len() == before {
                     return None;
                 }
@@ -124,6 +119,21 @@ impl Edit {
         }
         Some(user)
     }
+}
+
+/// Applies [`Edit::AddToken`].
+fn add_token(credentials: &mut Vec<Credential>, token: Credential, now_ms: i64) {
+    credentials.retain(|stored| {
+        let Credential::Token { expires_ms: Some(expires_ms), .. } = stored else { return true };
+        now_ms < *expires_ms
+    });
+
+    if credentials.len() >= CREDENTIALS_MAX
+        && let Some(index) = first_to_expire(credentials, &token)
+    {
+        credentials.remove(index);
+    }
+    credentials.push(token);
 }
 
 /// Returns the index of the token that expires first among those with the same name as `token`.

@@ -271,48 +271,54 @@ impl FromStr for Grant {
     type Err = GrantError;
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
-        // Trailing spaces belong to the pattern, because names can contain them.
         let (effect, rest) = text.split_once(' ').ok_or(GrantError::Form)?;
-        let (network, rest) = match rest.strip_prefix("from ").and_then(|rest| rest.split_once(' '))
-        {
-            Some((network, rest)) => {
-                (Some(network.parse().map_err(|_| GrantError::Network(network.to_owned()))?), rest)
-            }
-            None => (None, rest),
-        };
+        let (network, rest) = network_clause(rest)?;
         let (tenant, rest) = clause("in ", rest);
         let (unless_key, rest) = clause("unless-key ", rest);
         let (label, rest) = clause("as ", rest);
         if label.as_ref().is_some_and(|label| label.len() > LABEL_BYTES_MAX) {
             return Err(GrantError::Form);
         }
+
+        // Trailing spaces belong to the pattern, because names can contain them.
         let mut words = rest.splitn(3, ' ');
         let (Some(actions), Some(kind), Some(pattern)) = (words.next(), words.next(), words.next())
         else {
             return Err(GrantError::Form);
         };
+
         let effect = match effect {
             "allow" => Effect::Allow,
             "deny" => Effect::Deny,
             _ => return Err(GrantError::Form),
         };
         let kind: ResourceKind = kind.parse()?;
-        let possible = kind.actions();
-        let actions = if actions == "all" {
-            possible
-        } else {
-            let named: Result<Vec<Action>, _> = actions.split(',').map(str::parse).collect();
-            Actions::of(named?)
-        };
-        if let Some(action) = actions.iter().find(|action| !possible.has(*action)) {
-            return Err(GrantError::UnsupportedAction(kind, action));
-        }
+        let actions = parse_actions(actions, kind)?;
         let pattern = pattern.parse()?;
-        let unless_key = unless_key.map(|text| text.parse::<KeyCondition>());
-        let unless_key = unless_key.transpose().map_err(PatternError::from)?;
+        let unless_key = match unless_key {
+            Some(regex) => Some(regex.parse::<KeyCondition>().map_err(PatternError::from)?),
+            None => None,
+        };
+
         let grant = Self { effect, actions, kind, pattern, network, tenant, unless_key, label };
-        grant.check_expressions().map(|()| grant)
+        grant.check_expressions()?;
+        Ok(grant)
     }
+}
+
+/// Parses `all`, or a comma-separated list of actions that apply to `kind`.
+fn parse_actions(text: &str, kind: ResourceKind) -> Result<Actions, GrantError> {
+    let supported = kind.actions();
+    if text == "all" {
+        return Ok(supported);
+    }
+
+    let named: Result<Vec<Action>, GrantError> = text.split(',').map(str::parse).collect();
+    let actions = Actions::of(named?);
+    if let Some(action) = actions.iter().find(|action| !supported.has(*action)) {
+        return Err(GrantError::UnsupportedAction(kind, action));
+    }
+    Ok(actions)
 }
 
 impl Grant {
@@ -339,30 +345,44 @@ impl Grant {
         Variables { users: own.users + of_keys.users, clients: own.clients + of_keys.clients }
     }
 
+    /// Checks that `${regex:R}` and `unless-key` appear only in the grants that support them.
     fn check_expressions(&self) -> Result<(), GrantError> {
         let is_exchange = self.kind == ResourceKind::Exchange;
         // A deny for streams must also stand for their subjects, which an expression cannot.
-        let is_stream = self.kind == ResourceKind::Stream && self.effect == Effect::Allow;
-        let has_names = is_exchange || is_stream || self.kind == ResourceKind::Queue;
-        if self.pattern.regex().is_some() && !has_names {
+        let allows_stream = self.kind == ResourceKind::Stream && self.effect == Effect::Allow;
+        let supports_regex = is_exchange || allows_stream || self.kind == ResourceKind::Queue;
+        if self.pattern.regex().is_some() && !supports_regex {
             return Err(GrantError::RegexKind);
         }
+
         if self.unless_key.is_none() {
             return Ok(());
         }
-        let is_shared = self.kind == ResourceKind::Subject && self.pattern == Pattern::everything();
-        let others = self.actions.without([Action::Publish, Action::Consume]);
-        if self.effect == Effect::Allow
-            || others != Actions::default()
-            || !(is_exchange || is_shared)
-        {
+        let is_all_subjects =
+            self.kind == ResourceKind::Subject && self.pattern == Pattern::everything();
+        let other_actions = self.actions.without([Action::Publish, Action::Consume]);
+        let supports_key_condition = self.effect == Effect::Deny
+            && other_actions == Actions::default()
+            && (is_exchange || is_all_subjects);
+        if !supports_key_condition {
             return Err(GrantError::KeyCondition);
         }
         Ok(())
     }
 }
 
-/// Takes a keyword and its argument from the start of a text.
+/// Takes an optional `from NETWORK` from the start of a text. Returns the network and the rest.
+fn network_clause(text: &str) -> Result<(Option<IpNet>, &str), GrantError> {
+    let Some((word, rest)) = text.strip_prefix("from ").and_then(|rest| rest.split_once(' '))
+    else {
+        return Ok((None, text));
+    };
+    let network = word.parse().map_err(|_| GrantError::Network(word.to_owned()))?;
+    Ok((Some(network), rest))
+}
+
+/// Takes an optional keyword and its argument from the start of a text. Returns the unescaped
+/// argument and the rest.
 fn clause<'a>(keyword: &str, text: &'a str) -> (Option<String>, &'a str) {
     match text.strip_prefix(keyword).and_then(|rest| rest.split_once(' ')) {
         Some((word, rest)) => (Some(word.replace("%20", " ").replace("%25", "%")), rest),
@@ -376,6 +396,7 @@ impl fmt::Display for Grant {
             Effect::Allow => "allow ",
             Effect::Deny => "deny ",
         })?;
+
         if let Some(network) = self.network {
             write!(f, "from {network} ")?;
         }
@@ -389,6 +410,7 @@ impl fmt::Display for Grant {
                 write!(f, "{keyword} {} ", text.replace('%', "%25").replace(' ', "%20"))?;
             }
         }
+
         if self.actions == self.kind.actions() {
             f.write_str("all")?;
         } else {

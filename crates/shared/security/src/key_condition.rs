@@ -30,24 +30,28 @@ impl FromStr for KeyCondition {
     type Err = RegexError;
 
     fn from_str(text: &str) -> Result<Self, RegexError> {
+        // The real values differ by client, so the costs are extrapolated from values of one byte.
         let sample = NameRegex::expand(text, ["x"; 3], usize::MAX)?;
+
         let count = |name| u16::try_from(text.matches(name).count()).unwrap_or(u16::MAX);
         let variables = Variables { users: count("{username}"), clients: count("{client_id}") };
-        let values: usize =
-            [variables.users, variables.clients, count("{vhost}")].map(usize::from).iter().sum();
+        let occurrences = usize::from(variables.users)
+            + usize::from(variables.clients)
+            + usize::from(count("{vhost}"));
 
         // A value adds no steps to an anchored list of names, and one state per byte to the others.
         let steps_of_values = match NameRegex::expand(text, ["xxxxxxxx"; 3], usize::MAX) {
             Ok(longer) if longer.steps() == sample.steps() => 0,
-            Ok(_) | Err(_) => values * USUAL_VALUE_BYTES,
+            Ok(_) | Err(_) => occurrences * USUAL_VALUE_BYTES,
         };
-        let size_of_values = values * USUAL_VALUE_BYTES * STATE_BYTES;
+        let size_of_values = occurrences * USUAL_VALUE_BYTES * STATE_BYTES;
+
         Ok(Self(Arc::new(Measured {
             text: text.to_owned(),
             variables,
             steps: sample.steps() + steps_of_values,
             compiled_memory: sample.memory() + memory_of(size_of_values) - memory_of(0),
-            size_limit: sample.size() + values * VALUE_BYTES_MAX * STATE_BYTES,
+            size_limit: sample.size() + occurrences * VALUE_BYTES_MAX * STATE_BYTES,
         })))
     }
 }

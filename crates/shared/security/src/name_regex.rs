@@ -113,6 +113,7 @@ impl NameRegex {
         if let Some(lookaround) = &self.0.lookaround {
             return lookaround.regex.is_match(name).ok();
         }
+
         let name = String::from_utf8_lossy(name);
         let matches =
             |regex: &Option<Automaton>| regex.as_ref().is_some_and(|it| it.is_match(&name));
@@ -220,7 +221,9 @@ impl NameRegex {
         if text.len() > TEXT_MAX {
             return Err(too_long());
         }
+
         let compile = |text: &str| build(text, size_limit).map(Some);
+        // The library has no lookahead, so a leading one becomes a second automaton.
         let (excluded, included) = match split_lookahead(text) {
             Some((excluded, rest)) => {
                 (compile(&format!("^(?:{excluded})"))?, compile(&format!("^{rest}"))?)
@@ -228,6 +231,7 @@ impl NameRegex {
             None if text.is_empty() || is_everything(text) => (None, None),
             None => (None, compile(text)?),
         };
+
         let steps = excluded.iter().chain(&included).map(steps_of).sum();
         Ok(Self(Arc::new(Compiled {
             text: text.to_owned(),
@@ -273,6 +277,7 @@ fn listed_names(text: &str) -> Option<usize> {
         let is_list = text.split('|').all(|name| name.starts_with('^') && is_name(name));
         return is_list.then(|| text.split('|').count());
     };
+
     // The parenthesis must open a group, or else the alternatives would not be anchored.
     let is_group = head.starts_with('^') && !head.ends_with('\\') && !head.contains('[');
     let (names, tail) = rest.strip_prefix("?:").unwrap_or(rest).rsplit_once(')')?;
@@ -283,18 +288,22 @@ fn listed_names(text: &str) -> Option<usize> {
     is_list.then(|| names.split('|').count())
 }
 
+/// Compiles an expression. If it has too many capturing groups, they are made non-capturing.
 fn build(text: &str, size_limit: usize) -> Result<Automaton, RegexError> {
     let automaton = build_measured(text, size_limit)?;
     let captures = automaton.regex.captures_len() - 1;
     if captures <= CAPTURES_MAX {
         return Ok(automaton);
     }
+
     // The library's counts prove that every group was changed, and nothing else.
     let (plain, changed) = without_captures(text);
-    let is_plain = |plain: &Automaton| changed == captures && plain.regex.captures_len() == 1;
-    build_measured(&plain, size_limit).ok().filter(is_plain).ok_or_else(|| {
-        RegexError(format!("it has more than {CAPTURES_MAX} groups; write them as (?:...)"))
-    })
+    match build_measured(&plain, size_limit) {
+        Ok(rebuilt) if changed == captures && rebuilt.regex.captures_len() == 1 => Ok(rebuilt),
+        Ok(_) | Err(_) => Err(RegexError(format!(
+            "it has more than {CAPTURES_MAX} groups; write them as (?:...)"
+        ))),
+    }
 }
 
 /// The library reports only whether an expression fits a size limit, so this raises the limit until
@@ -314,17 +323,23 @@ fn build_measured(text: &str, size_limit: usize) -> Result<Automaton, RegexError
 fn without_captures(mut rest: &str) -> (String, usize) {
     let mut plain = String::new();
     let mut changed = 0;
-    let mut classes = 0_usize;
+    let mut class_depth = 0_usize;
     while let Some(letter) = rest.chars().next() {
         let mut after = rest[letter.len_utf8()..].chars();
         plain.push(letter);
+
         let is_named = rest.starts_with("(?<") || rest.starts_with("(?P<");
+        let is_capturing = is_named || !rest.starts_with("(?");
         match letter {
+            // An escaped character opens no class or group.
             '\\' => plain.extend(after.next()),
-            '[' => classes += 1,
-            ']' => classes = classes.saturating_sub(1),
-            '(' if classes == 0 && (is_named || !rest.starts_with("(?")) => {
-                while is_named && after.next().is_some_and(|letter| letter != '>') {}
+            '[' => class_depth += 1,
+            ']' => class_depth = class_depth.saturating_sub(1),
+            '(' if class_depth == 0 && is_capturing => {
+                if is_named {
+                    let after_name = rest.split_once('>').map_or("", |(_name, tail)| tail);
+                    after = after_name.chars();
+                }
                 plain.push_str("?:");
                 changed += 1;
             }
@@ -340,9 +355,11 @@ fn split_lookahead(text: &str) -> Option<(&str, &str)> {
     let body = text.strip_prefix("^(?!")?;
     let mut depth = 1_usize;
     let mut in_class = false;
-    let mut end = None;
+    let mut lookahead_end = None;
+
+    // The scan continues after the lookahead, to find alternatives at the top level of `B`.
     let mut bytes = body.bytes().enumerate();
-    while let Some((at, byte)) = bytes.next() {
+    while let Some((index, byte)) = bytes.next() {
         match byte {
             b'\\' => drop(bytes.next()),
             b'[' | b']' => in_class = byte == b'[',
@@ -351,9 +368,13 @@ fn split_lookahead(text: &str) -> Option<(&str, &str)> {
             b'|' if !in_class && depth == 0 => return None,
             _ => {}
         }
-        end = end.or((depth == 0).then_some(at));
+        if depth == 0 && lookahead_end.is_none() {
+            lookahead_end = Some(index);
+        }
     }
-    end.map(|end| (&body[..end], &body[end + 1..]))
+
+    let end = lookahead_end?;
+    Some((&body[..end], &body[end + 1..]))
 }
 
 impl PartialEq for NameRegex {

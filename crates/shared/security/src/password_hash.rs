@@ -29,6 +29,11 @@ const TENANT_BCRYPT_COST_MAX: u32 = 10;
 const BCRYPT_SALT_LENGTH: usize = 22;
 /// Maximum argon2 memory for one verification, in KiB.
 const MEMORY_MAX: u32 = 262_144;
+/// Maximum numbers of argon2 passes and lanes.
+const PASSES_MAX: u32 = 100;
+const LANES_MAX: u32 = 16;
+/// The accepted lengths of a hash whose algorithm can produce any length, in bytes.
+const DERIVED_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
 
 /// A parsed password hash.
 #[derive(Clone)]
@@ -85,31 +90,40 @@ impl PasswordHash {
             "7" => ("pbkdf2", "sha512"),
             name => name.split_once('-').unwrap_or((name, "")),
         };
+
         let algorithm = match scheme {
             "salted" => HashAlgorithm::SaltFirst(HashFunction::named(digest)?),
             "suffixed" => HashAlgorithm::SaltLast(HashFunction::named(digest)?),
             "pbkdf2" => {
                 let rounds: u32 = parts.next()?.parse().ok()?;
-                (1..=ROUNDS_MAX).contains(&rounds).then_some(())?;
+                if !(1..=ROUNDS_MAX).contains(&rounds) {
+                    return None;
+                }
                 HashAlgorithm::Pbkdf2(HashFunction::named(digest)?, rounds)
             }
             _ if text.starts_with("$argon2id$v=19$") => {
-                HashAlgorithm::Argon2(parse_argon2_params(parts.nth(1)?)?)
+                let _version = parts.next()?;
+                HashAlgorithm::Argon2(parse_argon2_params(parts.next()?)?)
             }
             _ => return None,
         };
+
         let base64 = if scheme == "argon2id" { &STANDARD_NO_PAD } else { &STANDARD };
         let salt = base64.decode(parts.next()?).ok()?;
         let hash = base64.decode(parts.next()?).ok()?;
+
         let has_valid_length = match &algorithm {
             HashAlgorithm::SaltFirst(function) | HashAlgorithm::SaltLast(function) => {
                 hash.len() == (function.digest)(b"").len()
             }
             HashAlgorithm::Pbkdf2(..) | HashAlgorithm::Argon2(_) | HashAlgorithm::Bcrypt(_) => {
-                (16..=64).contains(&hash.len())
+                DERIVED_BYTES.contains(&hash.len())
             }
         };
-        (has_valid_length && parts.next().is_none()).then_some(Self { algorithm, salt, hash })
+        if !has_valid_length || parts.next().is_some() {
+            return None;
+        }
+        Some(Self { algorithm, salt, hash })
     }
 
     /// Returns `true` if a verification takes much longer than that of the server's own hashes.
@@ -122,7 +136,7 @@ impl PasswordHash {
             }
             HashAlgorithm::Bcrypt(text) => text
                 .parse::<bcrypt::HashParts>()
-                .is_ok_and(|it| it.get_cost() > TENANT_BCRYPT_COST_MAX),
+                .is_ok_and(|parts| parts.get_cost() > TENANT_BCRYPT_COST_MAX),
             HashAlgorithm::SaltFirst(_) | HashAlgorithm::SaltLast(_) | HashAlgorithm::Argon2(_) => {
                 false
             }
@@ -130,7 +144,10 @@ impl PasswordHash {
     }
 
     fn parse_bcrypt(text: &str) -> Option<Self> {
-        text.is_ascii().then_some(())?;
+        if !text.is_ascii() {
+            return None;
+        }
+
         let cost = text.parse::<bcrypt::HashParts>().ok()?.get_cost();
         let salt = text.rsplit('$').next()?.get(..BCRYPT_SALT_LENGTH)?.into();
         let algorithm = HashAlgorithm::Bcrypt(text.to_owned());
@@ -140,35 +157,38 @@ impl PasswordHash {
     /// Returns `true` if `password` matches. This deliberately takes several milliseconds.
     pub fn is_password(&self, password: &[u8]) -> bool {
         let salt = &self.salt[..];
-        let mut found = vec![0; self.hash.len()];
+        let mut computed = vec![0; self.hash.len()];
         match &self.algorithm {
-            HashAlgorithm::SaltFirst(hash) => found = (hash.digest)(&[salt, password].concat()),
-            HashAlgorithm::SaltLast(hash) => found = (hash.digest)(&[password, salt].concat()),
+            HashAlgorithm::SaltFirst(hash) => computed = (hash.digest)(&[salt, password].concat()),
+            HashAlgorithm::SaltLast(hash) => computed = (hash.digest)(&[password, salt].concat()),
             HashAlgorithm::Pbkdf2(hash, rounds) => {
-                (hash.pbkdf2)(password, salt, *rounds, &mut found)
+                (hash.pbkdf2)(password, salt, *rounds, &mut computed)
             }
             HashAlgorithm::Bcrypt(text) => return bcrypt::verify(password, text).unwrap_or(false),
             HashAlgorithm::Argon2(costs) => {
                 let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, costs.clone());
-                if argon2.hash_password_into(password, salt, &mut found).is_err() {
+                if argon2.hash_password_into(password, salt, &mut computed).is_err() {
                     return false;
                 }
             }
         }
-        found.ct_eq(&self.hash).into()
+
+        computed.ct_eq(&self.hash).into()
     }
 }
 
 /// Parses argon2 parameters such as `m=47104,t=1,p=1`.
 fn parse_argon2_params(text: &str) -> Option<Params> {
-    let mut values = [0_u32; 3];
     let mut fields = text.split(',');
-    for (value, name) in values.iter_mut().zip(["m=", "t=", "p="]) {
-        *value = fields.next()?.strip_prefix(name)?.parse().ok()?;
+    let memory: u32 = fields.next()?.strip_prefix("m=")?.parse().ok()?;
+    let passes: u32 = fields.next()?.strip_prefix("t=")?.parse().ok()?;
+    let lanes: u32 = fields.next()?.strip_prefix("p=")?.parse().ok()?;
+
+    let is_too_costly = memory > MEMORY_MAX || passes > PASSES_MAX || lanes > LANES_MAX;
+    if is_too_costly || fields.next().is_some() {
+        return None;
     }
-    let [memory, passes, lanes] = values;
-    let bounded = memory <= MEMORY_MAX && passes <= 100 && lanes <= 16 && fields.next().is_none();
-    bounded.then(|| Params::new(memory, passes, lanes, None).ok()).flatten()
+    Params::new(memory, passes, lanes, None).ok()
 }
 
 #[cfg(test)]

@@ -128,38 +128,48 @@ impl FromStr for Pattern {
         if text.len() > TEXT_MAX {
             return Err(PatternError::TooLong);
         }
-        let mut pieces = Vec::new();
-        let mut rest = text;
-        while let Some(first) = rest.chars().next() {
-            let (piece, taken) = if rest.starts_with("***") {
-                return Err(PatternError::Stars);
-            } else if rest.starts_with("**") {
-                (Some(Piece::All), 2)
-            } else if first == '*' {
-                (Some(Piece::Run), 1)
-            } else if let Some(named) = rest.strip_prefix("${") {
-                let (name, _) = named.split_once('}').ok_or(PatternError::Variable)?;
-                let piece = match name {
-                    "user" => Piece::User,
-                    "client" => Piece::Client,
-                    _ => return Err(PatternError::Variable),
-                };
-                (Some(piece), name.len() + 3)
-            } else if first == '\\' {
-                let meant = rest.chars().nth(1).ok_or(PatternError::Escape)?;
-                pieces.extend(rest[1..=meant.len_utf8()].bytes().map(Piece::Plain));
-                (None, 1 + meant.len_utf8())
-            } else if matches!(first, '+' | '#' | '>') {
-                return Err(PatternError::ProtocolWildcard(first));
-            } else {
-                pieces.extend(rest[..first.len_utf8()].bytes().map(Piece::Byte));
-                (None, first.len_utf8())
-            };
-            pieces.extend(piece);
-            rest = &rest[taken..];
-        }
-        Ok(Self::new(text, &pieces, None))
+
+        Ok(Self::new(text, &parse_pieces(text)?, None))
     }
+}
+
+/// Parses a pattern that is not a regular expression.
+fn parse_pieces(mut rest: &str) -> Result<Vec<Piece>, PatternError> {
+    let mut pieces = Vec::new();
+    while let Some(first) = rest.chars().next() {
+        if rest.starts_with("***") {
+            return Err(PatternError::Stars);
+        }
+        if matches!(first, '+' | '#' | '>') {
+            return Err(PatternError::ProtocolWildcard(first));
+        }
+
+        if let Some(after) = rest.strip_prefix("**") {
+            pieces.push(Piece::All);
+            rest = after;
+        } else if let Some(after) = rest.strip_prefix('*') {
+            pieces.push(Piece::Run);
+            rest = after;
+        } else if let Some(variable) = rest.strip_prefix("${") {
+            let (name, after) = variable.split_once('}').ok_or(PatternError::Variable)?;
+            match name {
+                "user" => pieces.push(Piece::User),
+                "client" => pieces.push(Piece::Client),
+                _ => return Err(PatternError::Variable),
+            }
+            rest = after;
+        } else if let Some(escaped) = rest.strip_prefix('\\') {
+            let letter = escaped.chars().next().ok_or(PatternError::Escape)?;
+            let (literal, after) = escaped.split_at(letter.len_utf8());
+            pieces.extend(literal.bytes().map(Piece::Plain));
+            rest = after;
+        } else {
+            let (literal, after) = rest.split_at(first.len_utf8());
+            pieces.extend(literal.bytes().map(Piece::Byte));
+            rest = after;
+        }
+    }
+    Ok(pieces)
 }
 
 impl TryFrom<String> for Pattern {
@@ -180,8 +190,11 @@ impl Pattern {
     fn new(text: &str, pieces: &[Piece], regex: Option<NameRegex>) -> Self {
         let mut variables = Variables::default();
         for piece in pieces {
-            variables.users += u16::from(*piece == Piece::User);
-            variables.clients += u16::from(*piece == Piece::Client);
+            match piece {
+                Piece::User => variables.users += 1,
+                Piece::Client => variables.clients += 1,
+                Piece::Byte(_) | Piece::Plain(_) | Piece::Run | Piece::All => {}
+            }
         }
         Self { text: text.into(), pieces: pieces.into(), variables, regex }
     }
@@ -237,7 +250,8 @@ impl Pattern {
         if self.regex.is_some() {
             return None;
         }
-        let (open, fixed) = match self.pieces.split_last() {
+
+        let (is_prefix, fixed) = match self.pieces.split_last() {
             Some((Piece::All, fixed)) => (true, fixed),
             Some(_) | None => (false, &self.pieces[..]),
         };
@@ -246,16 +260,22 @@ impl Pattern {
             Piece::Run | Piece::All | Piece::User | Piece::Client => None,
         };
         let text = fixed.iter().map(byte).collect::<Option<Vec<u8>>>()?;
-        Some((String::from_utf8(text).ok()?, open))
+        Some((String::from_utf8(text).ok()?, is_prefix))
     }
 
     /// Returns `true` if this pattern matches every name that `other` matches, for all users and
     /// clients. False negatives are possible.
     pub(crate) fn covers(&self, other: &Self, separator: u8) -> bool {
+        // Empty values cannot be bound, so a pattern with variables covers nothing.
         let Some(glob) = self.bind(b"", b"", separator) else { return false };
         if self == other || glob.is_everything() {
             return true;
         }
+        if self.regex.is_some() || other.regex.is_some() {
+            return false;
+        }
+
+        // `other` is compared as a filter, in which a variable stands for any one token.
         let (pieces, end) = match &other.pieces[..] {
             [pieces @ .., Piece::Byte(byte), Piece::All] if *byte == separator => {
                 (pieces, Some(Symbol::Rest))
@@ -267,9 +287,8 @@ impl Pattern {
             Piece::Run | Piece::User | Piece::Client => Symbol::One,
             Piece::All => Symbol::Any,
         });
-        self.regex.is_none()
-            && other.regex.is_none()
-            && glob.covers(&symbols.chain(end).collect::<Vec<_>>())
+        let filter: Vec<Symbol> = symbols.chain(end).collect();
+        glob.covers(&filter)
     }
 
     /// Returns the length of the pattern's text in bytes.
@@ -300,8 +319,9 @@ impl Pattern {
         for piece in &*self.pieces {
             match piece {
                 Piece::Run | Piece::All => is_searched = true,
-                Piece::Byte(byte) | Piece::Plain(byte) => is_searched &= *byte != separator,
-                Piece::User | Piece::Client => searched_variables += usize::from(is_searched),
+                Piece::Byte(byte) | Piece::Plain(byte) if *byte == separator => is_searched = false,
+                Piece::User | Piece::Client if is_searched => searched_variables += 1,
+                Piece::Byte(_) | Piece::Plain(_) | Piece::User | Piece::Client => {}
             }
         }
 
@@ -323,38 +343,29 @@ impl Pattern {
     /// Substitutes the variables. Returns `None` if a value is not a safe substitution.
     pub(crate) fn bind(&self, user: &[u8], client: &[u8], separator: u8) -> Option<Glob> {
         if let Some(regex) = &self.regex {
-            let only = (!regex.is_everything()).then(|| regex.clone());
+            let only = if regex.is_everything() { None } else { Some(regex.clone()) };
             return Some(Glob { only, steps: regex.steps(), ..Glob::everything(separator) });
         }
+
         let mut atoms = Vec::new();
-        for (at, piece) in self.pieces.iter().enumerate() {
-            let id = match piece {
-                Piece::User => user,
-                Piece::Client => client,
-                Piece::Byte(byte) => {
-                    let parent = *byte == separator
-                        && self.pieces.get(at + 1) == Some(&Piece::All)
-                        && self.pieces.len() == at + 2;
-                    atoms.push(if parent { Atom::Below } else { Atom::Byte(*byte) });
-                    continue;
+        for (index, piece) in self.pieces.iter().enumerate() {
+            match piece {
+                Piece::Byte(byte)
+                    if *byte == separator && self.pieces[index + 1..] == [Piece::All] =>
+                {
+                    atoms.push(Atom::Below)
                 }
-                Piece::Plain(byte) => {
-                    atoms.push(Atom::Byte(*byte));
-                    continue;
+                Piece::Byte(byte) | Piece::Plain(byte) => atoms.push(Atom::Byte(*byte)),
+                Piece::Run => atoms.push(Atom::Run),
+                Piece::All => atoms.push(Atom::All),
+                Piece::User | Piece::Client => {
+                    let value = if *piece == Piece::User { user } else { client };
+                    if !is_valid_substitution(value) {
+                        return None;
+                    }
+                    atoms.extend(value.iter().map(|byte| Atom::Byte(*byte)));
                 }
-                Piece::Run => {
-                    atoms.push(Atom::Run);
-                    continue;
-                }
-                Piece::All => {
-                    atoms.push(Atom::All);
-                    continue;
-                }
-            };
-            if !is_valid_substitution(id) {
-                return None;
             }
-            atoms.extend(id.iter().map(|byte| Atom::Byte(*byte)));
         }
         Some(Glob::new(atoms, separator))
     }
@@ -388,7 +399,9 @@ pub(crate) struct Glob {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 enum Atom {
     Byte(u8),
+    /// `*`
     Run,
+    /// `**`
     All,
     /// The separator before a final `**`. It also matches the end of the name.
     Below,
@@ -437,18 +450,21 @@ impl Glob {
         let mut atoms = Vec::new();
         let mut text = Vec::new();
         let prefix = self.prefix.iter().map(|byte| Atom::Byte(*byte));
-        for atom in prefix.chain(self.atoms.iter().copied()).map(Some).chain([None]) {
+        for atom in prefix.chain(self.atoms.iter().copied()) {
             let boundary = match atom {
-                Some(Atom::Byte(byte)) if byte != self.separator => {
+                Atom::Byte(byte) if byte != self.separator => {
                     text.push(byte);
                     continue;
                 }
-                Some(Atom::Byte(_)) => Some(Atom::Byte(separator)),
-                Some(Atom::Run | Atom::All | Atom::Below) | None => atom,
+                Atom::Byte(_) => Atom::Byte(separator),
+                Atom::Run | Atom::All | Atom::Below => atom,
             };
-            atoms.extend(convert(&std::mem::take(&mut text)).into_iter().map(Atom::Byte));
-            atoms.extend(boundary);
+            atoms.extend(convert(&text).into_iter().map(Atom::Byte));
+            atoms.push(boundary);
+            text.clear();
         }
+
+        atoms.extend(convert(&text).into_iter().map(Atom::Byte));
         Self::new(atoms, separator)
     }
 
@@ -491,6 +507,7 @@ impl Glob {
         let Some(rest) = name.strip_prefix(&*self.prefix) else { return false };
         match *self.atoms {
             [] => rest.is_empty(),
+            // A glob with an expression always has the atoms of `**`.
             [Atom::All] => match (&self.only, &self.unless_key) {
                 (None, None) => true,
                 (Some(regex), _) => regex.is_match(name),
@@ -511,49 +528,52 @@ impl Glob {
     /// `*` never crosses a separator.
     #[inline(never)]
     fn matches_short(&self, name: &[u8]) -> bool {
-        let mut at = 0;
+        let mut position = 0;
         let mut atom = 0;
         // The backtracking points: the atom after the wildcard and the name position last tried.
-        let mut run: Option<(usize, usize)> = None;
-        let mut all = run;
+        let mut last_star: Option<(usize, usize)> = None;
+        let mut last_double_star: Option<(usize, usize)> = None;
+
         loop {
-            let next = name.get(at).copied();
-            match (self.atoms.get(atom), next) {
+            match (self.atoms.get(atom), name.get(position).copied()) {
                 (None, None) | (Some(Atom::Below), None) => return true,
                 (Some(Atom::Below), Some(byte)) if byte == self.separator => return true,
                 (Some(Atom::Byte(expected)), Some(byte)) if *expected == byte => {
-                    at += 1;
+                    position += 1;
                     atom += 1;
                     continue;
                 }
                 (Some(Atom::Run), _) => {
                     atom += 1;
-                    run = Some((atom, at));
+                    last_star = Some((atom, position));
                     continue;
                 }
                 (Some(Atom::All), _) => {
                     atom += 1;
-                    run = None;
-                    all = Some((atom, at));
                     if atom == self.atoms.len() {
                         return true;
                     }
+                    last_star = None;
+                    last_double_star = Some((atom, position));
                     continue;
                 }
                 (None | Some(Atom::Byte(_) | Atom::Below), _) => {}
             }
-            let more = |(_, tried): &(usize, usize)| name.get(*tried);
-            if let Some((follows, tried)) =
-                run.filter(|run| more(run).is_some_and(|byte| *byte != self.separator))
+
+            // This is a mismatch. The `**` is retried only once the `*` has consumed its level.
+            if let Some((next_atom, tried)) = last_star
+                && name.get(tried).is_some_and(|byte| *byte != self.separator)
             {
-                at = tried + 1;
-                atom = follows;
-                run = Some((follows, at));
-            } else if let Some((follows, tried)) = all.filter(|all| more(all).is_some()) {
-                at = tried + 1;
-                atom = follows;
-                run = None;
-                all = Some((follows, at));
+                position = tried + 1;
+                atom = next_atom;
+                last_star = Some((atom, position));
+            } else if let Some((next_atom, tried)) = last_double_star
+                && tried < name.len()
+            {
+                position = tried + 1;
+                atom = next_atom;
+                last_star = None;
+                last_double_star = Some((atom, position));
             } else {
                 return false;
             }
@@ -566,6 +586,7 @@ impl Glob {
             let is_literal = filter.iter().all(|symbol| matches!(symbol, Symbol::Byte(_)));
             return is_literal && self.overlaps(filter);
         }
+
         if let Some(regex) = &self.only {
             let byte =
                 |symbol: &Symbol| if let Symbol::Byte(byte) = symbol { Some(*byte) } else { None };
@@ -575,10 +596,12 @@ impl Glob {
         }
 
         let Some((head, rest)) = filter.split_at_checked(self.prefix.len()) else { return false };
-        let same = head.iter().zip(&*self.prefix).all(|(s, byte)| *s == Symbol::Byte(*byte));
-        same && self.run(rest.iter().copied())
+        let has_prefix =
+            head.iter().zip(&*self.prefix).all(|(symbol, byte)| *symbol == Symbol::Byte(*byte));
+        has_prefix && self.run(rest.iter().copied())
     }
 
+    /// Returns `true` if the atoms after the prefix match every name that the symbols stand for.
     fn run(&self, symbols: impl Iterator<Item = Symbol>) -> bool {
         let atoms = &*self.atoms;
         simulate(atoms, self.separator, symbols, |next, at, symbol| match (atoms.get(at), symbol) {
@@ -622,15 +645,16 @@ fn ends_level(next: Option<&Atom>, separator: u8) -> bool {
 /// wildcard stays active while it searches for the text after it, and that text has at most one
 /// active state for each occurrence of its first byte.
 fn steps_of(atoms: &[Atom], separator: u8) -> usize {
-    let mut skips = false;
+    let mut skip_steps = 0;
+    // After a `**`, a later `*` can be in any level of the name.
     let mut is_level_known = true;
     let mut states = 0;
-    for (at, atom) in atoms.iter().enumerate() {
-        let rest = &atoms[at + 1..];
+    for (index, atom) in atoms.iter().enumerate() {
+        let rest = &atoms[index + 1..];
         match atom {
             Atom::Byte(_) | Atom::Below => {}
             Atom::All if rest.is_empty() => {}
-            Atom::Run if is_level_known && ends_level(rest.first(), separator) => skips = true,
+            Atom::Run if is_level_known && ends_level(rest.first(), separator) => skip_steps = 1,
             Atom::Run | Atom::All => {
                 is_level_known &= *atom == Atom::Run;
                 let text = rest.iter().take_while(|atom| matches!(atom, Atom::Byte(_)));
@@ -638,7 +662,8 @@ fn steps_of(atoms: &[Atom], separator: u8) -> usize {
             }
         }
     }
-    usize::from(skips) + states * STATE_STEPS
+
+    skip_steps + states * STATE_STEPS
 }
 
 /// Returns `true` if the atoms might match a name that `filter` matches.
@@ -676,7 +701,9 @@ fn simulate(
 
     while !states.active.is_empty() && !states.accepts_any_rest() {
         let symbol = if states.skips_level() {
-            symbols.find(|symbol| !matches!(symbol, Symbol::Byte(byte) if *byte != separator))
+            let is_token_byte =
+                |symbol: &Symbol| matches!(symbol, Symbol::Byte(byte) if *byte != separator);
+            symbols.find(|symbol| !is_token_byte(symbol))
         } else {
             symbols.next()
         };
@@ -684,11 +711,13 @@ fn simulate(
 
         std::mem::swap(&mut previous, &mut states.active);
         states.active.clear();
-        for at in &previous {
-            step(&mut states, *at, symbol);
+        for state in &previous {
+            step(&mut states, *state, symbol);
         }
     }
-    states.active.iter().any(|at| matches!(atoms.get(*at), None | Some(Atom::Below)))
+
+    // A name can end after the last atom, or before the separator of a final `**`.
+    states.active.iter().any(|state| matches!(atoms.get(*state), None | Some(Atom::Below)))
 }
 
 /// Returns the routing key of a subject, or the binding key of a filter.
@@ -696,9 +725,11 @@ pub(crate) fn routing_key(symbols: impl Iterator<Item = Symbol>) -> String {
     let mut key = Vec::new();
     let mut needs_dot = false;
     for symbol in symbols {
-        if std::mem::replace(&mut needs_dot, symbol == Symbol::Any) {
+        if needs_dot {
             key.push(b'.');
         }
+        needs_dot = symbol == Symbol::Any;
+
         match symbol {
             Symbol::Byte(b'/') => key.push(b'.'),
             Symbol::Byte(b'.') => key.extend(b"%2E"),
@@ -708,6 +739,8 @@ pub(crate) fn routing_key(symbols: impl Iterator<Item = Symbol>) -> String {
             Symbol::Any => key.push(b'#'),
         }
     }
+
+    // Subjects escape these characters, which have no special meaning inside a word of a key.
     String::from_utf8_lossy(&key).replace("%2F", "/").replace("%2B", "+").replace("%23", "#")
 }
 
@@ -775,204 +808,4 @@ impl States<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn glob(text: &str) -> Glob {
-        let pattern: Pattern = text.parse().expect(text);
-        pattern.bind(b"ada", b"pump-7", b'/').expect("ids of one token")
-    }
-
-    fn matches(text: &str, name: &str) -> bool {
-        glob(text).matches(name.as_bytes())
-    }
-
-    /// Converts an MQTT filter to symbols.
-    fn symbols(filter: &str) -> Vec<Symbol> {
-        let mut out = Vec::new();
-        for (at, token) in filter.split('/').enumerate() {
-            match token {
-                "#" if at == 0 => out.push(Symbol::Any),
-                "#" => out.push(Symbol::Rest),
-                token => {
-                    if at > 0 {
-                        out.push(Symbol::Byte(b'/'));
-                    }
-                    match token {
-                        "+" => out.push(Symbol::One),
-                        token => out.extend(token.bytes().map(Symbol::Byte)),
-                    }
-                }
-            }
-        }
-        out
-    }
-
-    #[test]
-    fn stars_stop_at_separators_and_double_stars_do_not() {
-        assert!(matches("a/*/c", "a/b/c"));
-        assert!(matches("a/*/c", "a//c"));
-        assert!(!matches("a/*/c", "a/b/b/c"));
-        assert!(matches("a/**", "a/b/c"));
-        assert!(matches("a/**", "a"), "the parent also matches");
-        assert!(!matches("a/**", "ab"));
-        assert!(matches("a**", "ab/c"));
-        assert!(matches("**/c", "a/b/c"));
-        assert!(matches("dev-*", "dev-7") && !matches("dev-*", "dev-7/x"));
-    }
-
-    #[test]
-    fn variables_are_literal_text_of_one_token() {
-        assert!(matches("u/${user}/**", "u/ada/x") && !matches("u/${user}/**", "u/bob/x"));
-        assert!(matches("c/${client}", "c/pump-7"));
-        let pattern: Pattern = "c/${client}/**".parse().expect("valid");
-        for id in ["#", "+", "a/b", "*", ">", "a.b", "", "a\u{1}", "a#"] {
-            assert!(
-                pattern.bind(b"ada", id.as_bytes(), b'/').is_none(),
-                "{id:?} must not widen the pattern"
-            );
-        }
-    }
-
-    #[test]
-    fn long_value_is_not_substituted() {
-        let pattern: Pattern = "c/${client}".parse().expect("valid");
-        assert!(pattern.bind(b"", &[b'a'; VALUE_BYTES_MAX], b'/').is_some());
-        assert!(pattern.bind(b"", &[b'a'; VALUE_BYTES_MAX + 1], b'/').is_none());
-    }
-
-    #[test]
-    fn steps_grow_with_the_ways_to_match() {
-        let steps = |text: &str| text.parse::<Pattern>().expect(text).steps(b'/');
-        assert_eq!(["a/b", "a/**", "a**", "${user}/**"].map(steps), [0; 4]);
-        assert_eq!(["a/*/b/*", "dev-*/**", "*/${client}"].map(steps), [1; 3]);
-        assert_eq!(["*-events", "**/status"].map(steps), [8; 2]);
-        for slow in ["*a".repeat(50), format!("**{}b", "a".repeat(100)), "*${client}b".to_owned()] {
-            assert!(steps(&slow) > 256, "{slow}");
-        }
-    }
-
-    #[test]
-    fn pattern_errors_show_the_correct_syntax() {
-        let error = |text: &str| text.parse::<Pattern>().expect_err(text).to_string();
-        assert!(error("a/+/b").contains("* (one level)"));
-        assert!(error("a/#").contains("**"));
-        assert!(error("").contains("must not be empty"));
-        assert!(error("${tenant}").contains("${user} or ${client}"));
-        assert!(error("a\\").contains("ends with a backslash"));
-        assert!(error("a***").contains("use * or **"));
-        assert!("a\\*b".parse::<Pattern>().is_ok());
-        assert!(glob("a\\*b").matches(b"a*b") && !glob("a\\*b").matches(b"axb"));
-    }
-
-    #[test]
-    fn filters_are_covered_as_sets() {
-        let covers = |text: &str, filter: &str| glob(text).covers(&symbols(filter));
-        assert!(covers("a/**", "a/#") && covers("a/**", "a/+/c") && covers("**", "#"));
-        assert!(covers("a/*/c", "a/+/c") && !covers("a/*/c", "a/#"));
-        assert!(!covers("a/dev*", "a/+"), "a filter wildcard matches more than the prefix");
-        assert!(!covers("a/b", "a/+") && !covers("a/**", "#") && !covers("a/**", "+/b"));
-        assert!(covers("a/*", "a/+") && !covers("a/*", "a/+/+"));
-    }
-
-    #[test]
-    fn expression_covers_only_the_prefixes_whose_names_it_matches() {
-        let covers = |regex: &str, prefix: &str| {
-            let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
-            glob(&format!("${{regex:{regex}}}")).covers(&names)
-        };
-
-        for (regex, prefix) in [(".*", ""), ("^app", "app-"), ("^app.*$", "app"), ("^(a|b)-", "b-")]
-        {
-            assert!(covers(regex, prefix), "{regex} {prefix}");
-        }
-        for (regex, prefix) in [("^app", ""), ("^app$", "app"), (r"^a\.*$", "a"), ("^(?!ab)", "a")]
-        {
-            assert!(!covers(regex, prefix), "{regex} {prefix}");
-        }
-    }
-
-    #[test]
-    fn overlaps_are_found() {
-        let overlaps = |text: &str, filter: &str| glob(text).overlaps(&symbols(filter));
-        assert!(overlaps("a/secret", "a/#") && overlaps("a/secret", "+/+") && overlaps("**", "x"));
-        assert!(!overlaps("a/secret", "b/#") && !overlaps("a/secret", "a/+/x"));
-    }
-
-    /// A naive reference matcher that tries every split.
-    fn oracle(pattern: &[char], name: &[u8]) -> bool {
-        match pattern {
-            [] => name.is_empty(),
-            ['/', '*', '*'] => name.is_empty() || name[0] == b'/',
-            ['*', '*', rest @ ..] => (0..=name.len()).any(|n| oracle(rest, &name[n..])),
-            ['*', rest @ ..] => (0..=name.len())
-                .take_while(|n| !name[..*n].contains(&b'/'))
-                .any(|n| oracle(rest, &name[n..])),
-            [letter, rest @ ..] => {
-                name.first() == Some(&(*letter as u8)) && oracle(rest, &name[1..])
-            }
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn glob_agrees_with_reference_matcher(
-            pattern in "[ab/*]{1,8}", names in proptest::collection::vec("[ab/]{0,8}", 20)
-        ) {
-            prop_assume!(!pattern.contains("***"));
-            let letters: Vec<char> = pattern.chars().collect();
-            for name in names {
-                let expected = oracle(&letters, name.as_bytes());
-                prop_assert_eq!(matches(&pattern, &name), expected, "{} {}", pattern, name);
-                // Only long names and filters reach the NFA.
-                let literal: Vec<_> = name.bytes().map(Symbol::Byte).collect();
-                prop_assert_eq!(glob(&pattern).covers(&literal), expected, "{} {}", pattern, name);
-                prop_assert_eq!(glob(&pattern).overlaps(&literal), expected, "{} {}", pattern, name);
-            }
-        }
-
-        #[test]
-        fn steps_bound_the_visited_states(pattern in "[ab/*]{1,12}", name in "[ab/]{200}") {
-            prop_assume!(!pattern.contains("***"));
-            let glob = glob(&pattern);
-            let visits = std::cell::Cell::new(0);
-            simulate(&glob.atoms, b'/', name.bytes().map(Symbol::Byte), |next, at, symbol| {
-                visits.set(visits.get() + 1);
-                if let Symbol::Byte(byte) = symbol {
-                    next.consume(at, byte);
-                }
-            });
-            prop_assert!(visits.get() <= glob.steps * name.len() + 2 * glob.atoms.len() + 1);
-        }
-
-        #[test]
-        fn covers_and_overlaps_are_consistent_with_matches(
-            pattern in "[ab/*]{1,8}",
-            filter in "([ab]{1,2}|\\+)(/([ab]{1,2}|\\+)){0,2}(/#)?",
-            tokens in proptest::collection::vec("[ab]{0,2}", 6),
-            more in 0_usize..3,
-        ) {
-            prop_assume!(!pattern.contains("***"));
-            let mut spare = tokens.iter();
-            let mut name: Vec<String> = Vec::new();
-            for token in filter.split('/') {
-                match token {
-                    "+" => name.extend(spare.next().cloned()),
-                    "#" => name.extend(spare.by_ref().take(more).cloned()),
-                    token => name.push(token.to_owned()),
-                }
-            }
-            let name = name.join("/");
-            let glob = glob(&pattern);
-            let filter = symbols(&filter);
-            if glob.covers(&filter) {
-                prop_assert!(glob.matches(name.as_bytes()), "{name}");
-            }
-            if glob.matches(name.as_bytes()) {
-                prop_assert!(glob.overlaps(&filter), "{name}");
-            }
-        }
-    }
-}
+mod tests;

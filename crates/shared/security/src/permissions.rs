@@ -143,10 +143,10 @@ impl KindRules {
         self.unrestricted = 0;
         self.denied = 0;
         for bit in 0..u8::BITS {
-            let on = |rule: &Rule| rule.actions.has_bit(bit);
-            if self.deny.iter().any(on) {
+            let has_action = |rule: &Rule| rule.actions.has_bit(bit);
+            if self.deny.iter().any(has_action) {
                 self.denied |= 1 << bit;
-            } else if self.allow.iter().any(|rule| on(rule) && rule.glob.is_everything()) {
+            } else if self.allow.iter().any(|rule| has_action(rule) && rule.glob.is_everything()) {
                 self.unrestricted |= 1 << bit;
             }
         }
@@ -195,7 +195,8 @@ impl<'a> PermissionsBuilder<'a> {
         }
     }
 
-    /// Adds the grants of a stored user or role, which is `origin`.
+    /// Adds the grants of a stored user or role, which is `origin`. They are copied if they fit
+    /// into `COPIED_BYTES_MAX`, and otherwise shared with the other clients of that user or role.
     pub(crate) fn add_stored(
         &mut self,
         source: &str,
@@ -203,22 +204,26 @@ impl<'a> PermissionsBuilder<'a> {
         grants: &[Grant],
         holder: Holder,
     ) {
-        let Some(compiler) = self.compiler else { return self.add(source, grants) };
-        let add_bytes = |sum: usize, grant| {
-            Some(sum + compiled_bytes(grant)).filter(|sum| *sum <= COPIED_BYTES_MAX)
+        let Some(compiler) = self.compiler else {
+            self.add(source, grants);
+            return;
         };
-        if let Some(copied_bytes) = grants.iter().try_fold(self.copied_bytes, add_bytes) {
+        if let Some(copied_bytes) = self.copied_bytes_with(grants) {
             self.copied_bytes = copied_bytes;
-            return self.add(source, grants);
+            self.add(source, grants);
+            return;
         }
 
         self.add(source, grants.iter().filter(|grant| holder.is_per_client(grant)));
+
+        // Each effect has its own shared part, because some clients get only the denies.
         for effect in [Effect::Deny, Effect::Allow] {
             let is_shared = |grant: &&Grant| grant.effect == effect && !holder.is_per_client(grant);
             let is_included = effect == Effect::Deny || self.include_allow_rules;
             if !is_included || !grants.iter().any(|grant| is_shared(&grant)) {
                 continue;
             }
+
             let compile = || {
                 let mut part = Self::new(self.user, b"");
                 part.tenant = self.tenant;
@@ -232,6 +237,19 @@ impl<'a> PermissionsBuilder<'a> {
         }
     }
 
+    /// Returns `copied_bytes` after a copy of `grants`, or `None` if that exceeds the limit.
+    fn copied_bytes_with(&self, grants: &[Grant]) -> Option<usize> {
+        let mut bytes = self.copied_bytes;
+        for grant in grants {
+            bytes += compiled_bytes(grant);
+            if bytes > COPIED_BYTES_MAX {
+                return None;
+            }
+        }
+        Some(bytes)
+    }
+
+    /// Compiles grants into the client's own rules. Explanations name `source` as their origin.
     pub(crate) fn add<'g>(&mut self, source: &str, grants: impl IntoIterator<Item = &'g Grant>) {
         let source: Arc<str> = source.into();
         for grant in grants {
@@ -241,50 +259,67 @@ impl<'a> PermissionsBuilder<'a> {
             if grant.tenant.as_ref().is_some_and(|tenant| tenant != self.tenant) {
                 continue;
             }
-            let applies = grant.network.is_none_or(|network| {
-                self.address
-                    .map_or(grant.effect == Effect::Deny, |address| network.contains(address))
-            });
-            if !applies && grant.effect == Effect::Allow {
-                continue;
-            }
-            let separator = grant.kind.separator();
-            let mut glob =
-                match (grant.pattern.bind(self.user, self.client, separator), grant.effect) {
-                    (Some(glob), _) => glob,
-                    (None, Effect::Allow) => continue,
-                    (None, Effect::Deny) => Glob::everything(separator),
-                };
-            if let Some(keys) = grant.unless_key.as_ref().filter(|_| applies) {
-                let [user, client] = [self.user, self.client].map(String::from_utf8_lossy);
-                let spared = keys.compile([&user, self.tenant, &client]);
-                if spared.as_ref().is_some_and(NameRegex::is_everything) {
-                    continue;
-                }
-                if grant.kind == ResourceKind::Exchange {
-                    let rule = KeyRule { actions: grant.actions, exchanges: glob, spared };
-                    self.permissions.keys.push(rule);
-                    continue;
-                }
-                glob = spared.map_or(glob, Glob::unless_key);
-            }
-            let kind = &mut self.permissions.kinds[grant.kind as usize];
-            let rules = match grant.effect {
-                Effect::Allow => &mut kind.allow,
-                Effect::Deny => &mut kind.deny,
-            };
+            self.add_grant(grant, &source);
+        }
+    }
+
+    fn add_grant(&mut self, grant: &Grant, source: &Arc<str>) {
+        let applies_to_address = match (grant.network, self.address) {
+            (None, _) => true,
+            (Some(network), Some(address)) => network.contains(address),
+            // An unknown address might be in a denied network.
+            (Some(_), None) => grant.effect == Effect::Deny,
+        };
+        if !applies_to_address && grant.effect == Effect::Allow {
+            return;
+        }
+
+        // A user name or client id that is unsafe in a pattern must never widen the permissions.
+        let separator = grant.kind.separator();
+        let mut glob = match (grant.pattern.bind(self.user, self.client, separator), grant.effect) {
+            (Some(glob), _) => glob,
+            (None, Effect::Allow) => return,
+            (None, Effect::Deny) => Glob::everything(separator),
+        };
+
+        if !applies_to_address {
             // A deny for other addresses stays without actions, for `depends_on_address`.
-            let actions = if applies { actions_of(grant) } else { Actions::default() };
-            rules.push(Rule::new(grant, actions, glob, &source));
-            if !applies {
-                continue;
+            let rule = Rule::new(grant, Actions::default(), glob, source);
+            self.permissions.kinds[grant.kind as usize].deny.push(rule);
+            return;
+        }
+
+        if let Some(condition) = &grant.unless_key {
+            let user = String::from_utf8_lossy(self.user);
+            let client = String::from_utf8_lossy(self.client);
+            // If these values make the expression too large, the deny spares no key.
+            let spared = condition.compile([&user, self.tenant, &client]);
+            if spared.as_ref().is_some_and(NameRegex::is_everything) {
+                return;
             }
-            if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Mailbox) {
-                self.deny_streams(&MQ9_STREAMS, grant, &source);
-            } else if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Agent) {
-                // The inputs of tasks are also in the agents' mailboxes.
-                self.deny_streams(&AGENT_STREAMS, grant, &source);
+            if grant.kind == ResourceKind::Exchange {
+                let rule = KeyRule { actions: grant.actions, exchanges: glob, spared };
+                self.permissions.keys.push(rule);
+                return;
             }
+            // The only other grant with a condition is for `subject **`, so no pattern is lost.
+            if let Some(spared) = spared {
+                glob = Glob::unless_key(spared);
+            }
+        }
+
+        let rule = Rule::new(grant, actions_of(grant), glob, source);
+        let rules = &mut self.permissions.kinds[grant.kind as usize];
+        match grant.effect {
+            Effect::Allow => rules.allow.push(rule),
+            Effect::Deny => rules.deny.push(rule),
+        }
+
+        if grant.effect == Effect::Deny && grant.kind == ResourceKind::Mailbox {
+            self.deny_streams(&MQ9_STREAMS, grant, source);
+        } else if grant.effect == Effect::Deny && grant.kind == ResourceKind::Agent {
+            // The inputs of tasks are also in the agents' mailboxes.
+            self.deny_streams(&AGENT_STREAMS, grant, source);
         }
     }
 
@@ -293,12 +328,13 @@ impl<'a> PermissionsBuilder<'a> {
         let mut rules = AccountUserRules::default();
         for permission in &user.queue_permissions {
             let effect = permission.subjects.effect;
-            let bind = |grant: &Grant| grant.pattern.bind(b"", b"", grant.kind.separator());
             if effect == Effect::Allow {
                 self.add(QUEUE_PERMISSION, std::slice::from_ref(&permission.subjects));
             }
-            if let Some((subjects, groups)) =
-                bind(&permission.subjects).zip(bind(&permission.groups))
+
+            let bind = |grant: &Grant| grant.pattern.bind(b"", b"", grant.kind.separator());
+            if let Some(subjects) = bind(&permission.subjects)
+                && let Some(groups) = bind(&permission.groups)
             {
                 rules.queues.push(QueueRule { effect, subjects, groups });
             }
@@ -315,35 +351,45 @@ impl<'a> PermissionsBuilder<'a> {
         if grant.actions.has(Action::Delete) || grant.actions.has(Action::Purge) {
             actions = actions.with([Action::Delete, Action::Purge, Action::Alter]);
         }
+        if actions == Actions::default() {
+            return;
+        }
+
         let kind = ResourceKind::Stream;
         let globs = names
             .iter()
-            .filter(|_| actions != Actions::default())
             .filter_map(|name| name.parse::<Pattern>().ok()?.bind(b"", b"", kind.separator()));
         let rule = |glob| Rule::new(grant, actions, glob, source);
         self.permissions.kinds[kind as usize].deny.extend(globs.map(rule));
     }
 
+    /// Adds the denies for subjects that denies for streams imply, and computes the bit sets.
     pub(crate) fn finish(self) -> Permissions {
         let mut permissions = self.permissions;
         if let Some(compiler) = self.compiler {
             let kinds = &mut permissions.kinds;
             let implied = compiler.implied_denies(&kinds[ResourceKind::Stream as usize].deny);
             kinds[ResourceKind::Subject as usize].deny.extend(implied);
+
             let memory = permissions.own_memory();
             permissions.charge = compiler.charge(memory);
-            if !compiler.tenant().is_empty() {
-                permissions.cost = permissions.estimate_cost(memory);
-            }
 
-            let has_captured = (permissions.rules(Effect::Deny, ResourceKind::Subject))
-                .any(|rule| !rule.captured.is_empty());
-            permissions.counts_captured = has_captured && !compiler.tenant().is_empty();
+            // Only the server's administrators give the grants of the default tenant, so their cost
+            // is not counted.
+            let is_default_tenant = compiler.tenant().is_empty();
+            if !is_default_tenant {
+                permissions.cost = permissions.estimate_cost(memory);
+                let has_captured = permissions
+                    .rules(Effect::Deny, ResourceKind::Subject)
+                    .any(|rule| !rule.captured.is_empty());
+                permissions.counts_captured = has_captured;
+            }
         }
 
         for (kind, rules) in permissions.kinds.iter_mut().enumerate() {
             rules.allow.shrink_to_fit();
             rules.deny.shrink_to_fit();
+
             rules.summarize();
             for SharedPart(part) in &permissions.shared {
                 rules.unrestricted |= part.kinds[kind].unrestricted;
@@ -361,6 +407,7 @@ impl wire::Wire for Permissions {
             out.list(&self.kinds);
             return;
         }
+
         let joined = ResourceKind::ALL.map(|kind| KindRules {
             allow: self.rules(Effect::Allow, kind).cloned().collect(),
             deny: self.rules(Effect::Deny, kind).cloned().collect(),
@@ -404,13 +451,15 @@ impl Permissions {
     /// group. The denies of its subjects are not checked.
     pub fn forbids_subscription(&self, filter: &[Symbol], queue: Option<&[u8]>) -> bool {
         let Some(rules) = &self.account_user else { return false };
+
         let rules_with = |effect| rules.queues.iter().filter(move |rule| rule.effect == effect);
         if let Some(queue) = queue {
-            if rules_with(Effect::Deny)
-                .any(|rule| rule.subjects.overlaps(filter) && rule.groups.matches(queue))
-            {
+            let is_group_denied = rules_with(Effect::Deny)
+                .any(|rule| rule.subjects.overlaps(filter) && rule.groups.matches(queue));
+            if is_group_denied {
                 return true;
             }
+
             // As in nats-server, a permission that names groups takes precedence over a plain one.
             let mut named =
                 rules_with(Effect::Allow).filter(|rule| rule.subjects.covers(filter)).peekable();
@@ -418,11 +467,14 @@ impl Permissions {
                 return !named.any(|rule| rule.groups.matches(queue));
             }
         }
+
+        // Queue permissions are also among the allow rules, but apply only to their groups.
         let kind = ResourceKind::Subject;
         let is_too_long = self.is_filter_too_long(Action::Consume, kind, filter);
-        !self
+        let has_plain_allow = self
             .rules_for(Effect::Allow, Action::Consume, kind)
-            .any(|rule| &*rule.source != QUEUE_PERMISSION && rule.covers(filter, is_too_long))
+            .any(|rule| &*rule.source != QUEUE_PERMISSION && rule.covers(filter, is_too_long));
+        !has_plain_allow
     }
 
     /// Returns `true` if a permission depends on the queue group of a subscription.
@@ -532,6 +584,7 @@ impl Permissions {
         false
     }
 
+    /// Returns `true` if matching the name would take more steps than one check can take.
     #[inline]
     fn is_name_too_long(&self, action: Action, kind: ResourceKind, name: &[u8]) -> bool {
         let can_match = |glob: &Glob| name.starts_with(glob.prefix());
@@ -540,6 +593,7 @@ impl Permissions {
             || is_too_long(name.len(), || self.steps(action, kind, &can_match))
     }
 
+    /// Like [`Self::is_name_too_long`], for a filter.
     fn is_filter_too_long(&self, action: Action, kind: ResourceKind, filter: &[Symbol]) -> bool {
         let can_match = |glob: &Glob| glob.agrees_with_prefix(filter);
         let steps_of = |glob: &Glob| {
@@ -627,20 +681,28 @@ impl Permissions {
         if self.keys.is_empty() && self.shared.is_empty() {
             return false;
         }
-        let steps = || self.key_rules(action).map(|rule| rule.exchanges.steps()).sum();
-        let is_name_too_long = is_too_long(exchange.len(), steps);
-        let applies =
-            |it: &&KeyRule| rule::matches(&it.exchanges, exchange, Effect::Deny, is_name_too_long);
-        let rules: Vec<_> = self.key_rules(action).filter(applies).collect();
+
+        let name_steps = || self.key_rules(action).map(|rule| rule.exchanges.steps()).sum();
+        let is_name_too_long = is_too_long(exchange.len(), name_steps);
+        let rules: Vec<_> = self
+            .key_rules(action)
+            .filter(|deny| rule::matches(&deny.exchanges, exchange, Effect::Deny, is_name_too_long))
+            .collect();
         if rules.is_empty() {
             return false;
         }
 
         let key = routing_key(key().into_iter());
-        let steps = || rules.iter().flat_map(|rule| &rule.spared).map(NameRegex::steps).sum();
-        let is_spared = |keys: &NameRegex| keys.is_match(key.as_bytes());
-        is_too_long(key.len(), steps)
-            || rules.iter().any(|rule| !rule.spared.as_ref().is_some_and(is_spared))
+        let key_steps = || rules.iter().flat_map(|rule| &rule.spared).map(NameRegex::steps).sum();
+        if is_too_long(key.len(), key_steps) {
+            // A key that is too costly to match is not spared.
+            return true;
+        }
+
+        let is_spared_by_all = rules
+            .iter()
+            .all(|rule| rule.spared.as_ref().is_some_and(|keys| keys.is_match(key.as_bytes())));
+        !is_spared_by_all
     }
 
     /// Returns `true` if a grant denies `action` on a named exchange for some keys.
@@ -683,10 +745,9 @@ impl Permissions {
         let is_too_long = self.is_filter_too_long(action, kind, filter);
         let overlaps =
             |glob: &Glob| !is_excluded(glob.prefix()) && rule::overlaps(glob, filter, is_too_long);
-        let mut denies = self.rules_for(Effect::Deny, action, kind);
-        let applies =
-            |rule: &&Rule| rule.applies_unchecked(is_too_long) || rule.globs().any(overlaps);
-        denies.find(applies).map(Rule::reason)
+        self.rules_for(Effect::Deny, action, kind)
+            .find(|rule| rule.applies_unchecked(is_too_long) || rule.globs().any(overlaps))
+            .map(Rule::reason)
     }
 
     /// Returns `true` if a grant uses `${client}`, so other clients of the same user can have
@@ -726,6 +787,7 @@ impl Permissions {
         if self.allows_all(action, kind) {
             return FilterCoverage::Full;
         }
+
         let is_too_long = self.is_filter_too_long(action, kind, filter);
         let rules = |effect| self.rules_for(effect, action, kind);
         let covers = |rule: &Rule| rule.covers(filter, is_too_long);
@@ -748,6 +810,7 @@ impl Permissions {
                 format!("no grant allows {} {} {name}", action.as_str(), kind.as_str())
             }
         };
+
         if decision != Decision::Allowed && self.is_name_too_long(action, kind, name) {
             reason
                 .push_str("; the name is too long for the wildcards and expressions of the grants, or for the \

@@ -136,6 +136,12 @@ impl AccessPolicy {
         self.users.get(name)
     }
 
+    /// Returns the stored user of a built-in identity. An external login has none, even if a
+    /// stored user has the same name.
+    fn builtin_user(&self, identity: &Identity) -> Option<&Arc<User>> {
+        if identity.builtin { self.user(&identity.user) } else { None }
+    }
+
     /// Returns the role with this name, including the built-in roles.
     pub fn role(&self, name: &str) -> Option<Arc<Role>> {
         match self.roles.get(name) {
@@ -173,11 +179,10 @@ impl AccessPolicy {
 
     /// Returns the names of the roles whose allow grants apply to an identity.
     pub fn roles_of(&self, identity: &Identity) -> Vec<String> {
-        let user = self.users.get(&*identity.user).filter(|_| identity.builtin);
-        let all = identity.roles.iter().chain(user.into_iter().flat_map(|user| &user.roles));
+        let user_roles = self.builtin_user(identity).into_iter().flat_map(|user| &user.roles);
         let is_in_scope =
             |role: &&String| identity.scope.as_ref().is_none_or(|scope| scope.contains(role));
-        all.filter(is_in_scope).cloned().collect()
+        identity.roles.iter().chain(user_roles).filter(is_in_scope).cloned().collect()
     }
 
     /// Returns the user and credential of a token that is valid at `unix_ms`.
@@ -193,11 +198,16 @@ impl AccessPolicy {
     ) -> Option<(&User, &Credential)> {
         let digest = token_digest(text);
         let from = (digest.clone(), String::new());
-        let (_, name) =
-            self.digest_index.range(from..).next().filter(|(found, _)| *found == digest)?;
+        let (next_digest, name) = self.digest_index.range(from..).next()?;
+        if *next_digest != digest {
+            return None;
+        }
+
         let user = self.user(name)?;
-        let own = |one: &&Credential| one.digest().as_ref() == Some(&digest) && verify(one);
-        Some((user, user.credentials.iter().find(own)?))
+        let credential = user.credentials.iter().find(|credential| {
+            credential.digest().as_ref() == Some(&digest) && verify(credential)
+        })?;
+        Some((user, credential))
     }
 
     /// Returns `true` if at least one user exists.
@@ -214,6 +224,7 @@ impl AccessPolicy {
         if self.users.size() >= OBJECTS_MAX && !self.users.contains_key(&user.name) {
             return Err(AccessPolicyError::TooMany);
         }
+
         self.set_deleted_user(&user.name, None);
         self.remove_digests(&user.name);
         digests_of(&user).for_each(|digest| self.digest_index.insert_mut(digest));
@@ -250,7 +261,10 @@ impl AccessPolicy {
     /// Returns the [`User::password_id`] of an identity, or 0 if it has not used a stored password.
     pub fn password_id(&self, identity: &Identity) -> u64 {
         let uses_password = identity.builtin && identity.credential_digest.is_none();
-        self.user(&identity.user).filter(|_| uses_password).map_or(0, |user| user.password_id())
+        if !uses_password {
+            return 0;
+        }
+        self.user(&identity.user).map_or(0, |user| user.password_id())
     }
 
     /// Like [`Self::remove_user`], but remembers the user's roles and denies until its name is reused.
@@ -259,12 +273,14 @@ impl AccessPolicy {
         let is_deny = |grant: &Grant| grant.effect == crate::Effect::Deny;
         let mut kept = User { credentials: Vec::new(), enabled: false, ..(**user).clone() };
         kept.grants.retain(is_deny);
+
         let can_deny = |role: &Arc<Role>| {
             self.deleted_users.size() < DELETED_USERS_MAX || role.grants.iter().any(is_deny)
         };
         let mut roles = kept.roles.iter().filter_map(|role| self.roles.get(role));
         // The external login of this name must not fall back to the default tenant.
         let sets_tenant = !user.tenant.is_empty() && !user.has_local_credential();
+
         if sets_tenant || !kept.grants.is_empty() || roles.any(can_deny) {
             self.set_deleted_user(name, Some(kept));
         }
@@ -360,12 +376,14 @@ impl AccessPolicy {
         if !self.roles.contains_key(name) {
             return Ok(false);
         }
+
         let has_role = |user: &&Arc<User>| user.roles.iter().any(|role| role == name);
         if name != ANONYMOUS
             && let Some(user) = self.users.values().find(has_role)
         {
             return Err(AccessPolicyError::HasUsers(name.to_owned(), user.name.clone()));
         }
+
         self.put_quota(Grantee::Role(name.to_owned()), Quota::default());
         Arc::make_mut(&mut self.roles).remove(name);
         Ok(true)
@@ -398,11 +416,12 @@ impl AccessPolicy {
         if self.quotas.is_empty() {
             return Quota::default();
         }
-        let user = self.users.get(&*identity.user).filter(|_| identity.builtin);
-        let own = user.map_or(&[][..], |user| &user.roles);
-        let roles = identity.roles.iter().chain(own);
-        let of_roles = roles.fold(Quota::default(), |all, role| {
-            all.or_max(self.quota_of(&Grantee::Role(role.clone())))
+
+        let user = self.builtin_user(identity);
+        let user_roles = user.map_or(&[][..], |user| &user.roles);
+        let roles = identity.roles.iter().chain(user_roles);
+        let of_roles = roles.fold(Quota::default(), |highest, role| {
+            highest.or_max(self.quota_of(&Grantee::Role(role.clone())))
         });
         match user {
             Some(user) => self.quota_of(&Grantee::User(user.name.clone())).or(of_roles),
@@ -413,39 +432,35 @@ impl AccessPolicy {
     /// Returns `false` if the identity's built-in user is deleted or disabled, or its token or nkey
     /// was removed.
     pub fn is_active(&self, identity: &Identity) -> bool {
-        let has = |user: &Arc<User>, digest_bytes| {
-            user.credentials
-                .iter()
-                .any(|credential| credential.digest().as_deref() == Some(digest_bytes))
-        };
-        let is_known = |user: &Arc<User>| {
-            user.enabled
-                && identity
-                    .credential_digest
-                    .as_deref()
-                    .is_none_or(|digest_bytes| has(user, digest_bytes))
-        };
-        match self.users.get(&*identity.user) {
-            user if identity.builtin => user.is_some_and(is_known),
-            user => user.is_none_or(|user| user.enabled),
+        // An external login needs no stored user, but a disabled one of its name blocks it.
+        let Some(user) = self.user(&identity.user) else { return !identity.builtin };
+        if !user.enabled {
+            return false;
         }
+
+        if identity.builtin
+            && let Some(used) = identity.credential_digest.as_deref()
+        {
+            return user.credentials.iter().any(|stored| stored.digest().as_deref() == Some(used));
+        }
+        true
     }
 
     /// Returns `true` if the identity's user, its roles and all quotas are unchanged since
     /// `before`, from which this policy was cloned.
     pub fn is_unchanged_for(&self, identity: &Identity, before: &Self) -> bool {
         let user = self.users.get(&*identity.user);
-        let own = user.map_or(&[][..], |user| &user.roles);
+        let user_roles = user.map_or(&[][..], |user| &user.roles);
         let is_same = |role| is_shared(self.roles.get(role), before.roles.get(role));
         Arc::ptr_eq(&self.quotas, &before.quotas)
             && is_shared(self.roles.get(EVERYONE), before.roles.get(EVERYONE))
             && is_shared(user, before.users.get(&*identity.user))
-            && identity.roles.iter().chain(own).all(is_same)
+            && identity.roles.iter().chain(user_roles).all(is_same)
     }
 
     /// Returns the tenant of an identity, or an empty string for the default tenant.
     pub fn tenant<'a>(&'a self, identity: &'a Identity) -> &'a str {
-        match self.users.get(&*identity.user).filter(|_| identity.builtin) {
+        match self.builtin_user(identity) {
             Some(user) => &user.tenant,
             None => &identity.tenant,
         }
@@ -468,9 +483,10 @@ impl AccessPolicy {
 
     /// Returns `true` if the identity's built-in user has an allow grant for a specific tenant.
     pub fn has_tenant_grants(&self, identity: &Identity) -> bool {
-        let user = self.users.get(&*identity.user).filter(|_| identity.builtin);
-        let mut grants = user.into_iter().flat_map(|user| &user.grants);
-        grants.any(|grant| grant.effect == crate::Effect::Allow && grant.tenant.is_some())
+        let Some(user) = self.builtin_user(identity) else { return false };
+        user.grants
+            .iter()
+            .any(|grant| grant.effect == crate::Effect::Allow && grant.tenant.is_some())
     }
 
     /// Like [`Self::permissions_from`], in the given tenant. The default tenant has an empty name.
@@ -496,6 +512,8 @@ impl AccessPolicy {
         self.compile_with_responses(compiler.tenant(), Some(compiler), identity, client, address)
     }
 
+    /// Compiles the permissions of an identity. If its NATS user JWT allows responses, they include
+    /// a second set of permissions for these.
     fn compile_with_responses(
         &self,
         tenant: &str,
@@ -510,6 +528,7 @@ impl AccessPolicy {
         if identity.account_user.as_ref().is_none_or(|user| user.responses.is_none()) {
             return permissions;
         }
+
         // A response is exempt from the JWT's permissions to publish, but not from other denies.
         let is_kept = |grant: &&Grant| {
             grant.kind != ResourceKind::Subject || !grant.actions.has(crate::Action::Publish)
@@ -520,6 +539,7 @@ impl AccessPolicy {
     }
 
     /// Compiles the permissions of an identity whose credentials carry `grants`.
+    /// Each source of grants adds its denies, but its allows only under a condition.
     fn compile(
         &self,
         tenant: &str,
@@ -535,35 +555,42 @@ impl AccessPolicy {
         }
         rules.address = address;
         rules.compiler = compiler;
+
         let is_active = self.is_active(identity);
         if !is_active && identity.builtin {
             return rules.finish();
         }
+
         // A user that was created after an external login adds only its denies to that login.
         let user = self.users.get(&*identity.user);
-        let own =
+        let login_roles = identity.roles.iter().map(|name| (name, is_active));
+        let user_roles =
             user.into_iter().flat_map(|user| &user.roles).map(|name| (name, identity.builtin));
-        for (name, allows) in identity.roles.iter().map(|name| (name, is_active)).chain(own) {
+        for (name, can_allow) in login_roles.chain(user_roles) {
             if let Some(role) = self.role(name) {
-                rules.include_allow_rules =
-                    allows && identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
+                let is_in_scope = identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
+                rules.include_allow_rules = can_allow && is_in_scope;
                 rules.add_stored(&format!("role {name}"), &role, &role.grants, Holder::Role);
             }
         }
-        let allows = is_active && identity.scope.is_none();
-        rules.include_allow_rules = allows && identity.account_user.is_none();
+
+        // An identity with a scope gets allows only from the roles above.
+        let can_allow = is_active && identity.scope.is_none();
+        rules.include_allow_rules = can_allow && identity.account_user.is_none();
         if let Some(role) = self.roles.get(EVERYONE)
             && !crate::is_service_name(&identity.user)
         {
             rules.add_stored("role *", role, &role.grants, Holder::Role);
         }
-        rules.include_allow_rules = allows;
+
+        rules.include_allow_rules = can_allow;
         rules.add("the credentials", grants);
-        if let Some(user) = &identity.account_user {
-            rules.add_account_user(user);
+        if let Some(account_user) = &identity.account_user {
+            rules.add_account_user(account_user);
         }
+
         if let Some(user) = user {
-            rules.include_allow_rules &= identity.builtin;
+            rules.include_allow_rules = can_allow && identity.builtin;
             rules.add_stored(&format!("user {}", user.name), user, &user.grants, Holder::User);
         }
         rules.finish()
@@ -590,11 +617,18 @@ impl wire::Wire for AccessPolicy {
             ("roles", &mut roles),
             ("quotas", &mut quotas),
         ])?;
+
         let invalid = |error| wire::DecodeError::invalid("policy", error);
         let mut policy = Self::default();
-        users.into_iter().flatten().try_for_each(|user| policy.put_user(user)).map_err(invalid)?;
-        roles.into_iter().flatten().try_for_each(|role| policy.put_role(role)).map_err(invalid)?;
-        quotas.into_iter().flatten().for_each(|(grantee, quota)| policy.put_quota(grantee, quota));
+        for user in users.unwrap_or_default() {
+            policy.put_user(user).map_err(invalid)?;
+        }
+        for role in roles.unwrap_or_default() {
+            policy.put_role(role).map_err(invalid)?;
+        }
+        for (grantee, quota) in quotas.unwrap_or_default() {
+            policy.put_quota(grantee, quota);
+        }
         Ok(policy)
     }
 }

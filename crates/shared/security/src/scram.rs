@@ -55,27 +55,32 @@ impl ScramServer {
     ) -> Result<Self, ScramError> {
         let text = text_of(message)?;
         let mut parts = text.splitn(3, ',');
-        let (Some(flag), Some(authzid), Some(bare)) = (parts.next(), parts.next(), parts.next())
+        let (Some(binding_flag), Some(authzid), Some(bare)) =
+            (parts.next(), parts.next(), parts.next())
         else {
             return Err(ScramError);
         };
+
         // `y` means that the client supports channel binding but assumes that the server does not,
-        // which is correct.
-        if !matches!(flag, "n" | "y") || bare.starts_with("m=") {
+        // which is correct. `m=` starts a mandatory extension, and none is supported.
+        if !matches!(binding_flag, "n" | "y") || bare.starts_with("m=") {
             return Err(ScramError);
         }
+
         let mut fields = bare.split(',');
         let user = fields.next().and_then(|field| field.strip_prefix("n=")).ok_or(ScramError)?;
         let nonce = fields.next().and_then(|field| field.strip_prefix("r=")).ok_or(ScramError)?;
         if nonce.is_empty() || !nonce.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(ScramError);
         }
+
         let user = unescaped(user)?;
         let user = stringprep::saslprep(&user).map_err(|_| ScramError)?.into_owned();
         let authzid = authzid.strip_prefix("a=").map(unescaped).transpose()?;
         if user.is_empty() || authzid.is_some_and(|other| !other.is_empty() && other != user) {
             return Err(ScramError);
         }
+
         Ok(Self {
             mechanism,
             user,
@@ -88,7 +93,7 @@ impl ScramServer {
     /// Returns the server-first message for the user's credentials. For an unknown user, the fake
     /// salt is derived from the server's `secret`.
     pub fn challenge(&mut self, credentials: &[Credential], secret: &[u8]) -> String {
-        let own = credentials.iter().find_map(|credential| match credential {
+        let stored = credentials.iter().find_map(|credential| match credential {
             Credential::Scram { mechanism, salt, iterations, stored_key, server_key }
                 if *mechanism == self.mechanism =>
             {
@@ -100,12 +105,14 @@ impl ScramServer {
             | Credential::Nkey { .. }
             | Credential::AccessKey { .. } => None,
         });
-        let user_exists = own.is_some();
-        let (salt, iterations, stored_key, server_key) = own.unwrap_or_else(|| {
+
+        let user_exists = stored.is_some();
+        let (salt, iterations, stored_key, server_key) = stored.unwrap_or_else(|| {
             let salt = self.mechanism.hmac(secret, self.user.as_bytes());
             let key = self.mechanism.hmac(secret, &salt);
             (salt[..SALT_BYTES].to_vec(), SCRAM_ITERATIONS, key.clone(), key)
         });
+
         let server_first = format!("r={},s={},i={iterations}", self.nonce, STANDARD.encode(salt));
         self.sent = Some(ServerFirst {
             server_first: server_first.clone(),
@@ -129,24 +136,31 @@ impl ScramServer {
         let binding = fields.next().and_then(|field| field.strip_prefix("c=")).ok_or(ScramError)?;
         let nonce = fields.next().and_then(|field| field.strip_prefix("r=")).ok_or(ScramError)?;
         let header = STANDARD.decode(binding).map_err(|_| ScramError)?;
-        if !(header.starts_with(b"n,") || header.starts_with(b"y,")) || !self.is_nonce(nonce) {
+        let is_unbound = header.starts_with(b"n,") || header.starts_with(b"y,");
+        if !is_unbound || !self.is_nonce(nonce) {
             return Err(ScramError);
         }
-        let mut proof = STANDARD.decode(proof).map_err(|_| ScramError)?;
-        let auth = format!("{},{},{without_proof}", self.client_first_bare, sent.server_first);
-        let signature = self.mechanism.hmac(&sent.stored_key, auth.as_bytes());
-        if proof.len() != signature.len() {
+
+        let proof = STANDARD.decode(proof).map_err(|_| ScramError)?;
+        let auth_message =
+            format!("{},{},{without_proof}", self.client_first_bare, sent.server_first);
+        let client_signature = self.mechanism.hmac(&sent.stored_key, auth_message.as_bytes());
+        if proof.len() != client_signature.len() {
             return Err(ScramError);
         }
-        for (byte, other) in proof.iter_mut().zip(signature) {
-            *byte ^= other;
+
+        // The proof is ClientKey XOR ClientSignature, and StoredKey is H(ClientKey) (RFC 5802 §3).
+        let mut client_key = proof;
+        for (byte, mask) in client_key.iter_mut().zip(client_signature) {
+            *byte ^= mask;
         }
-        let verified: bool = self.mechanism.hash(&proof).ct_eq(&sent.stored_key).into();
+        let verified: bool = self.mechanism.hash(&client_key).ct_eq(&sent.stored_key).into();
         if !verified || !sent.user_exists {
             return Err(ScramError);
         }
-        let signature = self.mechanism.hmac(&sent.server_key, auth.as_bytes());
-        Ok(format!("v={}", STANDARD.encode(signature)))
+
+        let server_signature = self.mechanism.hmac(&sent.server_key, auth_message.as_bytes());
+        Ok(format!("v={}", STANDARD.encode(server_signature)))
     }
 }
 

@@ -89,24 +89,30 @@ fn quota_denial<T>() -> Result<T, ChangeError> {
 /// its users, and their quotas.
 fn view(policy: &AccessPolicy, tenant: &str) -> AccessPolicy {
     let mut view = AccessPolicy::default();
-    let mut assigned = BTreeSet::new();
-    let mut grantees = vec![Grantee::Tenant(tenant.to_owned())];
+    let mut assigned_roles = BTreeSet::new();
     for user in policy.users_after("").filter(|user| user.tenant == tenant) {
-        assigned.extend(&user.roles);
+        assigned_roles.extend(&user.roles);
         view.share_user(user);
     }
-    let quotas = policy.quotas().map(|(grantee, _)| grantee);
-    grantees.extend(
-        quotas.filter(|it| matches!(it, Grantee::User(name) if view.user(name).is_some())).cloned(),
-    );
-    for role in
-        policy.roles().iter().filter(|it| assigned.contains(&it.name) || is_role_of(it, tenant))
-    {
-        let grants = role.grants.iter().filter(|it| applies_in(it, tenant)).cloned().collect();
+
+    let mut grantees = vec![Grantee::Tenant(tenant.to_owned())];
+    for (grantee, _) in policy.quotas() {
+        if matches!(grantee, Grantee::User(name) if view.user(name).is_some()) {
+            grantees.push(grantee.clone());
+        }
+    }
+
+    for role in policy.roles() {
+        if !assigned_roles.contains(&role.name) && !is_role_of(&role, tenant) {
+            continue;
+        }
+        let grants =
+            role.grants.iter().filter(|grant| applies_in(grant, tenant)).cloned().collect();
         // This fails only for the role `admin`, which every policy has.
         let _ = view.put_role(Role { name: role.name.clone(), grants });
         grantees.push(Grantee::Role(role.name.clone()));
     }
+
     for grantee in grantees {
         let quota = policy.quota_of(&grantee);
         view.put_quota(grantee, quota);
@@ -144,6 +150,7 @@ impl AccessPolicy {
         for role in self.roles().iter().filter(|role| is_role_of(role, tenant)) {
             size.bytes += of_grantee(&role.name, &role.grants);
         }
+
         let users = self.users_after("").chain(self.deleted_users());
         for user in users.filter(|user| user.tenant == tenant) {
             size.bytes += of_grantee(&user.name, &user.grants) + of_names(&user.roles);
@@ -230,18 +237,26 @@ pub struct TenantAdministrator<'a> {
 impl<'a> TenantAdministrator<'a> {
     /// Returns `None` for a user of the default tenant, whose changes are not confined.
     pub fn of(policy: &'a AccessPolicy, identity: &'a Identity) -> Option<Self> {
-        let tenant = Some(policy.tenant(identity)).filter(|tenant| !tenant.is_empty())?;
-        let all = policy.identity_for_denies(identity);
+        let tenant = policy.tenant(identity);
+        if tenant.is_empty() {
+            return None;
+        }
+
+        // This identity also has the roles and grants of the stored user.
+        let merged = policy.identity_for_denies(identity);
         let mut roles = policy.roles_of(identity);
-        let mut own = &[][..];
+        let mut own_grants = &[][..];
+        // An identity with a scope gets allows only from the roles of that scope.
         if identity.scope.is_none() {
             roles.push(EVERYONE.to_owned());
-            own = if identity.builtin { &all.grants[..] } else { &identity.grants[..] };
+            own_grants = if identity.builtin { &merged.grants[..] } else { &identity.grants[..] };
         }
-        let mut allows = grants_in(policy, tenant, &roles, own);
+        let mut allows = grants_in(policy, tenant, &roles, own_grants);
         allows.retain(|grant| grant.effect == Effect::Allow && policy.is_active(identity));
-        let mut denies = grants_in(policy, tenant, &all.roles, &all.grants);
+
+        let mut denies = grants_in(policy, tenant, &merged.roles, &merged.grants);
         denies.retain(|grant| grant.effect == Effect::Deny);
+
         Some(Self {
             identity,
             tenant,
@@ -264,7 +279,8 @@ impl<'a> TenantAdministrator<'a> {
         policy: &mut AccessPolicy,
         change: Change,
     ) -> Result<Grantee, ChangeError> {
-        self.spend(0)?;
+        self.check_steps()?;
+
         let is_own = |name: &str| self.identity.builtin && *name == *self.identity.user;
         match &change {
             Change::Edit(name, Edit::Password(new))
@@ -272,12 +288,15 @@ impl<'a> TenantAdministrator<'a> {
             {
                 cost_denial(name)
             }
+            // The administrator's own credentials need no comparison of permissions, unless the
+            // login has a scope, which a new credential could exceed.
             Change::Edit(name, Edit::RemoveToken(_)) if is_own(name) => policy.change(change),
             Change::Edit(name, Edit::Password(_) | Edit::AddToken(..))
                 if is_own(name) && self.identity.scope.is_none() =>
             {
                 policy.change(change)
             }
+
             Change::PutUser(User { name, .. })
             | Change::CreateUser(User { name, .. })
             | Change::RemoveUser(name)
@@ -311,11 +330,12 @@ impl<'a> TenantAdministrator<'a> {
         memory_quota: u64,
         is_full: bool,
     ) -> Result<(), ChangeError> {
-        self.spend(0)?;
+        self.check_steps()?;
         self.check_size(after, memory_quota, is_full)?;
         self.check_costs(after)
     }
 
+    /// Refuses growth beyond the memory limits. A tenant that exceeds them can still shrink.
     fn check_size(
         &self,
         after: &AccessPolicy,
@@ -376,6 +396,11 @@ impl<'a> TenantAdministrator<'a> {
     /// Counts work against the limit of the request.
     fn spend(&self, steps: usize) -> Result<(), ChangeError> {
         self.steps.set(self.steps.get().saturating_add(steps));
+        self.check_steps()
+    }
+
+    /// Fails if the changes so far have exceeded the work limit of the request.
+    fn check_steps(&self) -> Result<(), ChangeError> {
         if self.steps.get() > REQUEST_STEPS_MAX {
             return deny("the request is too costly to check; send fewer changes at a time");
         }
@@ -398,41 +423,51 @@ impl<'a> TenantAdministrator<'a> {
             self.check_user(policy, old)?;
             draft.share_user(old);
         }
+
         let grantee = draft.change(change)?;
         let Some(mut new) = draft.user(name).map(|user| User::clone(user)) else {
+            // The change has removed the user from the draft.
             if !policy.quota_of(&grantee).is_empty() {
                 return quota_denial();
             }
-            // The policy must remember the tenant of an external user who was first given a password.
-            if let Some(old) = &old {
-                policy.put_user(User { credentials: Vec::new(), ..User::clone(old) })?;
-            }
-            return policy.change(Change::RemoveUser(name.to_owned()));
+            return remove_user(policy, name, old.as_deref());
         };
+
         if !new.tenant.is_empty() && new.tenant != self.tenant {
             return deny(format!("user {name} must belong to tenant {}", self.tenant));
         }
         self.tenant.clone_into(&mut new.tenant);
+
         if old.is_none() {
             self.check_new_name(name, policy.user(name).is_some())?;
-            self.spend(self.denies.len() * new.grants.len() * GRANT_STEPS)?;
-            let missing: Vec<_> =
-                self.denies.iter().filter(|it| !new.grants.contains(it)).cloned().collect();
-            new.grants.extend(missing);
+            self.inherit_denies(&mut new)?;
         }
+
         self.check_roles(policy, old.as_ref().map_or(&[][..], |old| &old.roles), &new.roles)?;
         self.check_user(policy, &new)?;
         // All tenants share the threads that verify passwords.
-        let is_kept = |one| old.as_ref().is_some_and(|old| old.credentials.contains(one));
-        if new.credentials.iter().any(|one| is_costly(one) && !is_kept(one)) {
+        let is_kept =
+            |credential| old.as_ref().is_some_and(|old| old.credentials.contains(credential));
+        if new.credentials.iter().any(|credential| is_costly(credential) && !is_kept(credential)) {
             return cost_denial(name);
         }
+
         if policy.has_foreign_key(&new) {
             return deny(format!("a key of user {name} is already in use; generate another one"));
         }
         policy.change(Change::PutUser(new))
     }
 
+    /// Gives a new user the administrator's denies that it lacks.
+    fn inherit_denies(&self, user: &mut User) -> Result<(), ChangeError> {
+        self.spend(self.denies.len() * user.grants.len() * GRANT_STEPS)?;
+        let missing: Vec<_> =
+            self.denies.iter().filter(|grant| !user.grants.contains(grant)).cloned().collect();
+        user.grants.extend(missing);
+        Ok(())
+    }
+
+    /// Checks and applies a `PutRole` or a `RemoveRole`.
     fn change_role(
         &self,
         policy: &mut AccessPolicy,
@@ -440,34 +475,48 @@ impl<'a> TenantAdministrator<'a> {
         mut change: Change,
     ) -> Result<Grantee, ChangeError> {
         let old = policy.role(name);
-        self.check_new_name(name, old.as_ref().is_some_and(|old| !is_role_of(old, self.tenant)))?;
+        let is_foreign = old.as_ref().is_some_and(|old| !is_role_of(old, self.tenant));
+        self.check_new_name(name, is_foreign)?;
         // The users of the role need not have the administrator's denies.
         if let Some(own) = self.denies.iter().find(|own| own.kind != ResourceKind::Admin) {
             return deny(format!("you cannot change roles, because you have `{own}`"));
         }
+
         // The denies are checked too, because removing one gives a permission.
-        let check =
-            |grant: &Grant| match grant.kind == ResourceKind::Admin && !self.denies.is_empty() {
-                true => deny(format!(
-                    "you cannot change a role with `{grant}`, because you have a deny"
-                )),
-                false => self.check_grant(grant),
-            };
-        old.iter().flat_map(|old| &old.grants).try_for_each(check)?;
+        if let Some(old) = &old {
+            old.grants.iter().try_for_each(|grant| self.check_role_grant(grant))?;
+        }
+
         if let Change::PutRole(role) = &mut change {
             for grant in &mut role.grants {
-                check(grant)?;
+                self.check_role_grant(grant)?;
                 grant.tenant = Some(self.tenant.to_owned());
             }
-        } else if !policy.quota_of(&Grantee::Role(name.to_owned())).is_empty() {
-            return quota_denial();
-        } else if policy
-            .users_after("")
-            .any(|user| user.tenant != self.tenant && user.roles.iter().any(|role| role == name))
-        {
-            return deny(format!("an administrator of the server has assigned role {name}"));
+        } else {
+            self.check_role_removal(policy, name)?;
         }
         policy.change(change)
+    }
+
+    fn check_role_grant(&self, grant: &Grant) -> Result<(), ChangeError> {
+        if grant.kind == ResourceKind::Admin && !self.denies.is_empty() {
+            return deny(format!(
+                "you cannot change a role with `{grant}`, because you have a deny"
+            ));
+        }
+        self.check_grant(grant)
+    }
+
+    fn check_role_removal(&self, policy: &AccessPolicy, name: &str) -> Result<(), ChangeError> {
+        if !policy.quota_of(&Grantee::Role(name.to_owned())).is_empty() {
+            return quota_denial();
+        }
+
+        let mut foreign_users = policy.users_after("").filter(|user| user.tenant != self.tenant);
+        if foreign_users.any(|user| user.roles.iter().any(|role| role == name)) {
+            return deny(format!("an administrator of the server has assigned role {name}"));
+        }
+        Ok(())
     }
 
     fn check_new_name(&self, name: &str, is_foreign: bool) -> Result<(), ChangeError> {
@@ -491,14 +540,13 @@ impl<'a> TenantAdministrator<'a> {
         old: &[String],
         new: &[String],
     ) -> Result<(), ChangeError> {
-        let assigned = || {
-            let users = self.before.users_after("").filter(|user| user.tenant == self.tenant);
-            users.flat_map(|user| &user.roles).map(String::as_str).collect()
-        };
-        let is_assigned = |name: &str| self.assigned_roles.get_or_init(assigned).contains(name);
-        for name in old.iter().chain(new).filter(|it| old.contains(it) != new.contains(it)) {
-            let is_own = policy.role(name).is_some_and(|role| is_role_of(&role, self.tenant));
-            if name != ADMIN && !is_own && !is_assigned(name) {
+        let gained_or_lost =
+            old.iter().chain(new).filter(|name| old.contains(name) != new.contains(name));
+        for name in gained_or_lost {
+            let is_tenant_role =
+                policy.role(name).is_some_and(|role| is_role_of(&role, self.tenant));
+            let is_visible = name == ADMIN || is_tenant_role || self.was_assigned(name);
+            if !is_visible {
                 return Err(ChangeError::NotFound(format!("role {name}")));
             }
             if !policy.quota_of(&Grantee::Role(name.clone())).is_empty() {
@@ -506,6 +554,15 @@ impl<'a> TenantAdministrator<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if a user of the tenant had the role before the changes.
+    fn was_assigned(&self, role: &str) -> bool {
+        let assigned = self.assigned_roles.get_or_init(|| {
+            let users = self.before.users_after("").filter(|user| user.tenant == self.tenant);
+            users.flat_map(|user| &user.roles).map(String::as_str).collect()
+        });
+        assigned.contains(role)
     }
 
     /// Checks that a user has no permission that the administrator lacks.
@@ -516,9 +573,11 @@ impl<'a> TenantAdministrator<'a> {
 
         let all = roles.iter().flat_map(|role| &role.grants).chain(&user.grants);
         let grants: Vec<_> = all.filter(|grant| applies_in(grant, self.tenant)).collect();
+        // `check_grant` refuses every grant for another tenant, even a deny.
         let elsewhere = user.grants.iter().filter(|grant| !applies_in(grant, self.tenant));
         let allows = grants.iter().copied().filter(|grant| grant.effect == Effect::Allow);
         allows.chain(elsewhere).try_for_each(|grant| self.check_grant(grant))?;
+
         // A deny with a variable means something else for another user.
         let is_inherited = |own: &Grant| {
             let has_variable = own.variables().users > 0 || own.pattern.variables().clients > 0;
@@ -564,6 +623,20 @@ impl<'a> TenantAdministrator<'a> {
         self.spend(bytes * (STATE_STEPS + own.pattern.steps(separator)))?;
         Ok(own.pattern.covers(&grant.pattern, separator))
     }
+}
+
+/// Removes a user of a tenant, whose stored form is `old`.
+fn remove_user(
+    policy: &mut AccessPolicy,
+    name: &str,
+    old: Option<&User>,
+) -> Result<Grantee, ChangeError> {
+    // The policy must remember the tenant of an external user who was first given a password,
+    // and it remembers that only for a user without local credentials.
+    if let Some(old) = old {
+        policy.put_user(User { credentials: Vec::new(), ..old.clone() })?;
+    }
+    policy.change(Change::RemoveUser(name.to_owned()))
 }
 
 /// Returns those of a user's own grants and of its roles' grants that apply in a tenant.

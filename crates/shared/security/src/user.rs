@@ -174,21 +174,23 @@ impl User {
         if !self.tenant.is_empty() {
             check_name(&self.tenant)?;
         }
+
         bounded("grants", self.grants.len(), GRANTS_MAX)?;
         bounded("roles", self.roles.len(), ROLES_MAX)?;
         bounded("credentials", self.credentials.len(), CREDENTIALS_MAX)?;
+
         for (index, credential) in self.credentials.iter().enumerate() {
             if let Credential::Token { roles: Some(roles), .. } = credential {
                 bounded("roles of a token", roles.len(), ROLES_MAX)?;
             }
-            let same = |other: &Credential| match credential {
+            let is_duplicate = |other: &Credential| match credential {
                 Credential::Token { .. } => false,
                 Credential::Nkey { .. } | Credential::AccessKey { .. } => other == credential,
                 Credential::Password { .. } | Credential::Scram { .. } => {
                     other.name() == credential.name()
                 }
             };
-            if self.credentials[..index].iter().any(same) {
+            if self.credentials[..index].iter().any(is_duplicate) {
                 return Err(UserError::Duplicate(credential.name()));
             }
         }

@@ -14,6 +14,7 @@ pub fn derive_wire(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let input = syn::parse_macro_input!(input as DeriveInput);
     let name = &input.ident;
     let is_inline = input.attrs.iter().any(|attribute| attribute.path().is_ident("wire"));
+
     let (encode, decode) = match &input.data {
         Data::Struct(data) => {
             let pattern = pattern(&data.fields);
@@ -26,6 +27,7 @@ pub fn derive_wire(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
         Data::Enum(data) => variants(name, data, is_inline),
         Data::Union(_) => return quote!(compile_error!("a union cannot be encoded");).into(),
     };
+
     let (parameters, arguments, bounds) = input.generics.split_for_impl();
     quote! {
         #[automatically_derived]
@@ -52,10 +54,13 @@ fn variants(name: &Ident, data: &DataEnum, is_inline: bool) -> (TokenStream, Tok
         let tag = ident.to_string();
         let has_content = !matches!(fields, Fields::Unit);
         let pattern = pattern(fields);
-        let (encode, decode) = match has_content {
-            true => (encode(fields, is_inline), decode(&quote!(Self::#ident), fields, is_inline)),
-            false => (quote!(), quote!(Ok(Self::#ident))),
+        let (encode, decode) = if has_content {
+            (encode(fields, is_inline), decode(&quote!(Self::#ident), fields, is_inline))
+        } else {
+            (quote!(), quote!(Ok(Self::#ident)))
         };
+
+        // A variant with content is a map with one entry, whose key is the name.
         let head = if is_inline {
             let map = has_content.then(|| quote!(out.map(1);));
             let encoded = encoded_name(&tag);
@@ -63,9 +68,11 @@ fn variants(name: &Ident, data: &DataEnum, is_inline: bool) -> (TokenStream, Tok
         } else {
             quote!(out.variant(#tag, #has_content);)
         };
+
         encoders.push(quote!(Self::#ident #pattern => { #head #encode }));
         decoders.push(quote!((tag, #has_content) if tag == #tag.as_bytes() => { #decode }));
     }
+
     let name = name.to_string();
     let unknown = quote!((tag, _) => Err(::wire::DecodeError::unknown_variant(#name, tag)));
     (
@@ -87,6 +94,7 @@ fn names(fields: &Fields) -> Vec<String> {
 /// Returns a name as a CBOR text string.
 fn encoded_name(name: &str) -> Literal {
     let length = u8::try_from(name.len()).expect("a name is shorter than 256 bytes");
+    // 0x60 starts a text whose length is in the same byte, and 0x78 one whose length follows.
     let head = if length < 24 { vec![0x60 | length] } else { vec![0x78, length] };
     Literal::byte_string(&[head.as_slice(), name.as_bytes()].concat())
 }
@@ -102,6 +110,7 @@ fn pattern(fields: &Fields) -> TokenStream {
 fn encode(fields: &Fields, is_inline: bool) -> TokenStream {
     let names = names(fields);
     let variables = variables(fields);
+
     match (fields, &variables[..]) {
         (Fields::Unnamed(_), [only]) => quote!(::wire::Wire::encode(#only, out);),
         (Fields::Unnamed(_), _) => quote!(out.tuple(&[#(#variables),*]);),
@@ -125,11 +134,15 @@ fn decode(constructor: &TokenStream, fields: &Fields, is_inline: bool) -> TokenS
     let names = names(fields);
     let variables = variables(fields);
     let count = fields.len();
+
     match fields {
         Fields::Unnamed(_) => {
+            // A single field is encoded without an array around it.
             let header = (count != 1).then(|| quote!(input.tuple(#count)?;));
             quote!(#header Ok(#constructor { #(#members: ::wire::Wire::decode(input)?),* }))
         }
+        // The fields are tried in the order of their declaration. `entries` reads the others, which
+        // are unknown or in another order.
         Fields::Named(_) if is_inline => {
             let encoded = names.iter().map(|name| encoded_name(name));
             quote! {

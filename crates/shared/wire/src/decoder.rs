@@ -113,6 +113,7 @@ impl<'a> Decoder<'a> {
     #[inline(always)]
     pub(crate) fn head(&mut self) -> Result<(u8, u64)> {
         let first = self.take(1)?[0];
+        // The low five bits are the argument, or announce one of 1, 2, 4 or 8 bytes (RFC 8949 §3).
         let argument = match first & 31 {
             small @ 0..24 => u64::from(small),
             size @ 24..28 => {
@@ -145,6 +146,7 @@ impl<'a> Decoder<'a> {
     /// Reads an array of values of one type.
     pub fn list<T: Wire>(&mut self) -> Result<Vec<T>> {
         let count = usize::try_from(self.argument(major::ARRAY)?).unwrap_or(usize::MAX);
+        // Each item takes at least one byte.
         if count > self.rest.len() {
             return Err(DecodeError::Malformed("truncated"));
         }
@@ -218,8 +220,11 @@ impl<'a> Decoder<'a> {
 
     /// Reads the name of a variant, and whether an item with its content follows.
     pub fn variant(&mut self) -> Result<(&'a [u8], bool)> {
+        // Content is wrapped in a map with one entry, whose head is a single byte.
         let has_content = self.rest.first() == Some(&(major::MAP << 5 | 1));
-        self.take(u64::from(has_content))?;
+        if has_content {
+            self.take(1)?;
+        }
         Ok((self.name()?, has_content))
     }
 

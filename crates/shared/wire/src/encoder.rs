@@ -18,6 +18,7 @@ impl Encoder {
         }
     }
 
+    /// Writes a head whose argument follows in 1, 2, 4 or 8 bytes.
     fn long_head(&mut self, first: u8, argument: u64) {
         let (additional, unused) = match argument {
             0..0x100 => (24, 7),

@@ -40,6 +40,14 @@ struct Fault {
     is_downtime_unknown: bool,
 }
 
+/// The handling of an implausible step of the system clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OnFault {
+    /// The step is ignored until the grace period ends.
+    Report,
+    Accept,
+}
+
 impl Clock {
     /// Continues from the clocks that recovery has determined.
     pub(crate) fn new(clocks: Clocks, options: &Options) -> Self {
@@ -53,7 +61,8 @@ impl Clock {
             max_downtime_ms: options.max_downtime_ms(),
             grace_period: options.clock_grace_period,
         };
-        clock.check(false);
+
+        clock.check(OnFault::Report);
         if let Some(fault) = &mut *clock.lock() {
             fault.is_downtime_unknown = true;
         }
@@ -68,18 +77,18 @@ impl Clock {
         {
             return Clocks { wall_ms: system_ms, ..clocks };
         }
-        self.check(false);
+        self.check(OnFault::Report);
         self.extrapolate()
     }
 
     /// Returns the current fault of the system clock.
     pub(crate) fn fault(&self) -> Option<ClockFault> {
-        self.check(false)
+        self.check(OnFault::Report)
     }
 
     /// Ends a fault by following the system clock.
     pub(crate) fn accept(&self) {
-        self.check(true);
+        self.check(OnFault::Accept);
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Fault>> {
@@ -93,14 +102,16 @@ impl Clock {
     }
 
     /// Compares the system clock with the trusted clock, and follows it or reports a fault.
-    fn check(&self, accept: bool) -> Option<ClockFault> {
+    fn check(&self, on_fault: OnFault) -> Option<ClockFault> {
         let mut fault = self.lock();
         let skew_ms = (self.system_clock)().saturating_sub(self.extrapolate().wall_ms);
+
         if wal::is_plausible_step(skew_ms, self.max_downtime_ms) {
+            // The correction of a clock that was wrong at startup reveals the downtime.
             if fault.is_some_and(|fault| fault.is_downtime_unknown) {
                 self.engine_ms.fetch_add(skew_ms.max(0), Ordering::Relaxed);
             }
-        } else if !accept {
+        } else if on_fault == OnFault::Report {
             let begin = || Fault { since: Instant::now(), is_downtime_unknown: false };
             let since = fault.get_or_insert_with(begin).since;
             let remaining = self.grace_period.saturating_sub(since.elapsed());
@@ -111,6 +122,7 @@ impl Clock {
             }
             tracing::warn!(skew_ms, "the grace period has ended; accepting the system clock");
         }
+
         self.wall_ms.fetch_add(skew_ms, Ordering::Relaxed);
         *fault = None;
         self.is_faulty.store(false, Ordering::Relaxed);

@@ -96,6 +96,7 @@ impl JournalEngine {
         let status = writer.status();
         let pool = writer.pool();
         let pins = maintenance.pins();
+
         let queue = Arc::new(WriteQueue::new(
             options,
             status.clone(),
@@ -108,15 +109,21 @@ impl JournalEngine {
                 queue.on_sync_complete();
             }
         })));
+
         let preallocator = SegmentPreallocator::start(pool.clone()).map_err(OpenError::Thread)?;
-        let thread_queue = queue.clone();
-        let thread = thread::Builder::new().name("wal-writer".into());
-        let writer = thread.spawn(move || thread_queue.run(writer)).map_err(OpenError::Thread)?;
-        let thread_queue = queue.clone();
-        let thread_state = read_state.clone();
-        let thread = thread::Builder::new().name("maintenance".into());
-        let maintain = move || maintain(&mut maintenance, &thread_queue, &thread_state);
-        let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
+        let writer_queue = queue.clone();
+        let writer = thread::Builder::new()
+            .name("wal-writer".into())
+            .spawn(move || writer_queue.run(writer))
+            .map_err(OpenError::Thread)?;
+
+        let maintenance_queue = queue.clone();
+        let maintenance_state = read_state.clone();
+        let maintenance = thread::Builder::new()
+            .name("maintenance".into())
+            .spawn(move || maintain(&mut maintenance, &maintenance_queue, &maintenance_state))
+            .map_err(OpenError::Thread)?;
+
         let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
         let writer = WriterMode::Thread { queue, threads };
         Ok(Self {
@@ -223,6 +230,7 @@ impl JournalEngine {
         let results = Arc::new(Mutex::new(BTreeMap::new()));
         let mut writer = lock_mutex(writer);
         let lengths: Vec<_> = groups.iter().map(Vec::len).collect();
+
         for (group, writes) in groups.into_iter().enumerate() {
             let mut batch = WriteGroup { more: group + 1 < lengths.len(), ..WriteGroup::default() };
             for (index, write) in writes.into_iter().enumerate() {
@@ -235,9 +243,12 @@ impl JournalEngine {
             }
             writer.commit(batch);
         }
+
         writer.await_sync();
         writer.maintain_pool();
         drop(writer);
+
+        // The map has sorted the results by their group and their position in it.
         let mut results = std::mem::take(&mut *lock_mutex(&results)).into_values();
         lengths.into_iter().map(|length| results.by_ref().take(length).collect()).collect()
     }
@@ -306,7 +317,8 @@ fn maintain(maintenance: &mut Maintenance, queue: &WriteQueue, read_state: &Read
     let sync_barrier = || {
         let (sender, receiver) = mpsc::channel();
         queue.sync_barrier(Box::new(move |result| {
-            let _ = sender.send(result.is_ok());
+            let sent = sender.send(result.is_ok());
+            debug_assert!(sent.is_ok(), "the maintenance thread waits for its barrier");
         }));
         receiver.recv().unwrap_or(false)
     };
@@ -384,10 +396,10 @@ impl Engine for JournalEngine {
     }
 
     fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
-        let mut all = self.read_state.tier().map(|tier| tier.lost_offsets()).unwrap_or_default();
-        all.extend(self.read_state.repairs().into_iter().flat_map(|repairs| repairs.lost()));
-        all.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
-        all
+        let mut lost = self.read_state.tier().map(|tier| tier.lost_offsets()).unwrap_or_default();
+        lost.extend(self.read_state.repairs().into_iter().flat_map(|repairs| repairs.lost()));
+        lost.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
+        lost
     }
 
     fn purge_lost(&self, log: LogId, below: Offset) -> Result<u64, SubmitError> {
@@ -412,18 +424,21 @@ impl Engine for JournalEngine {
 
     fn stats(&self) -> EngineStats {
         let queued = self.queued();
-        let metrics = &self.status.metrics;
-        let mut all = self.read_state.metrics();
-        all.extend(self.read_state.fault_metrics());
-        all.extend(self.read_state.erasure_metrics());
-        all.extend(self.readers.metrics());
-        all.extend(self.read_state.tier().into_iter().flat_map(|tier| tier.metrics()));
-        all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
+        let writer_metrics = &self.status.metrics;
+        let mut metrics = self.read_state.metrics();
+        metrics.extend(self.read_state.fault_metrics());
+        metrics.extend(self.read_state.erasure_metrics());
+        metrics.extend(self.readers.metrics());
+        if let Some(tier) = self.read_state.tier() {
+            metrics.extend(tier.metrics());
+        }
+        metrics.extend(stats::writer_metrics(writer_metrics, &queued, self.pool.len()));
+
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,
             health: self.leader().map_or_else(|| self.status.health_state.health(), Leader::health),
-            metrics: all,
-            histograms: stats::histograms(metrics),
+            metrics,
+            histograms: stats::histograms(writer_metrics),
             ..self.read_state.counters.stats()
         }
     }
@@ -431,6 +446,7 @@ impl Engine for JournalEngine {
     fn close(&self) {
         match &self.writer {
             WriterMode::Thread { queue, threads } => {
+                // Maintenance ends first, because its sync barriers need the writer.
                 self.read_state.maintenance_signal.stop();
                 if let Some(mut threads) = lock_mutex(threads).take() {
                     if threads.maintenance.join().is_err() {
@@ -445,9 +461,14 @@ impl Engine for JournalEngine {
             }
             WriterMode::Inline(writer, _) => lock_mutex(writer).close(),
             WriterMode::Replicated { leader, .. } => {
-                return leader.iter().for_each(|leader| leader.close());
+                if let Some(leader) = leader {
+                    leader.close();
+                }
+                // The replica owns the directory, so this engine saves nothing in it.
+                return;
             }
         }
+
         if let Err(error) = self.read_state.quarantine.save(self.vfs.as_ref()) {
             tracing::error!(%error, "failed to save the list of damage; the log has its entries");
         }

@@ -73,7 +73,8 @@ impl FilePins {
     pub(crate) fn remove(&self, name: String) {
         let mut state = self.state();
         if state.is_pinned(&name) {
-            return state.obsolete.push(name);
+            state.obsolete.push(name);
+            return;
         }
         drop(state);
         self.remove_now(&name);
@@ -119,7 +120,10 @@ impl FilePins {
         // While the lock is held, no manifest edit can release a segment.
         let mut state = self.state();
         let content = state.current.clone();
-        state.pinned.extend(content.clone());
+        if let Some(content) = &content {
+            state.pinned.push(content.clone());
+        }
+
         let lsn = self.written_lsn();
         let (oldest, newest) = self.segments.range().unwrap_or_default();
         let oldest = content.as_ref().map_or(oldest, |content| content.wal_oldest.max(oldest));
@@ -186,20 +190,24 @@ impl FileSet {
                 files.push(PinnedFile { name, length, source: None });
             }
         }
-        let mut add = |name, length, source| {
-            files.push(PinnedFile { name, length, source: Some(source) });
-        };
+
         for (index, segment) in self.segments.iter().enumerate() {
+            let name = segment::name(segment.header.sequence);
+            // The next segment records where this one ends. The last one ends with the set's LSN.
             let length = match self.segments.get(index + 1) {
                 Some(next) => next.header.previous_end.max(FIRST_GROUP),
-                None => end_of(segment, self.lsn).inspect_err(|error| {
-                    self.report(&segment::name(segment.header.sequence), error)
-                })?,
+                None => end_of(segment, self.lsn).inspect_err(|error| self.report(&name, error))?,
             };
-            add(segment::name(segment.header.sequence), length, Source::Segment(segment.clone()));
+            files.push(PinnedFile { name, length, source: Some(Source::Segment(segment.clone())) });
         }
-        for (name, bytes) in self.content.iter().flat_map(|content| manifest::image(content)) {
-            add(name, bytes.len() as u64, Source::Generated(bytes.into()));
+
+        // The manifest on the disk can have changed since, so the set generates its own.
+        if let Some(content) = &self.content {
+            for (name, bytes) in manifest::image(content) {
+                let length = bytes.len() as u64;
+                let source = Some(Source::Generated(bytes.into()));
+                files.push(PinnedFile { name, length, source });
+            }
         }
         Ok(files)
     }
@@ -249,32 +257,25 @@ impl FileSet {
         }
     }
 
+    /// Reads a file, and describes the first problem in it.
     fn find_damage(&self, file: &PinnedFile) -> Option<String> {
-        let vfs = &self.pins.vfs;
-        if let Some(Source::Segment(segment)) = &file.source {
-            let header = vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize);
-            match header.map(|bytes| SegmentHeader::bad_copies(&bytes).next()) {
-                Ok(None) => {}
-                Ok(Some(at)) => return Some(format!("the header at byte {at} is corrupt")),
-                Err(error) => return Some(error.to_string()),
-            }
-            let mut position = FIRST_GROUP;
-            let mut lsn = segment.header.first_lsn;
-            while position < file.length {
-                match recovery::read_group(segment, position, lsn) {
-                    Ok(GroupRead::Group(header, ..)) => position += header.padded(),
-                    Ok(GroupRead::Invalid(reason)) => return Some(reason),
-                    Err(error) => return Some(error.to_string()),
-                }
-                lsn += 1;
-            }
+        if let Some(Source::Segment(segment)) = &file.source
+            && let Some(problem) = find_segment_damage(segment, file.length)
+        {
+            return Some(problem);
         }
+
+        let vfs = &self.pins.vfs;
         if let Some(id) = file.name.strip_suffix(".state").and_then(FileId::parse) {
             return state_table::verify(vfs.as_ref(), id).first().map(ToString::to_string);
         }
-        let (id, kind) =
-            data_file::parse_name(&file.name).filter(|_| !file.name.ends_with(".idx"))?;
-        data_file::verify(vfs, id, kind).first().map(|found| found.reason.to_string())
+
+        // An index file is verified together with its batches.
+        if file.name.ends_with(".idx") {
+            return None;
+        }
+        let (id, kind) = data_file::parse_name(&file.name)?;
+        data_file::verify(vfs, id, kind).first().map(|corruption| corruption.reason.to_string())
     }
 
     fn open_by_name(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
@@ -285,6 +286,28 @@ impl FileSet {
         let file = file.inspect_err(|error| self.report(name, error));
         file.map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
     }
+}
+
+/// Describes the first problem in the first `length` bytes of a segment.
+fn find_segment_damage(segment: &Segment, length: u64) -> Option<String> {
+    let header = vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize);
+    match header.map(|bytes| SegmentHeader::bad_copies(&bytes).next()) {
+        Ok(None) => {}
+        Ok(Some(position)) => return Some(format!("the header at byte {position} is corrupt")),
+        Err(error) => return Some(error.to_string()),
+    }
+
+    let mut position = FIRST_GROUP;
+    let mut lsn = segment.header.first_lsn;
+    while position < length {
+        match recovery::read_group(segment, position, lsn) {
+            Ok(GroupRead::Group(header, ..)) => position += header.padded(),
+            Ok(GroupRead::Invalid(reason)) => return Some(reason),
+            Err(error) => return Some(error.to_string()),
+        }
+        lsn += 1;
+    }
+    None
 }
 
 /// Returns the position after the group `lsn`, which is in this segment or directly before it.
@@ -304,11 +327,13 @@ fn end_of(segment: &Segment, lsn: u64) -> io::Result<u64> {
 
 impl Drop for FileSet {
     fn drop(&mut self) {
+        // A set from before the first checkpoint consists only of segments.
         let Some(content) = &self.content else { return };
         let mut state = self.pins.state();
         if let Some(index) = state.pinned.iter().position(|other| Arc::ptr_eq(other, content)) {
             state.pinned.swap_remove(index);
         }
+
         let obsolete = std::mem::take(&mut state.obsolete).into_iter();
         let (pinned, unused): (Vec<_>, Vec<_>) = obsolete.partition(|name| state.is_pinned(name));
         state.obsolete = pinned;

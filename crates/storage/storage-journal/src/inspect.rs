@@ -84,6 +84,13 @@ pub struct Corruption {
     pub part: FileRole,
 }
 
+impl Corruption {
+    /// Describes a problem that has no position within its file.
+    fn of_file(file: impl Into<String>, reason: impl Into<String>, part: FileRole) -> Self {
+        Self { file: file.into(), position: 0, reason: reason.into(), part }
+    }
+}
+
 /// The role of a corrupt region, which determines the consequences and the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileRole {
@@ -141,6 +148,7 @@ impl DataDir {
         if !names.iter().any(|name| is_journal_file(name)) {
             return Err(InspectError::NotADataDir);
         }
+
         let lock = match vfs.lock(LOCK_FILE) {
             Ok(lock) => Some(lock),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -166,27 +174,24 @@ fn is_journal_file(name: &str) -> bool {
 
 /// Converts a manifest error to a [`Corruption`].
 fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
-    let (file, position, reason) = match error {
+    let part = FileRole::Manifest;
+    match error {
         manifest::OpenError::Io { name, source } => {
-            (name.clone(), 0, format!("read failed: {source}"))
+            Corruption::of_file(name, format!("read failed: {source}"), part)
         }
         manifest::OpenError::Corrupt { name, position, reason } => {
-            (name.clone(), *position, reason.to_string())
+            Corruption { file: name.clone(), position: *position, reason: reason.to_string(), part }
         }
         manifest::OpenError::CurrentMissing { .. } | manifest::OpenError::CurrentOld { .. } => {
-            ("CURRENT".to_owned(), 0, error.to_string())
+            Corruption::of_file("CURRENT", error.to_string(), part)
         }
-        manifest::OpenError::ManifestMissing { number } => (
-            manifest::file_name(*number),
-            0,
-            "the file is referenced by CURRENT but missing".to_owned(),
-        ),
+        manifest::OpenError::ManifestMissing { number } => {
+            let reason = "the file is referenced by CURRENT but missing";
+            Corruption::of_file(manifest::file_name(*number), reason, part)
+        }
         manifest::OpenError::OtherVersion { name, .. }
         | manifest::OpenError::UnknownEdit { name, .. } => {
-            let file = name.clone();
-            let reason = error.to_string();
-            return Corruption { file, position: 0, reason, part: FileRole::OtherVersion };
+            Corruption::of_file(name, error.to_string(), FileRole::OtherVersion)
         }
-    };
-    Corruption { file, position, reason, part: FileRole::Manifest }
+    }
 }

@@ -105,14 +105,21 @@ impl WritePause {
     /// Starts a pause and waits for the groups in flight. Returns `None` if they take longer than
     /// `limit`, if another pause is active, or if the leader has no thread that could wait.
     pub(crate) fn start(leader: &Arc<Leader>, limit: Duration) -> Option<Self> {
-        let (now, mut flight) = (Instant::now(), leader.flight());
+        let now = Instant::now();
+        let mut flight = leader.flight();
         if leader.start.is_inline || flight.paused_until.is_some_and(|until| now < until) {
             return None;
         }
+
         flight.paused_until = Some(now + limit);
-        let waited = leader.flight_changed.wait_timeout_while(flight, limit, |it| it.count > 0);
-        let is_drained = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
-        Some(Self { leader: leader.clone(), until: now + limit }).filter(|_| is_drained)
+        let waited =
+            leader.flight_changed.wait_timeout_while(flight, limit, |flight| flight.count > 0);
+        let (flight, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        drop(flight);
+
+        // After a timeout, dropping the pause lets the leader continue.
+        let pause = Self { leader: leader.clone(), until: now + limit };
+        if wait.timed_out() { None } else { Some(pause) }
     }
 
     /// Ends the pause. Returns `true` if it has lasted until now, so that nothing was proposed.
@@ -126,6 +133,14 @@ impl Drop for WritePause {
         self.leader.flight().paused_until.take_if(|until| *until == self.until);
         self.leader.flight_changed.notify_all();
     }
+}
+
+/// The result of planning a group.
+struct GroupPlan {
+    group: ProposedGroup,
+    steps: Vec<PlanStep>,
+    /// The effects on top of which the next group is planned.
+    pending: PendingState,
 }
 
 struct ProposedGroup {
@@ -192,10 +207,11 @@ impl Leader {
     /// Locks the flight as soon as no [`WritePause`] is active.
     fn await_resume(&self) -> MutexGuard<'_, Flight> {
         let mut flight = self.flight();
-        while let Some(until) = flight.paused_until.filter(|_| !flight.is_resigned)
-            && let Some(left) = until.checked_duration_since(Instant::now())
+        while !flight.is_resigned
+            && let Some(until) = flight.paused_until
+            && let Some(remaining) = until.checked_duration_since(Instant::now())
         {
-            let waited = self.flight_changed.wait_timeout(flight, left);
+            let waited = self.flight_changed.wait_timeout(flight, remaining);
             flight = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         flight
@@ -235,9 +251,10 @@ impl Leader {
         loop {
             let mut flight = self.wait_while(|flight| flight.count >= IN_FLIGHT_MAX);
             let in_flight = flight.count > 0;
-            let linger = flight.commit_delay.filter(|_| !in_flight);
+            let linger = if in_flight { None } else { flight.commit_delay };
             let finished = std::mem::take(&mut flight.finished);
             drop(flight);
+
             let wait = WaitOptions { timeout: Some(CLOCK_INTERVAL), in_flight, linger };
             match self.queue.next(wait, finished) {
                 NextAction::Commit(mut batch) => {
@@ -245,11 +262,14 @@ impl Leader {
                         self.propose(&mut planner, batch);
                     }
                 }
+                // An empty group gives the log a recent clock.
                 NextAction::Idle => self.propose(&mut planner, WriteGroup::default()),
+                // A group has finished, and the next iteration releases its writes.
                 NextAction::CompleteSync => {}
                 NextAction::Close => break,
             }
         }
+
         let finished = std::mem::take(&mut self.wait_while(|flight| flight.count > 0).finished);
         self.queue.release(finished);
         self.flight().is_stopped = true;
@@ -282,27 +302,34 @@ impl Leader {
         !batch.writes.is_empty()
     }
 
+    /// Plans and encodes a group, and passes it to Raft. Its writes fail if that is impossible.
     fn propose(&self, planner: &mut PlannerState, batch: WriteGroup) {
         let header = ContentHeader { clock_ms: self.clock_ms(), is_control: !batch.has_data() };
-        let (mut group, steps, pending) = self.plan(planner, batch, header.clock_ms);
+        let GroupPlan { mut group, steps, pending } = self.plan(planner, batch, header.clock_ms);
+
         let mut content = GroupBuilder::new();
         content.reserve(encode::estimate_bytes(&steps));
         let mut encoded = Vec::new();
         let fits = encode::encode_steps(&mut content, steps, &mut encoded).is_ok()
             && content.length() <= CONTENT_BYTES_MAX;
         group.steps = Some(encoded);
+
         let mut flight = self.await_resume();
+        // A group that fails below counts too, until `finish` has called its callbacks.
         flight.count += 1;
         if flight.is_resigned {
             drop(flight);
-            return self.finish(group, Some(&SubmitError::NotLeader));
+            self.finish(group, Some(&SubmitError::NotLeader));
+            return;
         }
         if !fits {
             drop(flight);
-            return self.finish(group, Some(&SubmitError::Bound("a commit group is too long")));
+            self.finish(group, Some(&SubmitError::Bound("a commit group is too long")));
+            return;
         }
         flight.groups.push_back(group);
         drop(flight);
+
         let epoch = self.start.epoch;
         let sequence = planner.sequence;
         *planner = PlannerState { sequence: sequence + 1, pending: Some(pending) };
@@ -311,39 +338,42 @@ impl Leader {
     }
 
     /// Plans a group on top of the previous one, unless that one has been applied.
-    fn plan(
-        &self,
-        previous: &PlannerState,
-        batch: WriteGroup,
-        clock_ms: i64,
-    ) -> (ProposedGroup, Vec<PlanStep>, PendingState) {
+    fn plan(&self, previous: &PlannerState, batch: WriteGroup, clock_ms: i64) -> GroupPlan {
         let WriteGroup { writes, requests, data_bytes, control_bytes, since, .. } = batch;
         let state = self.read_state.state();
         let is_overlapped = self.applied.load(Ordering::Relaxed) < previous.sequence;
         if is_overlapped {
             Metrics::count(&self.status.metrics.overlapped);
         }
-        let before = previous.pending.as_ref().filter(|_| is_overlapped);
+        let before = if is_overlapped { previous.pending.as_ref() } else { None };
+
         let mut planner =
             Planner::after(&state, 0, clock_ms, before).with_epochs(self.log_epoch_seed);
-        planner.expect(writes.iter().map(|one| &one.write));
-        let plan = |one: GroupWrite| (planner.submit(as_durable(one.write)), one.done);
-        let results = writes.into_iter().map(plan).collect();
+        planner.expect(writes.iter().map(|queued| &queued.write));
+        let results = writes
+            .into_iter()
+            .map(|GroupWrite { write, done, .. }| (planner.submit(as_durable(write)), done))
+            .collect();
         let (plan, pending) = planner.finish_with_pending();
+
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
-        let sequence = previous.sequence;
-        let removals = plan.removals;
-        let planned_at = Instant::now();
-        let group =
-            ProposedGroup { sequence, steps: None, results, totals, removals, since, planned_at };
-        (group, plan.steps, pending)
+        let group = ProposedGroup {
+            sequence: previous.sequence,
+            steps: None,
+            results,
+            totals,
+            removals: plan.removals,
+            since,
+            planned_at: Instant::now(),
+        };
+        GroupPlan { group, steps: plan.steps, pending }
     }
 
     /// Takes the steps of a group that this leader has proposed, so that nobody has to decode them.
     pub(crate) fn take_steps(&self, planned: &PlannedGroup) -> Option<Vec<EncodedStep>> {
         let mut flight = self.flight();
         let group = flight.groups.iter_mut().find(|group| group.sequence == planned.sequence);
-        group.filter(|_| planned.epoch == self.start.epoch)?.steps.take()
+        if planned.epoch == self.start.epoch { group?.steps.take() } else { None }
     }
 
     /// Records that the state contains a group. The caller holds the write lock of the state.
@@ -354,6 +384,7 @@ impl Leader {
     /// Reports the results of an applied group.
     pub(crate) fn complete(&self, sequence: u64, commit_delay: Option<Duration>) {
         let mut flight = self.flight();
+        // The group is gone if the leader has resigned meanwhile.
         let is_next = flight.groups.front().is_some_and(|group| group.sequence == sequence);
         let group = if is_next { flight.groups.pop_front() } else { None };
         flight.commit_delay = commit_delay.max(group.as_ref().and_then(ProposedGroup::busy_delay));
@@ -370,18 +401,25 @@ impl Leader {
         if error.is_none() {
             self.read_state.counters.removals.add(removals);
         }
+
         // Read this first, because a client may submit again before the last callback runs.
         let waiting = self.status.waiting.load(Ordering::Relaxed);
         for (planned, done) in results {
-            done(error.map_or(planned, |error| Err(error.clone())));
+            match error {
+                Some(error) => done(Err(error.clone())),
+                None => done(planned),
+            }
         }
         if let Some(since) = since {
             self.status.metrics.group_writes.record(totals.completed as u64);
             self.status.metrics.commits.record_time(since.elapsed());
         }
+
         let mut flight = self.flight();
+        debug_assert!(flight.count > flight.groups.len(), "a group counts until it has finished");
         flight.count -= 1;
         let finished = &mut flight.finished;
+        // Of the groups that the queue has not released yet, the first one sets this number.
         if finished.completed == 0 {
             finished.waiting = waiting;
         }
@@ -401,7 +439,9 @@ impl Leader {
         drop(flight);
         self.flight_changed.notify_all();
         self.queue.close();
-        groups.into_iter().for_each(|group| self.finish(group, Some(&SubmitError::InDoubt)));
+        for group in groups {
+            self.finish(group, Some(&SubmitError::InDoubt));
+        }
         self.plan_inline();
     }
 

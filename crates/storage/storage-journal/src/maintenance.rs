@@ -23,6 +23,7 @@ mod erasure;
 mod eviction;
 pub(crate) mod flush;
 pub(crate) mod merge;
+mod merge_step;
 mod pass;
 mod reserves;
 mod scan;
@@ -48,12 +49,11 @@ use crate::fs::vfs::{self, Vfs};
 use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::erasure::DeadRecordFinder;
 use crate::maintenance::eviction::Evictor;
-use crate::maintenance::merge::FileInfo;
 use crate::maintenance::scan::Scanner;
 use crate::maintenance::table_copies::TableCopies;
 use crate::maintenance::throttle::CopyThrottle;
 use crate::maintenance::turns::JobOrder;
-use crate::manifest::checkpoint::Checkpoint;
+use crate::manifest::checkpoint::{Checkpoint, Rows, TableMerge};
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
 use crate::options::{MaintenanceOptions, OnDamage};
 use crate::patch::PatchTarget;
@@ -69,10 +69,6 @@ pub(crate) const DEDICATED_FILES_MAX: usize = 64;
 const TIERS_RETRY: Duration = Duration::from_secs(60);
 /// How long one step waits for the object tier in order to free subjects.
 const RESOLVE_REMOTE_WAIT: Duration = Duration::from_millis(250);
-/// With an object tier, a file above this fraction of the disk is not merged for size.
-const TIERED_FILE_SHARE: u64 = 512;
-/// A data file is rewritten when the percentage of live records falls below this value.
-const NEEDED_PERCENT_MIN: u64 = 50;
 
 /// Waits until all applied writes are durable. Returns `false` if the WAL cannot be synced.
 pub(crate) type SyncBarrier<'a> = &'a dyn Fn() -> bool;
@@ -175,6 +171,15 @@ pub(crate) struct RecoveredFiles {
     pub(crate) checkpoint: Checkpoint,
 }
 
+/// A checkpoint whose files are durable, but which the manifest does not reference yet.
+struct WrittenCheckpoint {
+    checkpoint: Checkpoint,
+    /// The tables to remove if the manifest edit fails.
+    created: Vec<FileId>,
+    /// The tables to remove if it succeeds.
+    obsolete: Vec<FileId>,
+}
+
 impl Maintenance {
     pub(crate) fn new(
         vfs: Arc<dyn Vfs>,
@@ -191,13 +196,19 @@ impl Maintenance {
             pins.publish(manifest.content());
             update_file_metrics(manifest.content(), &read_state.counters);
         }
+
+        // The work that the replay has restored is at most as old as the first unflushed segment.
         let (_, current) = segments.range().unwrap_or_default();
-        let wal_since_ms = segments.get(current - read_state.waiting_segments()).map_or(0, |it| {
-            if options.test_clock.is_some() { it.header.wall_ms } else { it.header.clock_ms }
-        });
+        let wal_since_ms = match segments.get(current - read_state.waiting_segments()) {
+            // A test clock is a wall clock.
+            Some(segment) if options.test_clock.is_some() => segment.header.wall_ms,
+            Some(segment) => segment.header.clock_ms,
+            None => 0,
+        };
         let tier = read_state.tier().map(|tier| tier.options);
         let deadlines =
             Deadlines::load(&read_state.state(), wal_since_ms, options.erase_within_ms, tier);
+
         let maintenance = Self {
             vfs,
             read_state,
@@ -252,35 +263,49 @@ impl Maintenance {
         // A failure is reported by the next checkpoint, which requires the saved list.
         let _ = self.read_state.damage_list().save(self.vfs.as_ref());
         if has_requested_seal {
+            // Reporting work makes the caller wake the writer, which seals the segment.
             return true;
         }
+
         self.update_deadlines();
         if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
             return false;
         }
         self.not_before = None;
+
         // Under continuous writes there may be no idle step before the disk is full.
         if self.pool.has_reserve() && self.last_segment_to_flush().is_some() {
             self.grow_reserve();
         }
-        let mut done = self.next_step(sync_barrier);
-        if let Err(error) = &done
+        let mut outcome = self.next_step(sync_barrier);
+        if let Err(error) = &outcome
             && error.is_full()
-            && self.try_release_reserve(error)
         {
-            done = self.next_step(sync_barrier);
+            let has_space = self.try_release_reserve(error);
+            if has_space {
+                outcome = self.next_step(sync_barrier);
+            }
         }
-        if let Ok(false) = done {
-            done = self.maintain_reserve().map(|()| false);
+        let is_idle = matches!(outcome, Ok(false));
+        if is_idle {
+            outcome = self.maintain_reserve().map(|()| false);
         }
+
+        // The copies of the state tables must not use the space of the reserve.
         if !self.pool.reserve.is_released() {
             self.copies.update(self.vfs.as_ref(), &self.read_state, &self.checkpoint.files());
         }
-        self.failure_logged &= done.is_err();
-        done.unwrap_or_else(|error| {
-            self.on_step_failed(&error);
-            false
-        })
+
+        match outcome {
+            Ok(has_worked) => {
+                self.failure_logged = false;
+                has_worked
+            }
+            Err(error) => {
+                self.on_step_failed(&error);
+                false
+            }
+        }
     }
 
     /// Frees the subjects of which only a search can tell that they have no record left. After a
@@ -323,7 +348,8 @@ impl Maintenance {
                      will grow; check the disk and restart the server"
             );
         } else {
-            if !std::mem::replace(&mut self.failure_logged, true) {
+            if !self.failure_logged {
+                self.failure_logged = true;
                 tracing::warn!(%error, "failed to write data files; retrying");
             }
             self.not_before = Some(Instant::now() + self.options.retry);
@@ -339,9 +365,11 @@ impl Maintenance {
         let damaged = self.read_state.damaged_segment.load(Ordering::Relaxed);
         let is_full = self.status.health_state.health() == Health::Full;
         let is_urgent = is_full || (current - sealed..current).contains(&damaged);
-        if sealed <= allowed && !(is_urgent && sealed > 0) {
+        let is_due = sealed > allowed || (is_urgent && sealed > 0);
+        if !is_due {
             return None;
         }
+
         // Flush a backlog in portions, so that the first segments are released early.
         let kept = if is_urgent { 0 } else { allowed / 2 };
         // The reserve of a small disk has space for the copy of only one segment.
@@ -361,33 +389,31 @@ impl Maintenance {
         self.flush(last, sync).map_err(|error| error.to_string())
     }
 
+    /// Moves the live batches of the segments up to `last` to data files, and releases the
+    /// segments.
     fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
-        let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
         self.check_fetched(PatchTarget::Wal)?;
         self.adopt_segments(last)?;
-        let ranges = flush::flush_ranges(&self.read_state, segment_id);
-        let data_files = flush::assign_files(
-            ranges,
-            self.options.dedicated_min_bytes,
-            DEDICATED_FILES_MAX,
-            flush::measure,
-        );
+
+        let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
+        let data_files =
+            flush::plan(&self.read_state, segment_id, self.options.dedicated_min_bytes);
         let mut written = Vec::new();
         let mut skipped = Vec::new();
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, ranges) in data_files {
             let id = self.next_id()?;
-            let read_state = self.read_state.as_ref();
-            match flush::write(
+            let result = flush::write(
                 &self.vfs,
-                read_state,
+                &self.read_state,
                 id,
                 kind,
-                ranges.as_slice(),
+                &ranges,
                 segment_id,
                 &mut skipped,
                 &mut |bytes| limiter.take(bytes),
-            ) {
+            );
+            match result {
                 Ok(data_file) => {
                     self.page_cache.add(self.vfs.as_ref(), &data_file);
                     written.push(data_file);
@@ -398,8 +424,11 @@ impl Maintenance {
                 }
             }
         }
+
+        // A replica fails here until it has fetched the damaged records. A single node loses them.
         self.request_records(PatchTarget::Wal, &skipped).inspect_err(|_| self.discard(&written))?;
         flush::discard(&self.read_state, &skipped);
+
         self.install(written)?;
         self.save(Some(last + 1), sync_barrier)?;
         Counters::add(&self.read_state.counters.flushes, 1);
@@ -412,20 +441,24 @@ impl Maintenance {
         if self.status.health_state.health() == Health::Full {
             return Ok(());
         }
+
         let oldest = self.segments.range().map_or(0, |(oldest, _)| oldest);
-        for sequence in oldest.max(self.read_state.needed_from.load(Ordering::Acquire))..=last {
+        let first_unflushed = oldest.max(self.read_state.needed_from.load(Ordering::Acquire));
+        for sequence in first_unflushed..=last {
             let Some(segment) = self.segments.get(sequence) else { break };
             let segment_id = u32::try_from(sequence).unwrap_or(u32::MAX);
             let ranges = flush::flush_ranges(&self.read_state, segment_id);
             if ranges.is_empty() {
                 continue;
             }
+
             let end = self.segments.get(sequence + 1).map_or(0, |next| next.header.previous_end);
             if !adopt::is_worthwhile(&ranges, &segment, &self.options)
                 || !adopt::has_only_live_batches(&ranges, &segment, end)
             {
                 break;
             }
+
             let id = self.next_id()?;
             match adopt::write(&self.vfs, &self.read_state, id, &segment, end, &ranges) {
                 Ok(data_file) => {
@@ -451,14 +484,15 @@ impl Maintenance {
             self.discard(&written);
             return Err(error.into());
         }
+
         let mut extents = Vec::new();
         for data_file in &written {
             self.read_state.data_files.add(data_file.id, data_file.kind);
             self.unlisted.insert(data_file.id, DataFileMeta::from(data_file));
             Counters::add(&self.read_state.counters.flushed_bytes, data_file.written_bytes);
-            let with_file_id = |meta| (data_file.id, meta);
-            extents.extend(data_file.extents.iter().map(with_file_id));
+            extents.extend(data_file.extents.iter().map(|meta| (data_file.id, meta)));
         }
+
         // Add each log's extents in offset order under one lock, because readers search extents
         // before WAL batches.
         extents.sort_unstable_by_key(|(_, meta)| (meta.log, meta.base));
@@ -469,6 +503,8 @@ impl Maintenance {
                 state.add_extent(meta.log, flush::extent_of(*file, meta));
             }
         }
+
+        // All records of a file can have been deleted while it was written.
         let state = self.read_state.state();
         let unused = written.iter().filter(|data_file| !state.uses_file(data_file.id.0));
         self.dead.extend(unused.map(|data_file| data_file.id));
@@ -489,44 +525,56 @@ impl Maintenance {
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
         let now_ms = self.now_ms();
+
+        // The uploader requests checkpoints for its catalog, which also needs the tails of logs.
         let requests = std::mem::take(&mut *self.read_state.checkpoint_requests());
-        let selection =
-            requests.first().map(|_| tail::select(&self.read_state)).unwrap_or_default();
+        let selection = if requests.is_empty() {
+            tail::Selection::default()
+        } else {
+            tail::select(&self.read_state)
+        };
         let is_incomplete = selection.is_incomplete;
         if is_incomplete && self.read_state.state().unflushed_bytes() > 0 {
             self.deadlines.upload_now(now_ms);
         }
-        let (rows, lsn, tails) = {
-            let mut state = self.read_state.state_mut();
-            self.deadlines.store(&mut state, now_ms);
-            self.dead.extend(state.take_dead_files().into_iter().map(FileId));
-            if self.checkpoint.is_damaged() {
-                state.mark_all_dirty();
-            }
-            (state.take_rows(), state.applied(), tail::locate(&state, &selection))
-        };
-        let done = self.save_rows(&rows, lsn, wal_oldest, sync_barrier);
-        if done.is_err() {
+
+        // One lock covers all of this, so that it describes the state after the same group.
+        let mut state = self.read_state.state_mut();
+        self.deadlines.store(&mut state, now_ms);
+        self.dead.extend(state.take_dead_files().into_iter().map(FileId));
+        if self.checkpoint.is_damaged() {
+            state.mark_all_dirty();
+        }
+        let rows = state.take_rows();
+        let lsn = state.applied();
+        let tails = tail::locate(&state, &selection);
+        drop(state);
+
+        if let Err(error) = self.save_rows(&rows, lsn, wal_oldest, sync_barrier) {
+            // The next checkpoint must write these rows.
             let keys = rows.into_iter().map(|(key, _)| key);
             self.read_state.state_mut().mark_dirty(keys);
+            return Err(error);
         }
+
         let number = self.read_state.counters.checkpoints.load(Ordering::Relaxed);
-        for request in requests.iter().filter(|_| done.is_ok()) {
+        for request in &requests {
             let tables = self.checkpoint.tables();
             match tail::pack(&self.read_state, &tails) {
-                // The uploader can have ended.
                 Ok(tails) => {
-                    drop(request.send(SavedCheckpoint { number, tables, tails, is_incomplete }))
+                    // The uploader can have ended.
+                    let _ = request.send(SavedCheckpoint { number, tables, tails, is_incomplete });
                 }
                 Err(error) => tracing::warn!(%error, "failed to copy new records for the catalog"),
             }
         }
-        done
+        Ok(())
     }
 
+    /// Writes the changed rows as of the group `lsn`, and commits them with the manifest edit.
     fn save_rows(
         &mut self,
-        rows: &crate::manifest::checkpoint::Rows,
+        rows: &Rows,
         lsn: u64,
         wal_oldest: Option<u64>,
         sync_barrier: SyncBarrier<'_>,
@@ -538,56 +586,44 @@ impl Maintenance {
         // The checkpoint can remove damaged records, so their report must be durable first.
         self.read_state.damage_list().save(self.vfs.as_ref())?;
         self.start_boot()?;
-        let boot = self.boot;
-        let sequence = &mut self.sequence;
-        let next_id = || {
-            *sequence += 1;
-            FileId::new(boot, *sequence)
-        };
-        let old: Vec<FileId> = self.checkpoint.files().iter().map(|file| file.id).collect();
-        let must_merge = std::mem::take(&mut self.merges_tables);
-        let (checkpoint, spent) =
-            self.checkpoint.with(self.vfs.as_ref(), rows, must_merge, next_id)?;
-        let files = checkpoint.files();
-        let kept = |id: &FileId| files.iter().any(|file| file.id == *id);
-        let new = files.iter().map(|file| file.id).chain(spent.iter().copied());
-        let new: Vec<FileId> = new.filter(|id| !old.contains(id)).collect();
-        if let Err(error) = self.vfs.fsync_dir("") {
-            self.remove_tables(&new);
-            return Err(error.into());
-        }
-        let gone: Vec<FileId> = old.into_iter().chain(spent).filter(|id| !kept(id)).collect();
+        let WrittenCheckpoint { checkpoint, created, obsolete } = self.write_checkpoint(rows)?;
+
+        debug_assert!(self.manifest.is_some(), "`start_boot` creates the manifest");
         let manifest = self.manifest.as_mut().ok_or(MaintenanceError::WalSync)?;
-        let listed = &manifest.content().data_files;
-        let (dead, never): (Vec<FileId>, Vec<FileId>) =
-            self.dead.iter().partition(|id| listed.contains_key(id));
         let mut add_files = self.unlisted.clone();
-        add_files.retain(|id, _| !never.contains(id));
-        let kinds: Vec<_> = dead
-            .iter()
-            .chain(&never)
-            .filter_map(|id| Some((*id, listed.get(id).or_else(|| self.unlisted.get(id))?)))
-            .map(|(id, data_file)| (id, data_file.kind))
-            .collect();
+        let mut remove_files = Vec::new();
+        let mut dead_files = Vec::new();
+        for id in &self.dead {
+            if let Some(meta) = manifest.content().data_files.get(id) {
+                remove_files.push(*id);
+                dead_files.push((*id, meta.kind));
+            } else if let Some(meta) = add_files.remove(id) {
+                // The file has lost its last record before the manifest could list it.
+                dead_files.push((*id, meta.kind));
+            }
+        }
+
         let edit = Edit {
             add_files,
-            remove_files: dead,
-            state: Some(files.clone()),
+            remove_files,
+            state: Some(checkpoint.files()),
             lsn: Some(lsn),
             wal_oldest,
             boot: None,
         };
         if let Err(error) = manifest.apply(&edit) {
+            // After a failed fsync, a restart may find the edit and need its tables.
             if matches!(error, ApplyError::Invalid(_) | ApplyError::NotWritten(_)) {
-                self.remove_tables(&new);
+                self.remove_tables(&created);
             }
             return Err(error.into());
         }
+
         for (name, reason) in checkpoint.damage() {
             self.read_state.report_damage(name, reason, None);
         }
         self.checkpoint = checkpoint;
-        self.after_save(&kinds, &gone);
+        self.after_save(&dead_files, &obsolete);
         if let Some(oldest) = wal_oldest {
             self.read_state.needed_from.store(oldest, Ordering::Release);
             let segment_id = u32::try_from(oldest - 1).unwrap_or(u32::MAX);
@@ -596,12 +632,37 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Writes the state tables of the next checkpoint, and syncs the directory.
+    fn write_checkpoint(&mut self, rows: &Rows) -> io::Result<WrittenCheckpoint> {
+        let merge = if self.merges_tables { TableMerge::Always } else { TableMerge::IfDue };
+        self.merges_tables = false;
+        let next_id = || {
+            self.sequence += 1;
+            FileId::new(self.boot, self.sequence)
+        };
+        let (checkpoint, merged) = self.checkpoint.with(self.vfs.as_ref(), rows, merge, next_id)?;
+
+        // A new delta that was merged at once is both created and obsolete.
+        let old: Vec<FileId> = self.checkpoint.files().iter().map(|file| file.id).collect();
+        let new: Vec<FileId> = checkpoint.files().iter().map(|file| file.id).collect();
+        let created: Vec<FileId> =
+            new.iter().chain(&merged).copied().filter(|id| !old.contains(id)).collect();
+        let obsolete = old.into_iter().chain(merged).filter(|id| !new.contains(id)).collect();
+
+        if let Err(error) = self.vfs.fsync_dir("") {
+            self.remove_tables(&created);
+            return Err(error);
+        }
+        Ok(WrittenCheckpoint { checkpoint, created, obsolete })
+    }
+
     /// Removes the files that a successful manifest edit no longer references.
     fn after_save(&mut self, data_files: &[(FileId, DataFileKind)], tables: &[FileId]) {
         if let Some(manifest) = &self.manifest {
             self.pins.publish(manifest.content());
             update_file_metrics(manifest.content(), &self.read_state.counters);
         }
+
         let files = self.checkpoint.files();
         if let Some(newest) = files.last() {
             Counters::add(&self.read_state.counters.flushed_bytes, newest.bytes);
@@ -609,6 +670,7 @@ impl Maintenance {
         Counters::add(&self.read_state.counters.checkpoints, 1);
         self.unlisted.clear();
         self.dead.clear();
+
         let damaged = self.read_state.quarantine.data_files();
         for (id, kind) in data_files {
             self.logs.remove(id);
@@ -617,212 +679,25 @@ impl Maintenance {
             self.finder.forget(*id);
             self.draining.forget(*id);
             self.read_state.data_files.remove(*id);
-            if damaged.contains(id) {
-                data_file::names(*id, *kind)
-                    .for_each(|name| quarantine::set_aside(self.vfs.as_ref(), &name));
-            } else {
-                data_file::names(*id, *kind).for_each(|name| self.pins.remove(name));
+
+            for name in data_file::names(*id, *kind) {
+                if damaged.contains(id) {
+                    quarantine::set_aside(self.vfs.as_ref(), &name);
+                } else {
+                    self.pins.remove(name);
+                }
             }
         }
-        tables.iter().for_each(|id| self.copies.remove(self.vfs.as_ref(), *id));
+
+        for id in tables {
+            self.copies.remove(self.vfs.as_ref(), *id);
+        }
         self.remove_tables(tables);
     }
 
     fn remove_tables(&self, ids: &[FileId]) {
         for id in ids {
             self.pins.remove(state_table::name(*id));
-        }
-    }
-
-    /// Returns the data files that are both in the manifest and in the index.
-    fn live_files(&self) -> Vec<FileInfo> {
-        let listed = self.manifest.iter().flat_map(|manifest| &manifest.content().data_files);
-        let live = listed.filter(|(id, _)| !self.dead.contains(*id));
-        live.map(|(id, meta)| FileInfo { id: *id, kind: meta.kind, bytes: meta.bytes }).collect()
-    }
-
-    /// Returns a data file whose records are mostly dead.
-    fn sparse_file(&mut self) -> Option<FileInfo> {
-        let data_files = self.live_files();
-        let is_full = self.status.health_state.health() == Health::Full;
-        let interval = if is_full { Duration::ZERO } else { self.options.retry };
-        self.touched.extend(self.draining.files());
-        while let Some(id) = self.touched.iter().next().copied() {
-            self.touched.remove(&id);
-            let Some(data_file) = data_files.iter().find(|data_file| data_file.id == id) else {
-                continue;
-            };
-            match merge::needed_records(&self.read_state, data_file) {
-                Ok((needed, all)) => {
-                    let held = self.live_records_after_merge.get(&id).copied().unwrap_or(all);
-                    if needed * 100 < held * NEEDED_PERCENT_MIN
-                        && !self.draining.postpones(id, needed, interval, Instant::now())
-                    {
-                        return Some(*data_file);
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(?error, %id, "failed to read data file for merge planning");
-                }
-            }
-        }
-        None
-    }
-
-    /// Returns data files of similar size that should be merged.
-    fn similar_files(&mut self) -> Option<Vec<FileInfo>> {
-        let full = self.pool.reserve.is_released();
-        if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
-            return None;
-        }
-        let mut data_files = self.live_files();
-        let damaged = self.read_state.damage_list().data_files();
-        data_files.retain(|it| !self.unmergeable.contains(&it.id) && !damaged.contains(&it.id));
-        self.optional = true;
-        if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
-            // Eviction removes whole extents, so they must stay small relative to the disk.
-            data_files.retain(|data_file| data_file.bytes <= space.total / TIERED_FILE_SHARE);
-        }
-        let similar = merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files))?;
-        // The copy must not take the space that publishers need meanwhile.
-        let bytes: u64 = similar.iter().map(|data_file| data_file.bytes).sum();
-        self.vfs.space().is_none_or(|space| bytes <= space.available / 2).then_some(similar)
-    }
-
-    /// Returns dedicated files of one log that should be merged.
-    fn dedicated_tier(&mut self, data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
-        let mut files = Vec::new();
-        for data_file in data_files.iter().filter(|data_file| merge::is_small_dedicated(data_file))
-        {
-            let known = self.logs.get(&data_file.id).copied();
-            let log = known.or_else(|| merge::log_of(&self.read_state, data_file));
-            if let (Some(log), DataFileKind::Dedicated { base }) = (log, data_file.kind) {
-                self.logs.insert(data_file.id, log);
-                files.push((log, base, *data_file));
-            }
-        }
-        merge::dedicated_tier(files)
-    }
-
-    /// Copies the live records of data files to new ones. The logs in `erased` get files of their own.
-    fn merge(
-        &mut self,
-        data_files: &[FileInfo],
-        erased: &HashSet<LogId>,
-        sync_barrier: SyncBarrier<'_>,
-    ) -> Result<(), MaintenanceError> {
-        let Some(first) = data_files.first() else { return Ok(()) };
-        let mut damaged = merge::Damaged::new(PatchTarget::DataFile(first.id));
-        self.check_fetched(damaged.target)?;
-        while !self.try_merge(data_files, erased, &mut damaged, sync_barrier)? {}
-        Ok(())
-    }
-
-    /// Returns `false` and changes nothing if it finds further damage that must be evicted.
-    fn try_merge(
-        &mut self,
-        data_files: &[FileInfo],
-        erased: &HashSet<LogId>,
-        damaged: &mut merge::Damaged,
-        sync_barrier: SyncBarrier<'_>,
-    ) -> Result<bool, MaintenanceError> {
-        damaged.lost.clear();
-        let sources = merge::sources(&self.read_state, data_files);
-        let replaced: Vec<_> = sources
-            .iter()
-            .flat_map(|source| source.extents.iter().map(|extent| (source.log, *extent)))
-            .collect();
-        let parts = merge::assign_files(sources, erased, damaged, self.options.dedicated_min_bytes);
-        if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
-            // Visible records between the extents keep them apart, so the merge would gain little.
-            self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
-            return Ok(true);
-        }
-        let mut written = Vec::new();
-        let known = damaged.uploaded.clone();
-        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
-        for (kind, sources) in parts {
-            let id = self.next_id()?;
-            let read_state = self.read_state.as_ref();
-            match merge::write(&self.vfs, read_state, id, kind, &sources, damaged, &mut |bytes| {
-                limiter.take(bytes)
-            }) {
-                Ok(data_file) => {
-                    data_file
-                        .iter()
-                        .for_each(|data_file| self.page_cache.add(self.vfs.as_ref(), data_file));
-                    written.extend(data_file);
-                }
-                Err(error) => {
-                    self.discard(&written);
-                    return Err(error.into());
-                }
-            }
-        }
-        if damaged.uploaded != known {
-            self.discard(&written);
-            return Ok(false);
-        }
-        self.request_records(damaged.target, &damaged.lost)
-            .inspect_err(|_| self.discard(&written))?;
-        if let Err(error) = self.vfs.fsync_dir("") {
-            self.discard(&written);
-            return Err(error.into());
-        }
-        let new: Vec<_> = written
-            .iter()
-            .map(|data_file| FileInfo {
-                id: data_file.id,
-                kind: data_file.kind,
-                bytes: data_file.bytes,
-            })
-            .collect();
-        flush::discard(&self.read_state, &damaged.lost);
-        self.replace(&replaced, damaged, written);
-        for data_file in new {
-            if let Ok((needed, _)) = merge::needed_records(&self.read_state, &data_file) {
-                self.live_records_after_merge.insert(data_file.id, needed);
-            }
-        }
-        for data_file in data_files {
-            self.live_records_after_merge.remove(&data_file.id);
-            self.unmergeable.remove(&data_file.id);
-            if !self.read_state.state().uses_file(data_file.id.0) {
-                self.dead.insert(data_file.id);
-            }
-        }
-        self.save(None, sync_barrier)?;
-        Counters::add(&self.read_state.counters.merges, 1);
-        Ok(true)
-    }
-
-    /// Replaces the source extents in the index with the extents of the merged files.
-    fn replace(
-        &mut self,
-        replaced: &[(LogId, storage::state::Extent)],
-        damaged: &merge::Damaged,
-        written: Vec<WrittenFile>,
-    ) {
-        let mut state = self.read_state.state_mut();
-        for data_file in &written {
-            self.read_state.data_files.add(data_file.id, data_file.kind);
-            self.unlisted.insert(data_file.id, DataFileMeta::from(data_file));
-            Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
-        }
-        for (log, extent) in replaced {
-            // An extent without live records could end a deleted log before it has its others.
-            let mut evicted: Vec<_> = damaged.evicted(*log, *extent).collect();
-            evicted.retain(|part| state.live_in(*log, part.base, part.last) > 0);
-            state.remove_extent(*log, extent);
-            evicted.into_iter().for_each(|part| state.add_extent(*log, part));
-        }
-        for data_file in &written {
-            for meta in &data_file.extents {
-                state.add_extent(meta.log, flush::extent_of(data_file.id, meta));
-            }
-            if !state.uses_file(data_file.id.0) {
-                self.dead.insert(data_file.id);
-            }
         }
     }
 
@@ -847,6 +722,7 @@ impl Maintenance {
                 self.manifest.insert(manifest)
             }
         };
+
         let boot = manifest.content().boot + 1;
         manifest.apply(&Edit { boot: Some(boot), ..Edit::default() })?;
         self.boot = boot;
@@ -857,21 +733,21 @@ impl Maintenance {
 /// Removes data files and state tables that the manifest does not reference. It runs at startup, so
 /// all of them are from earlier boots.
 pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
+    // These files only waste space, and the next startup tries again.
     let Ok(names) = vfs.list("") else { return };
     for name in names {
         let data_file = data_file::parse_name(&name).map(|(id, _)| id);
         let is_table = name.ends_with(".state") || state_table::is_copy(&name);
-        let named = match (data_file, content) {
+        let is_referenced = match (data_file, content) {
             (Some(id), Some(content)) => content.data_files.contains_key(&id),
             (None, Some(content)) => content.state.iter().any(|file| {
                 state_table::name(file.id) == name || state_table::copy_name(file.id) == name
             }),
             (_, None) => false,
         };
-        if (data_file.is_some() || is_table)
-            && !named
-            && let Err(error) = vfs.remove(&name)
-        {
+
+        let is_orphan = (data_file.is_some() || is_table) && !is_referenced;
+        if is_orphan && let Err(error) = vfs.remove(&name) {
             tracing::warn!(%error, name, "failed to remove unreferenced file");
         }
     }
@@ -890,10 +766,14 @@ pub(crate) fn first_missing_file(
     on_damage: OnDamage,
 ) -> io::Result<Option<String>> {
     let names: HashSet<String> = vfs.list("")?.into_iter().collect();
-    let data_files = content.data_files.iter().filter(|_| on_damage == OnDamage::Fail);
-    let data_files = data_files.flat_map(|(id, data_file)| data_file::names(*id, data_file.kind));
-    let tables = content.state.iter().map(|file| state_table::name(file.id));
-    Ok(data_files.chain(tables).find(|name| !names.contains(name)))
+    let mut required = Vec::new();
+    if on_damage == OnDamage::Fail {
+        for (id, meta) in &content.data_files {
+            required.extend(data_file::names(*id, meta.kind));
+        }
+    }
+    required.extend(content.state.iter().map(|file| state_table::name(file.id)));
+    Ok(required.into_iter().find(|name| !names.contains(name)))
 }
 
 /// Updates the size metrics of the files that the manifest references.

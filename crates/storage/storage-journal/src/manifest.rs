@@ -72,7 +72,7 @@ pub(crate) use replace::image;
 use std::io;
 use std::sync::Arc;
 
-use layout::{EDITS_AT, EditKind, Header};
+use layout::{EDITS_AT, EditHeader, EditKind, Header};
 use read::{FoundManifest, ManifestLog};
 use replace::{NewManifest, ReplaceError};
 
@@ -186,6 +186,8 @@ impl Manifest {
     pub(crate) fn begin(vfs: Arc<dyn Vfs>) -> Result<Option<PendingOpen>, OpenError> {
         let log = match read::find(vfs.as_ref())? {
             FoundManifest::Absent => return Ok(None),
+            // A crash has prevented `CURRENT` from naming the first manifest. An empty one is
+            // removed, and the creation of any other is completed.
             FoundManifest::Unnamed(log) if log.content == ManifestState::new(log.header.dir_id) => {
                 read::remove_others(vfs.as_ref(), None).map_err(failed(""))?;
                 return Ok(None);
@@ -199,6 +201,7 @@ impl Manifest {
             }
             FoundManifest::Named(log) => log,
         };
+
         let name = layout::name(log.header.number);
         let proven = log.make_durable().map_err(failed(&name))?;
         let length = log.file.length().map_err(failed(&name))?;
@@ -295,13 +298,19 @@ impl Manifest {
         if self.poisoned {
             return Err(ApplyError::Poisoned);
         }
+
         let content = self.content.after(edit).map_err(ApplyError::Invalid)?;
         let seed = self.header.seed();
-        let (record, crc) =
-            layout::record(seed, (self.next, self.previous, EditKind::Edit), &edit.encode());
+        let header =
+            EditHeader { number: self.next, previous: self.previous, kind: EditKind::Edit };
+        let (record, crc) = layout::record(seed, header, &edit.encode());
         let end = self.end + record.len() as u64;
+
+        // The snapshot of a new file includes the edit. Rotating early leaves space for edits while
+        // a full disk prevents the rotation.
         let fits = end <= self.length;
-        if !fits || self.end - self.log_start >= u64::from(self.header.log_bytes) / 2 {
+        let is_half_full = self.end - self.log_start >= u64::from(self.header.log_bytes) / 2;
+        if !fits || is_half_full {
             match self.replace(&content) {
                 Ok(()) => return Ok(()),
                 Err(ReplaceError::Sync(source)) => return Err(self.poison(source)),
@@ -313,10 +322,12 @@ impl Manifest {
                 }
             }
         }
+
         if let Err(error) = vfs::write_all(self.file.as_ref(), &record, self.end) {
             return Err(self.erase_partial_edit(error));
         }
         self.file.fdatasync().map_err(|source| self.poison(source))?;
+
         self.content = content;
         self.previous = crc;
         self.next += 1;

@@ -17,6 +17,15 @@ pub(crate) struct Histogram {
     sum: AtomicU64,
 }
 
+/// A reading of a [`Histogram`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct CumulativeCounts {
+    /// The number of values up to the bucket of each requested power of two.
+    pub(crate) below: Vec<u64>,
+    pub(crate) count: u64,
+    pub(crate) sum: u64,
+}
+
 impl Default for Histogram {
     fn default() -> Self {
         let buckets = (0..BUCKETS).map(|_| AtomicU64::new(0)).collect();
@@ -39,7 +48,7 @@ impl Histogram {
     }
 
     /// Returns the cumulative count for each of these powers of two, the total count and the sum.
-    pub(crate) fn below(&self, powers: Range<u32>) -> (Vec<u64>, u64, u64) {
+    pub(crate) fn below(&self, powers: Range<u32>) -> CumulativeCounts {
         let mut cumulative = [0; BUCKETS];
         let mut count = 0;
         for (total, bucket) in cumulative.iter_mut().zip(&self.buckets) {
@@ -47,10 +56,12 @@ impl Histogram {
             *total = count;
         }
         let below = powers.map(|power| cumulative[bucket_of(1_u64 << power)]).collect();
-        (below, count, self.sum.load(Ordering::Relaxed))
+        CumulativeCounts { below, count, sum: self.sum.load(Ordering::Relaxed) }
     }
 }
 
+/// Returns the bucket of a value. Each value below [`STEPS`] has its own. For the others, the three
+/// bits after the highest one select the step within their power of two.
 fn bucket_of(value: u64) -> usize {
     let power = u64::from(value.max(1).ilog2());
     let bucket = if power < 3 {
@@ -192,7 +203,8 @@ mod tests {
         for value in [1, 2, 3, 8, 9, 1_000] {
             histogram.record(value);
         }
-        assert_eq!(histogram.below(0..5), (vec![1, 2, 3, 4, 5], 6, 1_023));
-        assert_eq!(histogram.below(9..11), (vec![5, 6], 6, 1_023));
+        let counts = |below| CumulativeCounts { below, count: 6, sum: 1_023 };
+        assert_eq!(histogram.below(0..5), counts(vec![1, 2, 3, 4, 5]));
+        assert_eq!(histogram.below(9..11), counts(vec![5, 6]));
     }
 }

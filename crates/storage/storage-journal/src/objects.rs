@@ -123,6 +123,7 @@ impl<T: Send + 'static> PendingRequest<T> {
     /// Starts a request by passing a callback to `request`.
     pub fn start(request: impl FnOnce(ObjectCallback<T>)) -> Self {
         let (sender, receiver) = mpsc::channel();
+        // The caller need not wait for the result, so the receiver can be gone.
         request(Box::new(move |result| drop(sender.send(result))));
         Self(receiver)
     }
@@ -143,12 +144,18 @@ pub(crate) fn request_each<I, T: Send + 'static>(
     request: impl Fn(I, ObjectCallback<T>),
 ) -> Result<Vec<T>, ObjectError> {
     const REQUESTS_MAX: usize = 16;
-    let mut started = items.into_iter().map(|it| PendingRequest::start(|done| request(it, done)));
+
+    // The iterator is lazy, so a request starts only when it is taken.
+    let mut started =
+        items.into_iter().map(|item| PendingRequest::start(|done| request(item, done)));
     let mut pending: VecDeque<_> = started.by_ref().take(REQUESTS_MAX).collect();
+
     let mut results = Vec::new();
     while let Some(oldest) = pending.pop_front() {
         results.push(oldest.wait()?);
-        pending.extend(started.next());
+        if let Some(next) = started.next() {
+            pending.push_back(next);
+        }
     }
     Ok(results)
 }

@@ -23,24 +23,25 @@ use crate::wal::segment;
 /// Returns [`OpenError`] if the directory is in use, cannot be written, or has a file of another
 /// version.
 pub fn repair(vfs: Arc<dyn Vfs>, options: Options) -> Result<Option<JournalEngine>, OpenError> {
-    let found = verify(&vfs)?;
-    if found.is_empty() {
+    let corruptions = verify(&vfs)?;
+    if corruptions.is_empty() {
         return Ok(None);
     }
-    if let Some(other) = found.iter().find(|found| found.part == FileRole::OtherVersion) {
+    if let Some(other) = corruptions.iter().find(|region| region.part == FileRole::OtherVersion) {
         return Err(OpenError::Repair(RepairError::OtherVersion(other.to_string())));
     }
     if segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
         return Err(OpenError::Repair(RepairError::Replicated));
     }
-    if found.iter().any(|found| found.part != FileRole::DataFile) {
+
+    if corruptions.iter().any(|region| region.part != FileRole::DataFile) {
         let lock = open::lock(vfs.as_ref())?;
         repair::rebuild(&vfs, &options).map_err(OpenError::Repair)?;
         drop(lock);
         // Data files can be verified only with an intact manifest.
         return rewrite_data_files(&vfs, options, &verify(&vfs)?).map(Some);
     }
-    rewrite_data_files(&vfs, options, &found).map(Some)
+    rewrite_data_files(&vfs, options, &corruptions).map(Some)
 }
 
 fn verify(vfs: &Arc<dyn Vfs>) -> Result<Vec<Corruption>, OpenError> {
@@ -55,22 +56,25 @@ fn verify(vfs: &Arc<dyn Vfs>) -> Result<Vec<Corruption>, OpenError> {
 fn rewrite_data_files(
     vfs: &Arc<dyn Vfs>,
     options: Options,
-    found: &[Corruption],
+    corruptions: &[Corruption],
 ) -> Result<JournalEngine, OpenError> {
     let options = Options { on_damage: OnDamage::Quarantine, flush_bytes_per_second: 0, ..options };
     let engine = JournalEngine::open_inline(vfs.clone(), options)?;
+
     let mut damaged: Vec<_> =
-        found.iter().filter(|found| found.part == FileRole::DataFile).collect();
+        corruptions.iter().filter(|region| region.part == FileRole::DataFile).collect();
     damaged.dedup_by(|one, other| one.file == other.file);
     for Corruption { file, position, reason, .. } in &damaged {
         engine.report_damage(file, &format!("{reason} at byte {position}"));
     }
     while engine.maintain() {}
     engine.close();
+
+    // A file that has been replaced no longer exists under its name.
     let names = vfs.list("").map_err(OpenError::NotWritable)?;
-    match damaged.iter().find(|found| names.contains(&found.file)) {
-        Some(left) => {
-            let error = io::Error::other(format!("failed to rewrite {}", left.file));
+    match damaged.iter().find(|region| names.contains(&region.file)) {
+        Some(unrepaired) => {
+            let error = io::Error::other(format!("failed to rewrite {}", unrepaired.file));
             Err(OpenError::Repair(error.into()))
         }
         None => Ok(engine),

@@ -128,10 +128,17 @@ pub(crate) struct OpenedDir {
     pub(crate) lock: Box<dyn Lock>,
 }
 
+/// The result of [`recover`].
+pub(crate) struct RecoveredDir {
+    pub(crate) writer: WalWriter,
+    pub(crate) read_state: Arc<ReadState>,
+    pub(crate) maintenance: Maintenance,
+}
+
 /// Opens the directory. With [`OnDamage::Quarantine`], a damaged directory is rebuilt first.
 pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, OpenError> {
     let lock = lock(vfs.as_ref())?;
-    let (writer, read_state, maintenance) =
+    let RecoveredDir { writer, read_state, maintenance } =
         match recover(vfs.clone(), options, &mut replay::recover) {
             Err(error) if error.is_corruption() && options.on_damage == OnDamage::Quarantine => {
                 tracing::error!("{error}; repairing the damage");
@@ -159,7 +166,7 @@ pub(crate) fn recover(
     vfs: Arc<dyn Vfs>,
     options: &Options,
     recover_wal: RecoverWal<'_>,
-) -> Result<(WalWriter, Arc<ReadState>, Maintenance), OpenError> {
+) -> Result<RecoveredDir, OpenError> {
     let opening = Manifest::begin(vfs.clone()).map_err(OpenError::Manifest)?;
     let content = opening.as_ref().map(|opening| opening.content().clone());
     let quarantine = Quarantine::load(vfs.as_ref(), (options.wall_clock)()).map_err(|source| {
@@ -168,39 +175,24 @@ pub(crate) fn recover(
             source,
         })
     })?;
-    let mut state = State::new();
-    let mut checkpoint = Checkpoint::default();
+
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
-    if let Some(content) = &content {
-        let load = || load_checkpoint(vfs.as_ref(), content, options.on_damage);
-        (checkpoint, state) = load().or_else(|error| {
-            if !error.is_corruption() {
-                return Err(error);
-            }
-            for file in &content.state {
-                let damage = state_table::restore_from_copy(vfs.as_ref(), file.id);
-                let Some(reason) = damage.map_err(OpenError::NotWritable)? else { continue };
-                let name = state_table::name(file.id);
-                match options.on_damage {
-                    OnDamage::FetchRecords => tracing::error!("repaired {name}: {reason}"),
-                    OnDamage::Fail | OnDamage::Quarantine => {
-                        quarantine.record(&name, &reason, None, (options.wall_clock)());
-                    }
-                }
-            }
-            load()
-        })?;
+    let (checkpoint, state) = if let Some(content) = &content {
+        let loaded = load_or_restore_checkpoint(vfs.as_ref(), content, options, &quarantine)?;
         for (id, data_file) in &content.data_files {
             data_files.add(*id, data_file.kind);
         }
+        loaded
     } else {
         let names = vfs.list("").map_err(OpenError::NotWritable)?;
         if names.iter().any(|name| maintenance::needs_manifest(name)) {
             return Err(OpenError::Missing("the manifest".to_owned()));
         }
-    }
-    let (oldest, checkpoint_lsn) =
-        content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));
+        (Checkpoint::default(), State::new())
+    };
+
+    let oldest = content.as_ref().map_or(0, |content| content.wal_oldest);
+    let checkpoint_lsn = content.as_ref().map_or(0, |content| content.lsn);
     let (writer, read_state) = WalWriter::open(
         vfs.clone(),
         options,
@@ -213,29 +205,57 @@ pub(crate) fn recover(
     )
     .map_err(from_recovery_error)?;
     read_state.tier.get_or_init(|| options.tier);
+
     // Recovery has synced the directory, so obsolete manifests and unreferenced files can be
     // removed.
     let manifest = opening.map(manifest::PendingOpen::finish).transpose();
     let manifest = manifest.map_err(OpenError::Manifest)?;
     maintenance::remove_orphans(vfs.as_ref(), content.as_ref());
-    let mut uuids = Random::new(options.seed ^ 1 << 77);
-    let dir_id = content.as_ref().map_or_else(|| uuids.uuid(), |content| content.dir_id);
-    let recovered = RecoveredFiles { manifest, checkpoint };
-    let segments = writer.segments();
-    let pool = writer.pool();
-    let status = writer.status();
-    let policy = options.maintenance();
+
+    let dir_id = match &content {
+        Some(content) => content.dir_id,
+        // The flipped bit makes this id differ from the others that are derived from the seed.
+        None => Random::new(options.seed ^ 1 << 77).uuid(),
+    };
     let maintenance = Maintenance::new(
         vfs,
         read_state.clone(),
-        segments,
-        pool,
-        status,
-        policy,
-        recovered,
+        writer.segments(),
+        writer.pool(),
+        writer.status(),
+        options.maintenance(),
+        RecoveredFiles { manifest, checkpoint },
         dir_id,
     );
-    Ok((writer, read_state, maintenance))
+    Ok(RecoveredDir { writer, read_state, maintenance })
+}
+
+/// Loads the checkpoint. If it is corrupt, its tables are first restored from their copies.
+fn load_or_restore_checkpoint(
+    vfs: &dyn Vfs,
+    content: &ManifestState,
+    options: &Options,
+    quarantine: &Quarantine,
+) -> Result<(Checkpoint, State<BatchLocation>), OpenError> {
+    let loaded = load_checkpoint(vfs, content, options.on_damage);
+    if !loaded.as_ref().is_err_and(OpenError::is_corruption) {
+        return loaded;
+    }
+
+    for file in &content.state {
+        let repaired_damage = state_table::restore_from_copy(vfs, file.id);
+        if let Some(reason) = repaired_damage.map_err(OpenError::NotWritable)? {
+            let name = state_table::name(file.id);
+            match options.on_damage {
+                // A replica lists only the damage that it still has to repair.
+                OnDamage::FetchRecords => tracing::error!("repaired {name}: {reason}"),
+                OnDamage::Fail | OnDamage::Quarantine => {
+                    quarantine.record(&name, &reason, None, (options.wall_clock)());
+                }
+            }
+        }
+    }
+    load_checkpoint(vfs, content, options.on_damage)
 }
 
 fn load_checkpoint(

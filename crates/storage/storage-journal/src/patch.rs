@@ -31,6 +31,10 @@ use crate::quarantine::Quarantine;
 /// The number of rounds after which a missing range counts as lost. The first one can have begun
 /// before the request, and a connection can fail in the second.
 const LOST_ROUNDS: u8 = 3;
+const CRC_BYTES: usize = 4;
+/// The smallest encoded sizes of a batch and of a subject.
+const BATCH_BYTES_MIN: usize = 40;
+const SUBJECT_BYTES_MIN: usize = 4;
 
 /// Receives batches in offset order.
 pub(crate) type BatchSink<'a> = &'a mut dyn FnMut(&FlushedBatch) -> io::Result<()>;
@@ -52,9 +56,12 @@ pub(crate) struct Chunk {
 
 impl Chunk {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = vec![0; 4];
+        let mut out = vec![0; CRC_BYTES];
         let RecordRange { log, offsets } = &self.range;
-        [log.0, offsets.start, offsets.end].into_iter().for_each(|number| out.put_u64_le(number));
+        out.put_u64_le(log.0);
+        out.put_u64_le(offsets.start);
+        out.put_u64_le(offsets.end);
+
         put_length(&mut out, self.batches.len());
         for batch in &self.batches {
             out.put_u64_le(batch.base);
@@ -66,10 +73,13 @@ impl Chunk {
                 Subjects::Each(each) => &each[..],
             };
             put_length(&mut out, subjects.len());
-            subjects.iter().for_each(|subject| put_bytes(&mut out, subject.as_bytes()));
+            for subject in subjects {
+                put_bytes(&mut out, subject.as_bytes());
+            }
             put_bytes(&mut out, &batch.bytes);
         }
-        let crc = crc32c::crc32c(out.get(4..).unwrap_or_default());
+
+        let crc = crc32c::crc32c(out.get(CRC_BYTES..).unwrap_or_default());
         put(&mut out, 0, &crc.to_le_bytes());
         out.into()
     }
@@ -79,14 +89,15 @@ impl Chunk {
         if fields.u32()? != crc32c::crc32c(&fields.rest) {
             return Err(EntryError("checksum"));
         }
+
         let range =
             RecordRange { log: LogId(fields.u64()?), offsets: fields.u64()?..fields.u64()? };
-        let batches = fields.list(40, |fields| {
+        let batches = fields.list(BATCH_BYTES_MIN, |fields| {
             let base = fields.u64()?;
             let last = fields.u64()?;
             let max_timestamp_ms = fields.i64()?;
             let appended_ms = fields.i64()?;
-            let subjects = fields.list(4, |fields| {
+            let subjects = fields.list(SUBJECT_BYTES_MIN, |fields| {
                 Subject::from_canonical(fields.bytes()?).map_err(|_| EntryError("subject"))
             })?;
             let subjects = match <[Subject; 1]>::try_from(subjects) {
@@ -96,6 +107,7 @@ impl Chunk {
             let bytes = fields.bytes()?;
             Ok(FlushedBatch { base, last, max_timestamp_ms, appended_ms, bytes, subjects })
         })?;
+
         if range.offsets.is_empty() {
             Err(EntryError("offsets"))
         } else {
@@ -127,17 +139,24 @@ impl Repairs {
     }
 
     /// Requests ranges, which are in order within each log. Adjacent ones are joined.
-    pub(crate) fn request(&self, target: PatchTarget, mut all: Vec<RecordRange>) -> io::Result<()> {
-        all.dedup_by(|next, previous| {
+    pub(crate) fn request(
+        &self,
+        target: PatchTarget,
+        mut ranges: Vec<RecordRange>,
+    ) -> io::Result<()> {
+        ranges.dedup_by(|next, previous| {
             let joins = (next.log, next.offsets.start) == (previous.log, previous.offsets.end);
             if joins {
                 previous.offsets.end = next.offsets.end;
             }
             joins
         });
-        let create = || Patch::create(&self.vfs, target).map(Arc::new);
-        let patch = self.patch(target).map_or_else(create, Ok)?;
-        lock(&patch.state).missing = all.into_iter().map(Missing::entry).collect();
+
+        let patch = match self.patch(target) {
+            Some(patch) => patch,
+            None => Arc::new(Patch::create(&self.vfs, target)?),
+        };
+        lock(&patch.state).missing = ranges.into_iter().map(Missing::entry).collect();
         lock(&self.patches).insert(target, patch);
         Ok(())
     }
@@ -169,8 +188,9 @@ impl Repairs {
     /// Notes that every other replica has been asked for the missing ranges.
     pub(crate) fn end_round(&self) {
         for patch in self.all() {
-            let missing = &mut lock(&patch.state).missing;
-            missing.values_mut().for_each(|it| it.rounds = it.rounds.saturating_add(1));
+            for missing in lock(&patch.state).missing.values_mut() {
+                missing.rounds = missing.rounds.saturating_add(1);
+            }
         }
     }
 
@@ -193,26 +213,28 @@ impl Repairs {
         let RecordRange { log, offsets } =
             Chunk::decode(bytes.clone()).map_err(io::Error::other)?.range;
         let key = (log, offsets.start);
+
         for patch in self.all() {
             let mut state = lock(&patch.state);
             let nearest = state.missing.range((log, 0)..=key).next_back();
-            let Some((&begin, _)) = nearest.filter(|(_, it)| offsets.start < it.range.offsets.end)
-            else {
-                continue;
-            };
+            let request = nearest.filter(|(_, missing)| offsets.start < missing.range.offsets.end);
+            // Only the patches that wait for these records store them.
+            let Some((&request_key, _)) = request else { continue };
+
             let stored =
                 StoredChunk { end: offsets.end, position: state.length, length: bytes.len() };
             drop(state);
             // One import runs at a time, so no other one uses this position.
             vfs::write_all(patch.file.as_ref(), bytes, stored.position)?;
+
             state = lock(&patch.state);
             state.length += bytes.len() as u64;
             state.chunks.insert(key, stored);
-            if let Some(Missing { range, .. }) = state.missing.remove(&begin) {
-                let rest = ranges::gaps(&range.offsets, std::slice::from_ref(&offsets)).into_iter();
-                state
-                    .missing
-                    .extend(rest.map(|offsets| Missing::entry(RecordRange { log, offsets })));
+            // The parts of the request that the chunk does not cover remain missing.
+            if let Some(Missing { range, .. }) = state.missing.remove(&request_key) {
+                let gaps = ranges::gaps(&range.offsets, std::slice::from_ref(&offsets));
+                let remaining = gaps.into_iter().map(|offsets| RecordRange { log, offsets });
+                state.missing.extend(remaining.map(Missing::entry));
             }
         }
         Ok(offsets.end)
@@ -281,11 +303,14 @@ impl Patch {
         while !offsets.is_empty() {
             let Some(chunk) = self.chunk_at(log, offsets.start) else {
                 let later = (log, offsets.start + 1)..(log, offsets.end);
-                let next = lock(&self.state).chunks.range(later).next().map(|(key, _)| key.1);
-                let end = next.unwrap_or(offsets.end);
-                gaps.push(std::mem::replace(&mut offsets.start, end)..end);
+                let next_chunk_start =
+                    lock(&self.state).chunks.range(later).next().map(|((_, start), _)| *start);
+                let gap_end = next_chunk_start.unwrap_or(offsets.end);
+                gaps.push(offsets.start..gap_end);
+                offsets.start = gap_end;
                 continue;
             };
+
             let first = chunk.batches.partition_point(|batch| batch.base < offsets.start);
             let batches = chunk.batches.iter().skip(first);
             batches.take_while(|batch| batch.base < offsets.end).try_for_each(&mut *take)?;
@@ -300,12 +325,14 @@ impl Patch {
         let (_, &stored) = state.chunks.range((log, 0)..=(log, offset)).next_back()?;
         let recent = state.recent.clone().filter(|(position, _)| *position == stored.position);
         drop(state);
+
         if stored.end <= offset {
             return None;
         }
         if let Some((_, chunk)) = recent {
             return Some(chunk);
         }
+
         let bytes = vfs::read_bytes(self.file.as_ref(), stored.position, stored.length).ok()?;
         let chunk = Arc::new(Chunk::decode(bytes).ok()?);
         lock(&self.state).recent = Some((stored.position, chunk.clone()));

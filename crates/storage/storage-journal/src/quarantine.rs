@@ -103,6 +103,7 @@ impl Quarantine {
         if entries.len() >= ENTRIES_MAX {
             damage = Damage { reason: OMITTED.to_owned(), lost: None, ..damage };
         }
+
         let known = entries.iter_mut().rev().find(|known| match self.is_for_repair {
             true => known.file == damage.file,
             false => is_same_damage(known, &damage),
@@ -112,14 +113,16 @@ impl Quarantine {
             (Some(Damage { lost: Some(known), .. }), Some(lost)) => {
                 let old = &known.offsets;
                 let new = &lost.offsets;
-                let both = old.start.min(new.start)..old.end.max(new.end);
-                if both == known.offsets {
+                let joined = old.start.min(new.start)..old.end.max(new.end);
+                if joined == known.offsets {
                     return;
                 }
-                known.offsets = both;
+                known.offsets = joined;
             }
+            // The entry exists, and there are no offsets to add to it.
             (Some(_), _) => return,
         }
+
         self.is_unsaved.store(true, Ordering::Release);
         drop(entries);
         let action = if self.is_for_repair { "is being repaired" } else { "quarantined" };
@@ -152,6 +155,7 @@ impl Quarantine {
         }
         vfs::remove_if_there(vfs, REPORT)?;
         vfs.fsync_dir("")?;
+
         // Damage that was found in the meantime stays in the list.
         let mut entries = lock(&self.entries);
         entries.drain(..cleared);
@@ -169,6 +173,7 @@ pub(crate) fn set_aside(vfs: &dyn Vfs, name: &str) {
     }
 }
 
+/// Returns `true` for the same problem of a file, or for losses in it that overlap or are adjacent.
 fn is_same_damage(known: &Damage, new: &Damage) -> bool {
     let is_same_loss = match (&known.lost, &new.lost) {
         (Some(known), Some(new)) => {

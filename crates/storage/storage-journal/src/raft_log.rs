@@ -102,13 +102,16 @@ impl DecodedEntry {
         let EntryPayload::Group(group) = &entry.payload else {
             return Ok(Self { entry, is_effective: true, header: None, steps: Vec::new() });
         };
+
         let invalid = |error: EntryError| {
             let index = entry.id.index;
             format!("entry {index} is invalid or requires a newer server version: {error}")
         };
         let header = ContentHeader::decode(&group.content).map_err(invalid)?;
-        let steps = planned.map_or_else(|| decode_steps(&group.content, header.clock_ms), Ok);
-        let steps = steps.map_err(invalid)?;
+        let steps = match planned {
+            Some(steps) => steps,
+            None => decode_steps(&group.content, header.clock_ms).map_err(invalid)?,
+        };
         Ok(Self { entry, is_effective, header: Some(header), steps })
     }
 
@@ -124,6 +127,7 @@ impl DecodedEntry {
             }
             EntryPayload::Blank | EntryPayload::Membership(_) | EntryPayload::Epoch => true,
         };
+
         let decoded = Self::new(entry, is_effective, planned)?;
         *next = decoded.next_group().or(*next);
         Ok(decoded)
@@ -141,6 +145,7 @@ impl DecodedEntry {
     }
 }
 
+/// Decodes the frames in the content of a group: one step for each batch and for each mutation.
 fn decode_steps(content: &Bytes, clock_ms: i64) -> Result<Vec<EncodedStep>, EntryError> {
     let mut steps = Vec::new();
     let mut start = HEADER_BYTES;
@@ -148,6 +153,7 @@ fn decode_steps(content: &Bytes, clock_ms: i64) -> Result<Vec<EncodedStep>, Entr
         let frame = frame::decode_unsealed(content, start).ok();
         let frame = frame.filter(|frame| frame.ext.is_empty()).ok_or(EntryError("frame"))?;
         let length = frame::padded(frame.length);
+
         let mut push = |step| steps.push(EncodedStep { step, start, length });
         match frame.kind {
             FrameKind::Data => {
@@ -160,7 +166,9 @@ fn decode_steps(content: &Bytes, clock_ms: i64) -> Result<Vec<EncodedStep>, Entr
                 push(PlanStep::Batch { meta, payload: Payload::Client(payload), volatile: false });
             }
             FrameKind::Meta => {
-                entry::mutations(&frame)?.into_iter().map(PlanStep::Mutation).for_each(push);
+                for mutation in entry::mutations(&frame)? {
+                    push(PlanStep::Mutation(mutation));
+                }
             }
             FrameKind::Raft | FrameKind::Checkpoint | FrameKind::Seal => {
                 return Err(EntryError("frame type"));
@@ -168,6 +176,7 @@ fn decode_steps(content: &Bytes, clock_ms: i64) -> Result<Vec<EncodedStep>, Entr
         }
         start += length;
     }
+
     if start == content.len() { Ok(steps) } else { Err(EntryError("padding")) }
 }
 
@@ -245,39 +254,62 @@ impl RaftLog {
         placement: &Placement,
     ) -> Result<(), String> {
         let id = decoded.entry.id;
-        let is_known = self.is_applied(id.index);
+        let is_checkpointed = self.is_applied(id.index);
         match self.position.applied {
             None => make_durable(state),
             Some(applied) => self.has_gap |= id.index > applied.index + 1,
         }
+        // After a gap, only entries that neither begin nor continue an epoch can be applied.
         if self.has_gap && decoded.next_group().is_some() {
             return Err(format!("entries before entry {} are missing", id.index));
         }
-        for step in decoded.steps.iter().filter(|_| decoded.is_effective) {
-            match &step.step {
-                PlanStep::Mutation(_) if is_known => {}
-                PlanStep::Mutation(mutation) => state.apply(mutation),
-                PlanStep::Batch { meta, .. } if is_known => {
-                    state.restore_batch_location(meta, placement.locate(step));
+
+        if decoded.is_effective {
+            for step in &decoded.steps {
+                match &step.step {
+                    PlanStep::Mutation(_) if is_checkpointed => {}
+                    PlanStep::Mutation(mutation) => state.apply(mutation),
+                    PlanStep::Batch { meta, .. } if is_checkpointed => {
+                        state.restore_batch_location(meta, placement.locate(step));
+                    }
+                    PlanStep::Batch { meta, .. } => state.apply_batch(meta, placement.locate(step)),
                 }
-                PlanStep::Batch { meta, .. } => state.apply_batch(meta, placement.locate(step)),
             }
         }
-        if is_known {
-            return Ok(());
+
+        if !is_checkpointed {
+            self.advance(state, decoded, placement);
         }
+        Ok(())
+    }
+
+    /// Makes an entry the last applied one, both here and in the rows of the state.
+    #[inline]
+    fn advance(
+        &mut self,
+        state: &mut State<BatchLocation>,
+        decoded: &DecodedEntry,
+        placement: &Placement,
+    ) {
+        let id = decoded.entry.id;
+        debug_assert!(!self.is_applied(id.index), "the applied index only grows");
         if let EntryPayload::Membership(members) = &decoded.entry.payload {
             rows::put_membership(state, id, members);
             self.membership = Some((id, members.clone()));
         }
-        if self.leaders.last().is_none_or(|last| (last.term, last.leader) != (id.term, id.leader)) {
-            let kept =
-                self.leaders.iter().skip((self.leaders.len() + 1).saturating_sub(LEADERS_KEPT));
-            self.leaders = kept.copied().chain([id]).collect();
+
+        let is_new_leader =
+            self.leaders.last().is_none_or(|last| (last.term, last.leader) != (id.term, id.leader));
+        if is_new_leader {
+            let excess = (self.leaders.len() + 1).saturating_sub(LEADERS_KEPT);
+            self.leaders = self.leaders.iter().skip(excess).copied().chain([id]).collect();
             rows::put_leaders(state, &self.leaders);
         }
+
         let position = &mut self.position;
-        if let Some(header) = decoded.header.filter(|_| decoded.is_effective) {
+        if decoded.is_effective
+            && let Some(header) = decoded.header
+        {
             position.advance_clocks(header.clock_ms, placement.local_clock_ms, self.has_voted);
         }
         if matches!(decoded.entry.payload, EntryPayload::Epoch) {
@@ -287,7 +319,6 @@ impl RaftLog {
         position.applied = Some(id);
         position.lsn = placement.lsn;
         rows::put_position(state, position);
-        Ok(())
     }
 
     pub(crate) fn set_metadata(&mut self, state: &mut State<BatchLocation>, metadata: Bytes) {
@@ -309,7 +340,8 @@ impl RaftLog {
 fn make_durable(state: &mut State<BatchLocation>) {
     state.finish_replay();
     for log in state.logs() {
-        if let Some(row) = state.row(log).filter(|it| it.mode != WriteMode::Durable || it.lease > 0)
+        if let Some(row) = state.row(log)
+            && (row.mode != WriteMode::Durable || row.lease > 0)
         {
             state.apply(&Mutation::Log(LogRow { mode: WriteMode::Durable, lease: 0, ..row }));
         }
@@ -318,5 +350,7 @@ fn make_durable(state: &mut State<BatchLocation>) {
 
 /// Decodes arbitrary bytes as the content of a replicated entry, for the fuzz target.
 pub fn fuzz_entry(content: &Bytes) {
-    let _ = (ContentHeader::decode(content), decode_steps(content, 0));
+    // The fuzzer looks for panics, so errors are expected.
+    let _ = ContentHeader::decode(content);
+    let _ = decode_steps(content, 0);
 }

@@ -76,42 +76,56 @@ pub(crate) struct SavedCheckpoint {
     pub(crate) is_incomplete: bool,
 }
 
+/// A committed batch that is offered to the tail cache.
+#[derive(Debug)]
+pub(crate) struct CommittedBatch<'a> {
+    pub(crate) log: LogId,
+    pub(crate) base: Offset,
+    pub(crate) payload: &'a [u8],
+}
+
+#[derive(Debug, Default)]
+struct SignalFlags {
+    is_notified: bool,
+    is_stopped: bool,
+}
+
 /// Wakes or stops a background thread.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
-    flags: Mutex<(bool, bool)>,
+    flags: Mutex<SignalFlags>,
     condvar: Condvar,
 }
 
 impl Signal {
-    fn flags(&self) -> MutexGuard<'_, (bool, bool)> {
+    fn flags(&self) -> MutexGuard<'_, SignalFlags> {
         self.flags.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wakes the thread.
     pub(crate) fn notify(&self) {
-        self.flags().0 = true;
+        self.flags().is_notified = true;
         self.condvar.notify_one();
     }
 
     /// Tells the thread to stop.
     pub(crate) fn stop(&self) {
-        self.flags().1 = true;
+        self.flags().is_stopped = true;
         self.condvar.notify_one();
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.flags().1
+        self.flags().is_stopped
     }
 
     /// Waits for a notification or the timeout. Returns `false` if the thread must stop.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let flags = self.flags();
-        let idle = |flags: &mut (bool, bool)| !flags.0 && !flags.1;
+        let idle = |flags: &mut SignalFlags| !flags.is_notified && !flags.is_stopped;
         let waited = self.condvar.wait_timeout_while(flags, timeout, idle);
         let (mut flags, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        flags.0 = false;
-        !flags.1
+        flags.is_notified = false;
+        !flags.is_stopped
     }
 }
 
@@ -160,6 +174,7 @@ impl Counters {
     pub(crate) fn stats(&self) -> EngineStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let delay = |job, counter| storage::JobDelay { job, delay_ms: read(counter), object: None };
+
         EngineStats {
             delays: vec![
                 delay("erasure", &self.erasure_overdue_ms),
@@ -299,21 +314,28 @@ impl ReadState {
     /// `group` share that buffer, and the others are copied.
     pub(crate) fn cache_batches(
         &self,
-        mut batches: Vec<(LogId, Offset, &[u8])>,
+        mut batches: Vec<CommittedBatch<'_>>,
         group: Option<&Bytes>,
     ) {
         let lock = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let mut cache = lock();
-        batches.retain(|(log, _, batch)| cache.admit(*log, batch.len()));
+        batches.retain(|batch| cache.admit(batch.log, batch.payload.len()));
         drop(cache);
-        let lengths = batches.iter().map(|(_, _, batch)| batch.len());
-        let group = group.filter(|group| shares_buffer(lengths, group.len()));
-        let own = |batch: &[u8]| match group {
-            Some(group) if tail_cache::is_large(batch.len(), group.len()) => group.slice_ref(batch),
-            Some(_) | None => Bytes::copy_from_slice(batch),
+
+        // The copies are made without the lock, which readers need.
+        let lengths = batches.iter().map(|batch| batch.payload.len());
+        let shared_group = group.filter(|group| shares_buffer(lengths, group.len()));
+        let share_or_copy = |payload: &[u8]| match shared_group {
+            Some(group) if tail_cache::is_large(payload.len(), group.len()) => {
+                group.slice_ref(payload)
+            }
+            Some(_) | None => Bytes::copy_from_slice(payload),
         };
-        let owned: Vec<_> =
-            batches.into_iter().map(|(log, base, batch)| ((log, base), own(batch))).collect();
+        let owned: Vec<_> = batches
+            .into_iter()
+            .map(|batch| ((batch.log, batch.base), share_or_copy(batch.payload)))
+            .collect();
+
         let mut cache = lock();
         for (key, bytes) in owned {
             cache.insert(key, bytes);
@@ -339,23 +361,28 @@ impl ReadState {
 
     /// Quarantines damage, and wakes maintenance to save the report and to rewrite the file.
     pub(crate) fn report_damage(&self, file: &str, reason: &str, lost: Option<LostOffsets>) {
-        let lost = lost.filter(|_| !self.is_replica());
+        // A replica loses nothing, because it fetches the records from the others.
+        let lost = if self.is_replica() { None } else { lost };
         self.damage_list().record(file, reason, lost, self.clocks().wall_ms);
         self.maintenance_signal.notify();
     }
 
     /// Returns the metrics for disk usage, maintenance and caches.
     pub(crate) fn metrics(&self) -> Vec<Metric> {
-        let hits = self.data_files.stats();
+        let index_cache = self.data_files.stats();
         let tail = self.cache.lock().unwrap_or_else(PoisonError::into_inner).stats;
-        let counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
-        let (rows, files, memory) = {
-            let state = self.state();
-            (state.changed_rows(), state.file_count(), state.memory_bytes())
-        };
+
+        let state = self.state();
+        let rows = state.changed_rows();
+        let files = state.file_count();
+        let memory = state.memory_bytes();
+        drop(state);
+
         let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).bytes;
         let backlog = self.flush_backlog();
         let backlog_bytes = backlog * self.throttle.segment_bytes;
+
+        let counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let metric = |name, help, value| Metric { name, help, value };
         vec![
             metric(
@@ -427,17 +454,17 @@ impl ReadState {
             metric(
                 "index_cache_bytes",
                 "Size of the cache for data file indexes.",
-                hits.bytes as f64,
+                index_cache.bytes as f64,
             ),
             metric(
                 "index_cache_hits_total",
                 "Index lookups served from the index cache.",
-                hits.hits as f64,
+                index_cache.hits as f64,
             ),
             metric(
                 "index_cache_misses_total",
                 "Index lookups that read from disk.",
-                hits.misses as f64,
+                index_cache.misses as f64,
             ),
         ]
     }
@@ -465,6 +492,7 @@ impl ReadState {
         let unrepaired = self.repairs().map_or(0, |repairs| repairs.files.totals().0);
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let skew_ms = self.clock.fault().map_or(0, |fault| fault.skew_ms);
+
         let metric = |name, help, value| Metric { name, help, value };
         [
             metric(

@@ -47,7 +47,9 @@ impl ReaderPool {
     pub(crate) fn submit(self: &Arc<Self>, task: LoadTask) {
         let mut state = self.lock();
         state.submitted += 1;
-        if state.tasks.len() >= state.idle && state.threads < THREADS_MAX {
+
+        let has_free_thread = state.idle > state.tasks.len();
+        if !has_free_thread && state.threads < THREADS_MAX {
             let pool = self.clone();
             match thread::Builder::new().name("reader".into()).spawn(move || pool.run()) {
                 Ok(_) => state.threads += 1,
@@ -57,11 +59,14 @@ impl ReaderPool {
                         "failed to start a reader thread, so a read blocks other clients: \
                          {error}; raise the limit on threads"
                     );
-                    return storage::allow_blocking(task);
+                    storage::allow_blocking(task);
+                    return;
                 }
+                // One of the existing threads runs the task later.
                 Err(_) => {}
             }
         }
+
         state.tasks.push_back(task);
         let newest = state.sleeping.pop();
         drop(state);
@@ -87,18 +92,22 @@ impl ReaderPool {
         ]
     }
 
+    /// Runs tasks until the thread has been idle for too long, or the pool has no place for it.
     fn run(self: &Arc<Self>) {
         let has_left = Rc::new(Cell::new(false));
         let wakeup = Arc::new(Condvar::new());
         while let Some(task) = self.next_task(&wakeup) {
             let pool = self.clone();
-            let flag = has_left.clone();
-            let task = || storage::on_remote_wait(move || flag.set(pool.leave()), task);
+            let has_left_in_task = has_left.clone();
+            let leave_pool = move || has_left_in_task.set(pool.leave());
+            let task = || storage::on_remote_wait(leave_pool, task);
             // The requester would wait forever, so a panic ends the process, as on an I/O worker.
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
                 tracing::error!("reader thread panicked; aborting the server");
                 std::process::abort();
             }
+
+            // A thread that has left the pool to wait for the object store joins it again.
             if has_left.take() {
                 let mut state = self.lock();
                 if state.threads >= THREADS_MAX {
@@ -135,9 +144,13 @@ impl ReaderPool {
                 break;
             }
         }
+
         state.idle -= 1;
         let task = state.tasks.pop_front();
-        state.threads -= usize::from(task.is_none());
+        if task.is_none() {
+            debug_assert!(state.threads > 0, "a thread that waits for a task is counted");
+            state.threads -= 1;
+        }
         task
     }
 

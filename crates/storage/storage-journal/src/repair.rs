@@ -18,6 +18,7 @@ mod wal;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,7 +31,7 @@ use crate::files::data_file::{self, DataFileKind};
 use crate::files::{FileId, state_table};
 use crate::fs::vfs::{self, Vfs};
 use crate::maintenance::{self, flush};
-use crate::manifest::checkpoint::Checkpoint;
+use crate::manifest::checkpoint::{Checkpoint, TableMerge};
 use crate::manifest::{self, DataFileMeta, ManifestState};
 use crate::options::Options;
 use crate::quarantine::{self, Quarantine};
@@ -83,17 +84,34 @@ impl From<state_table::ReadError> for RepairError {
 
 /// The damage that one repair has found. It is reported only if the repair can proceed.
 #[derive(Debug, Default)]
-struct Findings(Vec<(String, String, Option<LostOffsets>)>);
+struct Findings(Vec<Finding>);
+
+#[derive(Debug)]
+struct Finding {
+    file: String,
+    reason: String,
+    lost: Option<LostOffsets>,
+}
 
 impl Findings {
     fn note(&mut self, file: &str, reason: impl Into<String>) {
-        self.0.push((file.to_owned(), reason.into(), None));
+        self.0.push(Finding { file: file.to_owned(), reason: reason.into(), lost: None });
     }
 
-    fn lose(&mut self, file: &str, log: LogId, offsets: std::ops::Range<Offset>, is_certain: bool) {
-        if !offsets.is_empty() {
+    /// Notes offsets whose records are certainly lost.
+    fn lose(&mut self, file: &str, log: LogId, offsets: Range<Offset>) {
+        self.note_loss(file, LostOffsets { log, offsets, is_certain: true });
+    }
+
+    /// Notes offsets that a log skips, because lost records may have used them.
+    fn skip(&mut self, file: &str, log: LogId, offsets: Range<Offset>) {
+        self.note_loss(file, LostOffsets { log, offsets, is_certain: false });
+    }
+
+    fn note_loss(&mut self, file: &str, lost: LostOffsets) {
+        if !lost.offsets.is_empty() {
             let reason = "durable data is corrupt, truncated or missing".to_owned();
-            self.0.push((file.to_owned(), reason, Some(LostOffsets { log, offsets, is_certain })));
+            self.0.push(Finding { file: file.to_owned(), reason, lost: Some(lost) });
         }
     }
 }
@@ -115,37 +133,59 @@ impl Layout {
     ) -> Result<Self, RepairError> {
         let names = vfs.list("")?;
         let salvaged = manifest::salvage(vfs, &names)?;
+
+        // A directory has no manifest before it needs one, which is no loss.
         let is_needed = names.iter().any(|name| maintenance::needs_manifest(name));
-        let has_manifest = salvaged.content.is_some() || (salvaged.damage.is_empty() && !is_needed);
+        let is_unused = salvaged.damage.is_empty() && !is_needed;
+        let has_manifest = salvaged.content.is_some() || is_unused;
         if !has_manifest && salvaged.damage.is_empty() {
             findings.note("CURRENT", "the manifest is missing; it is rebuilt from the other files");
         }
         for (file, reason) in salvaged.damage {
             findings.note(&file, format!("{reason}; it is rebuilt from the other files"));
         }
-        let mut found = ManifestState::new(Random::new(options.seed ^ 1 << 78).uuid());
-        for name in &names {
-            let original = name.strip_suffix(quarantine::SUFFIX).unwrap_or(name);
-            let data_file = data_file::parse_name(original);
-            let table = original.strip_suffix(".state").and_then(FileId::parse);
-            let Some(id) = data_file.map(|(id, _)| id).or(table) else { continue };
-            found.boot = found.boot.max(id.boot());
-            if original != name {
-                continue;
-            }
-            let bytes = vfs.open(name)?.length()?;
-            match data_file {
-                Some((_, kind)) => {
-                    found.data_files.entry(id).or_insert(DataFileMeta { kind, bytes: 0 }).bytes +=
-                        bytes;
-                }
-                None => found.state.push(manifest::StateFile { id, bytes }),
-            }
-        }
-        let boot = salvaged.content.as_ref().map_or(0, |content| content.boot).max(found.boot) + 1;
-        let content = ManifestState { boot, ..salvaged.content.unwrap_or(found) };
+
+        // The repair counts as a new boot, so that its file ids differ from all earlier ones.
+        let from_names = content_from_names(vfs, options, &names)?;
+        let boot_in_names = from_names.boot;
+        let mut content = salvaged.content.unwrap_or(from_names);
+        content.boot = content.boot.max(boot_in_names) + 1;
         Ok(Self { names, content, has_manifest })
     }
+}
+
+/// Derives a manifest state with a new directory id from the data files and tables that exist.
+fn content_from_names(
+    vfs: &dyn Vfs,
+    options: &Options,
+    names: &[String],
+) -> io::Result<ManifestState> {
+    // The flipped bit makes this id differ from the others that are derived from the seed.
+    let mut content = ManifestState::new(Random::new(options.seed ^ 1 << 78).uuid());
+    for name in names {
+        let original = name.strip_suffix(quarantine::SUFFIX).unwrap_or(name);
+        let data_file = data_file::parse_name(original);
+        let table = original.strip_suffix(".state").and_then(FileId::parse);
+        // A manifest lists no other kinds of files.
+        let Some(id) = data_file.map(|(id, _)| id).or(table) else { continue };
+
+        // A quarantined file is not listed, but its id must not be used again.
+        content.boot = content.boot.max(id.boot());
+        if original != name {
+            continue;
+        }
+
+        let bytes = vfs.open(name)?.length()?;
+        match data_file {
+            Some((_, kind)) => {
+                // A separate index file has the id of its data file.
+                let meta = content.data_files.entry(id).or_insert(DataFileMeta { kind, bytes: 0 });
+                meta.bytes += bytes;
+            }
+            None => content.state.push(manifest::StateFile { id, bytes }),
+        }
+    }
+    Ok(content)
 }
 
 /// Rebuilds the directory. The caller must hold the directory lock.
@@ -153,12 +193,14 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
     if segment::is_replicated(vfs.as_ref())? {
         return Err(RepairError::Replicated);
     }
+
     let mut findings = Findings::default();
     let layout = Layout::read(vfs.as_ref(), options, &mut findings)?;
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
     for (id, meta) in &layout.content.data_files {
         data_files.add(*id, meta.kind);
     }
+
     let loaded = checkpoint::load(vfs, &layout, &data_files, &mut findings)?;
     let (mut state, wal) = wal::replay(vfs.as_ref(), options, &layout, loaded, &mut findings)?;
     state.note_interrupted_logs();
@@ -181,6 +223,7 @@ pub fn restore_catalog(
     let mut content = Layout::read(vfs.as_ref(), options, &mut findings)?.content;
     let tails = catalog::write_tails(vfs, &parts, &mut content)?;
     let state = catalog::load(parts, &tails, &mut findings)?;
+
     let segments = Segments::default();
     let wal = wal::Replayed { segments, sequences: 1..2, last_lsn: 1, clocks, has_lost_rows: true };
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
@@ -199,7 +242,7 @@ fn write_directory(
 ) -> Result<(), RepairError> {
     let wall_ms = (options.wall_clock)();
     let quarantine = Quarantine::load(vfs.as_ref(), wall_ms)?;
-    for (file, reason, lost) in &findings.0 {
+    for Finding { file, reason, lost } in &findings.0 {
         quarantine.record(file, reason, lost.clone(), wall_ms);
         match lost {
             Some(lost) if lost.is_certain => state.note_repair_loss(lost.log, lost.offsets.clone()),
@@ -210,6 +253,7 @@ fn write_directory(
     if wal.has_lost_rows {
         state.note_lost_rows(wall_ms);
     }
+
     let segments = wal.segments;
     let clock = Clock::new(wal.clocks, options);
     let read_state =
@@ -233,6 +277,7 @@ fn write_directory(
         is_replicated: false,
     };
     segment::create(vfs.as_ref(), header, &[])?;
+
     content.lsn = wal.last_lsn;
     content.wal_oldest = header.sequence;
     let written = manifest::rewrite(vfs.as_ref(), &content)?;
@@ -254,30 +299,26 @@ fn write_files(
         sequence += 1;
         FileId::new(boot, sequence)
     };
-    let ranges = flush::flush_ranges(read_state, u32::MAX);
-    let dedicated_min_bytes = options.dedicated_file_min_bytes;
+
+    let all_segments = u32::MAX;
     let mut written = Vec::new();
     let mut skipped = Vec::new();
-    for (kind, ranges) in flush::assign_files(
-        ranges,
-        dedicated_min_bytes,
-        maintenance::DEDICATED_FILES_MAX,
-        flush::measure,
-    ) {
+    for (kind, ranges) in flush::plan(read_state, all_segments, options.dedicated_file_min_bytes) {
         let id = next_id();
-        let ranges = ranges.as_slice();
-        written.push(flush::write(
+        let file = flush::write(
             vfs,
             read_state,
             id,
             kind,
-            ranges,
-            u32::MAX,
+            &ranges,
+            all_segments,
             &mut skipped,
             &mut |_| {},
-        )?);
+        )?;
+        written.push(file);
     }
     flush::discard(read_state, &skipped);
+
     let mut state = read_state.state_mut();
     for file in &written {
         content.data_files.insert(file.id, DataFileMeta::from(file));
@@ -286,9 +327,11 @@ fn write_files(
         }
     }
     content.data_files = used_files(&state, &content.data_files);
+
     state.mark_all_dirty();
+    let rows = state.take_rows();
     let (checkpoint, _) =
-        Checkpoint::default().with(vfs.as_ref(), &state.take_rows(), false, next_id)?;
+        Checkpoint::default().with(vfs.as_ref(), &rows, TableMerge::IfDue, next_id)?;
     content.state = checkpoint.files();
     vfs.fsync_dir("")?;
     Ok(content)
@@ -308,7 +351,7 @@ fn used_files(
 /// Renames the damaged files that the new manifest does not need.
 fn set_aside(vfs: &dyn Vfs, findings: &Findings, content: &ManifestState, written: &[String]) {
     let mut names = std::collections::BTreeSet::new();
-    for (name, ..) in &findings.0 {
+    for Finding { file: name, .. } in &findings.0 {
         match data_file::parse_name(name) {
             Some((id, _)) if content.data_files.contains_key(&id) => {}
             Some((id, kind)) => names.extend(data_file::names(id, kind)),
@@ -316,5 +359,7 @@ fn set_aside(vfs: &dyn Vfs, findings: &Findings, content: &ManifestState, writte
             None => names.extend([name.clone()]),
         }
     }
-    names.iter().for_each(|name| quarantine::set_aside(vfs, name));
+    for name in &names {
+        quarantine::set_aside(vfs, name);
+    }
 }

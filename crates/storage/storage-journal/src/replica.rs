@@ -40,7 +40,7 @@ use storage::{Damage, Engine, EngineStats, Health, Metric, Offset};
 pub use self::detach::{detach, detach_without_downtime};
 pub use self::install::{is_journal_file, is_standalone, set_aside};
 use self::shared::{Operation, Shared};
-use self::worker::{Executor, Worker};
+use self::worker::{Executor, Threading, Worker};
 use crate::engine::{JournalEngine, lock_mutex};
 use crate::fs::vfs::Vfs;
 use crate::leader::{EpochStart, Leader};
@@ -68,7 +68,7 @@ impl JournalReplica {
     /// Returns [`OpenError`]. After [`OpenError::DamagedReplica`], only [`set_aside`] helps.
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { on_damage: OnDamage::FetchRecords, ..options };
-        let worker = Worker::open(vfs, options, false)?;
+        let worker = Worker::open(vfs, options, Threading::Threads)?;
         let shared = worker.shared();
         let thread = thread::Builder::new().name("wal-writer".into());
         let thread = thread.spawn(move || worker.run()).map_err(OpenError::Thread)?;
@@ -87,7 +87,7 @@ impl JournalReplica {
             full_retry_interval: Duration::ZERO,
             ..options
         };
-        let worker = Worker::open(vfs, options, true)?;
+        let worker = Worker::open(vfs, options, Threading::Inline)?;
         let shared = worker.shared();
         let executor = Arc::new(Executor::new(shared.clone(), Some(worker)));
         Ok(Self { shared, executor, thread: Mutex::new(None) })
@@ -162,6 +162,7 @@ impl Replica for JournalReplica {
         let retained: u64 = front.retained_segments().iter().map(|(_, bytes)| bytes).sum();
         let queued: u64 = front.operations.iter().map(Operation::wal_bytes).sum();
         drop(front);
+
         let mut stats = JournalEngine::replicated(parts, leader, self.shared.is_inline).stats();
         // The pending writes of a leader include the entries that its worker writes.
         let unwritten = queued + self.shared.round_bytes.load(Ordering::Relaxed);
@@ -225,12 +226,20 @@ impl Replica for JournalReplica {
 
     fn lead(&self, epoch: u64, elapsed_ms: i64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine> {
         self.resign();
-        let (shared, mut front) = (&self.shared, self.shared.lock());
+        let shared = &self.shared;
+        let mut front = shared.lock();
         let parts = front.parts.clone();
         let position = front.view.position;
-        let is_usable = !front.is_closed && front.last_epoch.replace(epoch) != Some(epoch);
-        let next = position.next_group.filter(|next| is_usable && next.epoch == epoch);
-        let leader = next.and_then(|next| {
+
+        // An epoch is led at most once. Without a leader, the engine rejects all writes.
+        let may_lead = !front.is_closed && front.last_epoch != Some(epoch);
+        if may_lead {
+            front.last_epoch = Some(epoch);
+        }
+        let leader = if may_lead
+            && let Some(next) = position.next_group
+            && next.epoch == epoch
+        {
             let start = EpochStart {
                 epoch,
                 sequence: next.sequence,
@@ -242,9 +251,13 @@ impl Replica for JournalReplica {
             let read_state = parts.read_state.clone();
             let status = parts.status.clone();
             start_leader(shared, Leader::new(start, shared.options, read_state, status))
-        });
+        } else {
+            None
+        };
         front.leader.clone_from(&leader);
         drop(front);
+
+        // The worker can have handled a failure before this leader existed.
         if shared.failure().is_some() {
             self.resign();
         }
@@ -261,7 +274,8 @@ impl Replica for JournalReplica {
 
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>) {
         if let Some(Damage { file, .. }) = self.damage().first() {
-            return done(Err(ReplicaError(format!("{file} must be repaired first"))));
+            done(Err(ReplicaError(format!("{file} must be repaired first"))));
+            return;
         }
         self.executor.submit(done, |_| Ok(Operation::Export));
     }

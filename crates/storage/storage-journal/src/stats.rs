@@ -2,15 +2,26 @@
 
 use storage::{HistogramSnapshot, Metric};
 
-use crate::metrics::{Histogram, Metrics, QueueStats};
+use crate::metrics::{CumulativeCounts, Histogram, Metrics, QueueStats};
 
-/// Nanoseconds per second.
-const SECOND: f64 = 1e9;
+/// The unit and the buckets in which a histogram is reported.
+struct Scale {
+    /// The recorded value that is reported as 1.
+    unit: f64,
+    /// The powers of two, in recorded values, at which the buckets end.
+    powers: std::ops::Range<u32>,
+}
+
+/// Durations are recorded in nanoseconds.
+const SECONDS: Scale = Scale { unit: 1e9, powers: 14..34 };
+const BYTES: Scale = Scale { unit: 1.0, powers: 12..24 };
+const WRITES: Scale = Scale { unit: 1.0, powers: 0..14 };
 
 /// Returns the gauges and counters of the WAL writer, its queue and the segment pool.
 pub(crate) fn writer_metrics(metrics: &Metrics, queued: &QueueStats, pool: usize) -> Vec<Metric> {
     let snapshot = metrics.read();
     let metric = |name, help, value: u64| Metric { name, help, value: value as f64 };
+
     vec![
         metric(
             "queued_data_writes",
@@ -63,27 +74,32 @@ pub(crate) fn writer_metrics(metrics: &Metrics, queued: &QueueStats, pool: usize
 
 /// Returns the histograms of group latency and size.
 pub(crate) fn histograms(metrics: &Metrics) -> Vec<HistogramSnapshot> {
-    let metric_of =
-        |histogram: &Histogram, name, help, (data_file, powers): (f64, std::ops::Range<u32>)| {
-            let (below, count, sum) = histogram.below(powers.clone());
-            let ends = powers.map(|power| (1_u64 << power) as f64 / data_file);
-            let buckets = ends.zip(below).collect();
-            HistogramSnapshot { name, help, buckets, count, sum: sum as f64 / data_file }
-        };
     vec![
-        metric_of(
+        snapshot_of(
             &metrics.commits,
             "commit_seconds",
             "Time from the arrival of a commit group's first write to its completion.",
-            (SECOND, 14..34),
+            SECONDS,
         ),
-        metric_of(&metrics.syncs, "sync_seconds", "Duration of WAL fsync calls.", (SECOND, 14..34)),
-        metric_of(
+        snapshot_of(&metrics.syncs, "sync_seconds", "Duration of WAL fsync calls.", SECONDS),
+        snapshot_of(
             &metrics.group_bytes,
             "commit_bytes",
             "Bytes per commit group, including padding.",
-            (1.0, 12..24),
+            BYTES,
         ),
-        metric_of(&metrics.group_writes, "commit_writes", "Writes per commit group.", (1.0, 0..14)),
+        snapshot_of(&metrics.group_writes, "commit_writes", "Writes per commit group.", WRITES),
     ]
+}
+
+fn snapshot_of(
+    histogram: &Histogram,
+    name: &'static str,
+    help: &'static str,
+    Scale { unit, powers }: Scale,
+) -> HistogramSnapshot {
+    let CumulativeCounts { below, count, sum } = histogram.below(powers.clone());
+    let ends = powers.map(|power| (1_u64 << power) as f64 / unit);
+    let buckets = ends.zip(below).collect();
+    HistogramSnapshot { name, help, buckets, count, sum: sum as f64 / unit }
 }

@@ -143,16 +143,25 @@ impl ObjectTier {
 
     /// Returns the failure that an operator must know about, if there is one.
     pub fn fault(&self) -> Option<String> {
-        let recent = |(error, at): &(ObjectError, Instant)| {
-            !error.is_permanent() && at.elapsed() < READ_FAULT_DURATION
-        };
-        let lost = self.lost().first().map(|(count, lost)| match count {
+        let loss = self.lost().first().map(|(count, lost)| match count {
             1 => lost.error.to_string(),
             _ => format!("{count} objects are missing or unreadable; {}", lost.error),
         });
-        let read = self.cache.last_failure().filter(recent);
-        let read = read.map(|(error, _)| format!("failed to read records: {error}"));
-        lock(&self.upload_fault).clone().or(read).or(lost).or_else(|| lock(&self.warning).clone())
+        // A permanent error is reported as a lost object instead.
+        let read_fault = if let Some((error, failed_at)) = self.cache.last_failure()
+            && !error.is_permanent()
+            && failed_at.elapsed() < READ_FAULT_DURATION
+        {
+            Some(format!("failed to read records: {error}"))
+        } else {
+            None
+        };
+
+        lock(&self.upload_fault)
+            .clone()
+            .or(read_fault)
+            .or(loss)
+            .or_else(|| lock(&self.warning).clone())
     }
 
     /// See [`storage::Engine::lost_offsets`].

@@ -24,12 +24,13 @@ pub(crate) mod sharing;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
+use storage::{Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
 
 use self::catalog::CatalogUploads;
 pub use self::catalog::{CatalogSnapshot, CatalogStore};
@@ -38,7 +39,7 @@ use self::garbage::{GarbageScan, Verdict};
 use self::inherit::OriginCopy;
 pub use self::inherit::{hold_origin, inherit_objects};
 use self::merge::MergeScan;
-use self::object::{BuiltObject, ObjectBuilder};
+use self::object::{BuiltObject, ObjectBuilder, ObjectSource};
 use self::ownership::Claims;
 pub use self::ownership::take_over_objects;
 pub(crate) use self::purge::purge_lost;
@@ -107,6 +108,19 @@ struct Replacement {
     ops: Vec<Op>,
 }
 
+/// The changes that save the readable records of a lost object.
+#[derive(Default)]
+struct SalvagePlan {
+    /// The new objects for the readable records.
+    builders: Vec<ObjectBuilder>,
+    /// The operations that reduce the extents of the lost object to `lost_records`.
+    ops: Vec<Op>,
+    /// The offsets without any readable copy.
+    lost_records: Vec<(LogId, Range<Offset>)>,
+    /// An extent must be examined again, because the WAL still has some of its records.
+    is_postponed: bool,
+}
+
 /// Maintains the objects of one journal.
 #[derive(Debug)]
 pub struct Uploader {
@@ -143,16 +157,15 @@ impl Uploader {
     /// Returns `None` without an object tier.
     pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
         let tier = read_state.tier()?;
-        let (pending, garbage, merges) = Default::default();
         Some(Self {
             tier,
             read_state,
             engine,
             epoch: None,
             number: 0,
-            pending,
-            garbage,
-            merges,
+            pending: VecDeque::new(),
+            garbage: GarbageScan::default(),
+            merges: MergeScan::default(),
             catalog: None,
             directory_id: 0,
             claim_checked_at: Instant::now(),
@@ -184,12 +197,14 @@ impl Uploader {
     pub fn spawn(mut self) -> io::Result<UploaderHandle> {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let handle = UploaderHandle(is_stopped.clone());
+
         // The first step lists all objects. Without an alarm, the copy would look complete meanwhile.
         if let Ok(Some(_)) = TierEpoch::origin(&*self.engine) {
             let text = "objects may still have to be copied; keep the old directories of the store \
                         until this alarm ends";
             self.tier.set_warning(Some(text.to_owned()));
         }
+
         thread::Builder::new().name("uploader".into()).spawn(move || {
             let mut failures = 0;
             while !is_stopped.load(Ordering::Acquire) {
@@ -204,6 +219,7 @@ impl Uploader {
                     Err(_) => thread::sleep(self.tier.options.retry_interval * failures),
                 }
             }
+
             self.tier.set_upload_fault(None);
             self.tier.set_warning(None);
         })?;
@@ -220,62 +236,87 @@ impl Uploader {
         if self.pending.is_empty() {
             self.pending = self.tier.take_backlog().into();
         }
-        let pending = self.pending.clone();
+
+        let pending_before = self.pending.clone();
         let result = self.try_step().map_err(|error| error.to_string());
-        let fault = result.as_ref().err().map(|error| format!("failed to update objects: {error}"));
-        match (self.tier.set_upload_fault(fault.clone()), fault) {
-            (false, Some(fault)) => tracing::warn!("{fault}; records stay on the disk meanwhile"),
-            (true, None) => tracing::info!("the object tier accepts uploads again"),
-            (false, None) | (true, Some(_)) => {}
+        self.report_status(&result);
+
+        // The next step repeats the work in a new epoch, which cleans up after the failure.
+        if result.is_err() {
+            self.epoch = None;
+            self.pending = pending_before;
         }
+        result
+    }
+
+    /// Updates the fault and the warning of the tier after a step.
+    fn report_status(&self, result: &Result<bool, String>) {
+        let fault = result.as_ref().err().map(|error| format!("failed to update objects: {error}"));
+        let had_fault = self.tier.set_upload_fault(fault.clone());
+        match fault {
+            Some(fault) if !had_fault => {
+                tracing::warn!("{fault}; records stay on the disk meanwhile")
+            }
+            None if had_fault => tracing::info!("the object tier accepts uploads again"),
+            Some(_) | None => {}
+        }
+
         let held = self.hold.as_ref().map(|name| {
             format!(
                 "no objects are deleted while a copy of this server copies them; if that server is \
                  gone, delete object {name}"
             )
         });
-        let catalog_fault = self.catalog.as_ref().and_then(|it| it.fault.clone());
+        let catalog_fault = self.catalog.as_ref().and_then(|catalog| catalog.fault.clone());
         let copying = self.copy.as_ref().map(OriginCopy::describe);
         self.tier.set_warning(catalog_fault.or(held).or(copying));
-        if result.is_err() {
-            self.epoch = None;
-            self.pending = pending;
-        }
-        result
     }
 
+    /// Does the work of one step. Returns `true` if there was any.
     fn try_step(&mut self) -> Result<bool, UploadError> {
         let now_ms = self.engine.clock_ms();
         let is_adopting = self.tier.is_adopting.swap(false, Ordering::AcqRel);
         let epoch = match self.epoch.filter(|epoch| now_ms - epoch.began_ms < EPOCH_MS) {
             Some(epoch) => epoch.row,
             None => match TierEpoch::of(&*self.engine)? {
+                // The first epoch begins only when there is something to store.
                 None if self.pending.is_empty() && !is_adopting && !self.is_catalog_pending() => {
                     return Ok(false);
                 }
                 previous => self.begin_epoch(previous, now_ms)?,
             },
         };
+
         // A hold must be stored before the other server's deletion delay has passed.
-        if self.claim_checked_at.elapsed() >= CLAIM_INTERVAL.min(self.tier.options.delete_delay / 4)
-        {
+        let claim_interval = CLAIM_INTERVAL.min(self.tier.options.delete_delay / 4);
+        if self.claim_checked_at.elapsed() >= claim_interval {
             self.check_claim(epoch)?;
         }
+
         // This comes first, so that it also runs while a later part keeps failing.
         if let Some(catalog) = &mut self.catalog {
             catalog.step(&self.read_state, &*self.engine, epoch);
         }
-        let has_uploaded = self.upload(epoch)? | self.replace_lost(epoch, now_ms)?;
-        if has_uploaded {
+
+        let has_uploaded = self.upload(epoch)?;
+        let has_replaced = self.replace_lost(epoch, now_ms)?;
+        if has_uploaded || has_replaced {
             self.merges.invalidate();
         }
+
         self.merges.advance(self.tier, now_ms);
-        let has_changed = self.collect_garbage(epoch, now_ms)? | self.merge(epoch)? | has_uploaded;
-        self.catalog
-            .iter_mut()
-            .filter(|_| has_changed || is_adopting)
-            .for_each(CatalogUploads::on_objects_changed);
-        Ok(self.continue_copy()? || has_changed)
+        let has_collected = self.collect_garbage(epoch, now_ms)?;
+        let is_merging = self.merge(epoch)?;
+
+        let has_changed = has_uploaded || has_replaced || has_collected || is_merging;
+        if (has_changed || is_adopting)
+            && let Some(catalog) = &mut self.catalog
+        {
+            catalog.on_objects_changed();
+        }
+
+        let has_copied = self.continue_copy()?;
+        Ok(has_copied || has_changed)
     }
 
     /// Copies some inherited objects. Returns `true` if there were any.
@@ -291,12 +332,14 @@ impl Uploader {
     /// Fails if this server no longer owns the objects, and looks for a hold.
     fn check_claim(&mut self, epoch: TierEpoch) -> Result<Claims, UploadError> {
         let claims = Claims::list(&*self.tier.store, Claim::of(&*self.engine, epoch.namespace)?)?;
-        (self.claim_checked_at, self.hold) = (Instant::now(), claims.hold().cloned());
+        self.claim_checked_at = Instant::now();
+        self.hold = claims.hold().cloned();
         if claims.is_superseded() { Err(UploadError::Superseded) } else { Ok(claims) }
     }
 
     /// Moves to a new namespace, and leaves the old one to another server.
     fn leave_namespace(&self, old: TierEpoch) -> Result<TierEpoch, UploadError> {
+        // The lowest bit is set so that the new namespace always differs from the old one.
         let namespace = old.namespace.wrapping_add(self.tier.options.new_namespace | 1);
         // A deposed leader also finds a later claim, but it cannot commit.
         self.commit(vec![old.put()])?;
@@ -310,6 +353,8 @@ impl Uploader {
         Ok(TierEpoch { namespace, ..old })
     }
 
+    /// Commits the next epoch and claims the objects. If they belong to another copy of the data
+    /// directory, it moves to a new namespace first.
     fn begin_epoch(
         &mut self,
         previous: Option<TierEpoch>,
@@ -317,6 +362,7 @@ impl Uploader {
     ) -> Result<TierEpoch, UploadError> {
         let first = TierEpoch { namespace: self.tier.options.new_namespace, epoch: 0 };
         let previous = previous.unwrap_or(first);
+
         let store = &self.tier.store;
         let directory = previous.directory();
         let listed = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
@@ -324,50 +370,73 @@ impl Uploader {
         let mut claim = Claim::of(&*self.engine, previous.namespace)?;
         let claims = Claims::list(&**store, claim)?;
         let is_empty = listed.is_empty() && claims.is_empty();
+
         let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object));
         let mut objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
         self.compare_with_rows(previous, &claim, &objects, is_empty)?;
-        let token = self.tier.options.new_namespace;
+
+        // A directory id of 0 means that none was set.
         let directory_id = self.directory_id;
         let is_copy =
-            claim.directory_id != directory_id && claim.directory_id.min(directory_id) > 0;
-        if is_copy || claims.is_superseded() || objects.keys().any(|id| *id > reserved) {
+            claim.directory_id != 0 && directory_id != 0 && claim.directory_id != directory_id;
+        // Each id is reserved before its upload, so a higher one comes from another copy.
+        let has_foreign_uploads = objects.keys().any(|id| *id > reserved);
+        if is_copy || claims.is_superseded() || has_foreign_uploads {
             let moved = self.leave_namespace(previous)?;
             return self.begin_epoch(Some(moved), now_ms);
         }
+
+        // Each process needs a claim of its own, and this random value identifies the process.
+        let token = self.tier.options.new_namespace;
         if claim.number == 0 || claim.token != token {
             claim = Claim { number: claim.number + 1, token, directory_id, ..claim };
         }
         let row = TierEpoch { epoch: previous.epoch + 1, ..previous };
         self.commit(vec![row.put(), tier_rows::reserve(row.object_id(0)), claim.put()])?;
+
         // Of two servers that claim the objects at the same time, at least one sees the other.
         ownership::put_claim(&**store, &claim)?;
         let earlier = self.check_claim(row)?.earlier();
         self.delete(&earlier)?;
+
         self.copy = OriginCopy::resume(&**store, &*self.engine, row)?;
-        self.catalog.iter_mut().for_each(CatalogUploads::on_objects_changed);
+        if let Some(catalog) = &mut self.catalog {
+            catalog.on_objects_changed();
+        }
         self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
         self.number = 0;
+
         // No older uploader can commit any more. Damage can have removed rows, though.
         if self.engine.damage().is_empty() {
-            objects
-                .retain(|id, _| self.engine.get(tier_rows::OBJECTS, &id.to_be_bytes()).is_none());
-            let held = sharing::held_in(&**store, previous)?;
-            objects.retain(|_, object| !held.contains(&object.name));
-            // The delay protects an upload that the original of a copied directory has completed.
-            let delay_ms =
-                u64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(u64::MAX);
-            let delete_at_ms = now_ms.saturating_add_unsigned(delay_ms).min(i64::MAX - 1);
-            for (id, ObjectInfo { name, .. }) in objects {
-                tracing::info!("releasing object {name}, whose upload was interrupted");
-                self.commit(vec![ObjectRow::orphan(id, delete_at_ms).put()])?;
-            }
+            self.release_orphans(previous, objects, now_ms)?;
         }
         Ok(row)
     }
 
+    /// Schedules the deletion of the listed objects that have no row and that no shard holds.
+    fn release_orphans(
+        &self,
+        epoch: TierEpoch,
+        mut objects: BTreeMap<u64, ObjectInfo>,
+        now_ms: i64,
+    ) -> Result<(), UploadError> {
+        objects.retain(|id, _| self.engine.get(tier_rows::OBJECTS, &id.to_be_bytes()).is_none());
+        let held = sharing::held_in(&*self.tier.store, epoch)?;
+        objects.retain(|_, object| !held.contains(&object.name));
+
+        // The delay protects an upload that the original of a copied directory has completed.
+        let delay_ms =
+            u64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(u64::MAX);
+        let delete_at_ms = now_ms.saturating_add_unsigned(delay_ms).min(i64::MAX - 1);
+        for (id, ObjectInfo { name, .. }) in objects {
+            tracing::info!("releasing object {name}, whose upload was interrupted");
+            self.commit(vec![ObjectRow::orphan(id, delete_at_ms).put()])?;
+        }
+        Ok(())
+    }
+
     /// Checks that the store and the keys are those of the rows, and finds the missing and the
-    /// truncated objects.
+    /// truncated objects. `is_empty` says that the namespace has neither objects nor claims.
     fn compare_with_rows(
         &self,
         epoch: TierEpoch,
@@ -380,10 +449,13 @@ impl Uploader {
         if is_empty && !rows.is_empty() {
             return Err(UploadError::Empty(epoch.directory(), rows.len()));
         }
+
+        // One byte of the newest object shows whether the store is readable with these keys.
         if let Some(newest) = rows.iter().rfind(|row| listed.contains_key(&row.id))
             && let Err(error) = self.test(epoch, newest, 1)
         {
             let is_fatal = match error {
+                // An unknown key id can also be damage, unless the stored claim has the same id.
                 ObjectError::WrongKey { unconfirmed_id: Some(id), .. } => {
                     ownership::has_key(&*self.tier.store, claim, id)?
                 }
@@ -397,9 +469,11 @@ impl Uploader {
             }
             self.tier.report_failure(newest.id, &error);
         }
+
         let inherited_until = TierEpoch::origin(&*self.engine)?.map_or(0, |origin| origin.epoch);
         for row in rows {
             let error = match listed.get(&row.id) {
+                // An inherited object is read from its origin until it has been copied.
                 None if tier_rows::epoch_of(row.id) <= inherited_until => continue,
                 None => ObjectError::NotFound(epoch.object(row.id, 0).name),
                 Some(object) if object.length < row.length => ObjectError::truncated(&object.name),
@@ -424,20 +498,27 @@ impl Uploader {
         let interval = self.tier.options.retry_interval * RETRY_INTERVALS_MAX;
         for (id, error) in lost.take_due(interval, LOST_TESTS_MAX) {
             let Some(row) = ObjectRow::get(&*self.engine, id) else {
+                // The object has been deleted since, so it no longer counts as lost.
                 lost.note(id, None);
                 continue;
             };
+
             if self.copy.is_some() || matches!(error, ObjectError::NotFound(_)) {
                 // A test would also succeed if only the origin has the object.
                 inherit::copy_objects(self.tier, epoch, std::slice::from_ref(&row))?;
             } else {
+                // Corruption can be anywhere in the object. One byte disproves the other errors.
                 let is_corrupt = matches!(error, ObjectError::Corrupt { .. });
-                match self.test(epoch, &row, if is_corrupt { row.length } else { 1 }) {
+                let test_bytes = if is_corrupt { row.length } else { 1 };
+                match self.test(epoch, &row, test_bytes) {
                     Err(error) if !error.is_permanent() => return Err(error.into()),
                     tested => lost.note(id, tested.err().as_ref()),
                 }
             }
-            has_replaced |= lost.contains(id) && self.salvage(epoch, row, now_ms)?;
+
+            if lost.contains(id) {
+                has_replaced |= self.salvage(epoch, row, now_ms)?;
+            }
         }
         Ok(has_replaced)
     }
@@ -450,50 +531,11 @@ impl Uploader {
         mut row: ObjectRow,
         now_ms: i64,
     ) -> Result<bool, UploadError> {
-        let lost = self.tier.lost();
         let info = row.object(epoch);
-        let object = DamagedObject::new(self.tier, epoch, &row);
-        let named = lost.records_in(row.id);
-        let mut builders = Vec::new();
-        let mut ops = Vec::new();
-        let mut records = Vec::new();
-        let mut runs = BTreeMap::<_, usize>::new();
-        let mut is_postponed = false;
-        for found in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {
-            let log = found.log;
-            let extent = found.extent;
-            if named.contains(&(log, found.offsets()))
-                && self.read_state.state().live_in(log, extent.base, extent.last) > 0
-            {
-                records.push((log, found.offsets()));
-                continue;
-            }
-            let Some(salvaged) = object.salvage(&self.read_state, &found)? else {
-                is_postponed = true;
-                continue;
-            };
-            records.extend(salvaged.lost.iter().map(|offsets| (log, offsets.clone())));
-            if salvaged.lost == [found.offsets()] {
-                continue;
-            }
-            ops.push(found.remove());
-            for extent in salvaged.lost.iter().filter_map(|it| tier_rows::part_of(&extent, it)) {
-                // `live_records` stays, so the object is rewritten if it comes back.
-                ops.push(ObjectExtent { extent, ..found }.put());
-                row.extents.push((log, extent.last));
-            }
-            // A pack has only one extent of each log.
-            let next = runs.entry(log).or_default();
-            for run in salvaged.runs {
-                if *next == builders.len() {
-                    builders.push(self.builder(epoch));
-                }
-                run.iter().try_for_each(|batch| builders[*next].push(log, batch))?;
-                *next += 1;
-            }
-        }
-        let is_released = records.is_empty() && !is_postponed;
-        let has_records = !builders.is_empty();
+        let SalvagePlan { builders, mut ops, lost_records, is_postponed } =
+            self.plan_salvage(epoch, &mut row)?;
+
+        let is_released = lost_records.is_empty() && !is_postponed;
         if is_released {
             ops = self.release(&row, now_ms)?;
         } else if !ops.is_empty() {
@@ -501,23 +543,83 @@ impl Uploader {
             row.extents.dedup();
             ops.push(row.put());
         }
+
+        // Each upload adds its rows to `ops`, so that one write exchanges all extents.
+        let has_readable_records = !builders.is_empty();
         for builder in builders {
-            ops = self.await_upload(self.start_replacement(epoch, builder, ops)?)?;
+            let replacement = self.start_replacement(epoch, builder, ops)?;
+            ops = self.await_upload(replacement)?;
         }
         let has_changed = !ops.is_empty();
         self.commit(ops)?;
-        if has_records {
+
+        if has_readable_records {
             tracing::warn!(
                 "object {} is lost; its readable records were uploaded again",
                 info.name
             );
         }
         if is_released {
-            lost.note(row.id, None)
+            self.tier.lost().note(row.id, None);
         } else {
-            lost.set_records(row.id, records)
+            self.tier.lost().set_records(row.id, lost_records);
         }
         Ok(has_changed)
+    }
+
+    /// Copies the readable records of a lost object to builders, and adds the keys of its reduced
+    /// extents to `row`.
+    fn plan_salvage(
+        &mut self,
+        epoch: TierEpoch,
+        row: &mut ObjectRow,
+    ) -> Result<SalvagePlan, UploadError> {
+        let object = DamagedObject::new(self.tier, epoch, row);
+        let known_lost = self.tier.lost().records_in(row.id);
+        let mut plan = SalvagePlan::default();
+        let mut next_builders = BTreeMap::<LogId, usize>::new();
+
+        for stored in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {
+            let log = stored.log;
+            let extent = stored.extent;
+            // An earlier attempt has found nothing readable in this extent.
+            if known_lost.contains(&(log, stored.offsets()))
+                && self.read_state.state().live_in(log, extent.base, extent.last) > 0
+            {
+                plan.lost_records.push((log, stored.offsets()));
+                continue;
+            }
+
+            let Some(salvaged) = object.salvage(&self.read_state, &stored)? else {
+                plan.is_postponed = true;
+                continue;
+            };
+            plan.lost_records.extend(salvaged.lost.iter().map(|offsets| (log, offsets.clone())));
+            let is_entirely_lost = salvaged.lost == [stored.offsets()];
+            if is_entirely_lost {
+                continue;
+            }
+
+            plan.ops.push(stored.remove());
+            for part in salvaged.lost.iter().filter_map(|lost| tier_rows::part_of(&extent, lost)) {
+                // `live_records` stays, so the object is rewritten if it comes back.
+                plan.ops.push(ObjectExtent { extent: part, ..stored }.put());
+                row.extents.push((log, part.last));
+            }
+
+            // A pack has only one extent of each log, so each run goes to another builder.
+            let next_builder = next_builders.entry(log).or_default();
+            for run in salvaged.runs {
+                if *next_builder == plan.builders.len() {
+                    plan.builders.push(self.builder(epoch));
+                }
+                for batch in &run {
+                    plan.builders[*next_builder].push(log, batch)?;
+                }
+                *next_builder += 1;
+            }
+        }
+        Ok(plan)
     }
 
     /// Starts the upload of an object that replaces the extents that `ops` remove.
@@ -528,7 +630,7 @@ impl Uploader {
         mut ops: Vec<Op>,
     ) -> Result<Replacement, UploadError> {
         let mut upload = None;
-        if let Some(mut object) = builder.finish(true)? {
+        if let Some(mut object) = builder.finish(ObjectSource::Rewrite)? {
             upload = Some((object.row.id, self.put(epoch, &mut object)?));
             ops.extend(object.ops());
         }
@@ -567,6 +669,7 @@ impl Uploader {
         if !self.merges.resume() {
             return Ok(false);
         }
+
         let mut replacements = Vec::new();
         while replacements.len() < self.tier.options.upload_concurrency {
             let extents =
@@ -577,7 +680,10 @@ impl Uploader {
             let ops = extents.iter().map(ObjectExtent::remove).collect();
             replacements.push(self.rewrite(epoch, &extents, ops)?);
         }
-        replacements.into_iter().try_for_each(|one| self.finish_replacement(one))?;
+
+        for replacement in replacements {
+            self.finish_replacement(replacement)?;
+        }
         Ok(self.merges.resume())
     }
 
@@ -615,15 +721,19 @@ impl Uploader {
             let mut logs = 0;
             while logs < WRITE_EXTENTS_MAX
                 && let Some(range) = self.pending.front_mut()
-                && builder.copy_local(range, options.object_bytes)?
             {
+                let is_range_complete = builder.copy_local(range, options.object_bytes)?;
+                if !is_range_complete {
+                    break;
+                }
                 self.pending.pop_front();
                 logs += 1;
             }
-            if let Some(mut object) = builder.finish(false)? {
+            if let Some(mut object) = builder.finish(ObjectSource::DataFiles)? {
                 uploads.push((self.put(epoch, &mut object)?, object));
             }
         }
+
         let has_uploaded = !uploads.is_empty();
         // The order matters: a log must have no gap below its last committed extent.
         for (request, object) in uploads {
@@ -641,6 +751,7 @@ impl Uploader {
             i64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(i64::MAX);
         let verdicts = self.garbage.next_page(&*self.engine, &self.read_state, now_ms, delay_ms)?;
         let delete_at_ms = now_ms.saturating_add(delay_ms).min(i64::MAX - 1);
+
         let mut ops = Vec::new();
         let mut due = Vec::new();
         let mut has_changed = false;
@@ -652,32 +763,59 @@ impl Uploader {
                 Verdict::Delete if !self.can_delete(&row) => continue,
                 Verdict::Delete => due.push(row),
                 Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),
+                // `replace_lost` rewrites the readable part of a lost object.
                 Verdict::Rewrite(_) if self.tier.lost().contains(row.id) => continue,
-                Verdict::Rewrite(mut extents) => {
-                    // Salvaged records lie between two extents of a log, so those cannot be joined.
-                    while let Some(at) = extents.windows(2).position(|it| it[0].log == it[1].log) {
-                        let found = extents.remove(at);
-                        let replacement = self.rewrite(epoch, &[found], vec![found.remove()])?;
-                        self.finish_replacement(replacement)?;
-                    }
-                    let released = self.release(&row, delete_at_ms)?;
-                    let replacement = self.rewrite(epoch, &extents, released)?;
-                    self.finish_replacement(replacement)?;
+                Verdict::Rewrite(extents) => {
+                    self.rewrite_object(epoch, &row, extents, delete_at_ms)?
                 }
             }
+
             has_changed = true;
             if ops.len() >= WRITE_EXTENTS_MAX {
                 self.commit(std::mem::take(&mut ops))?;
             }
         }
         self.commit(ops)?;
-        if !due.is_empty() && self.check_claim(epoch)?.hold().is_some() {
-            due.clear();
-        }
-        self.delete(&sharing::leave(&*self.tier.store, epoch, &due)?)?;
-        let remove = |row: &ObjectRow| Op::Remove { table: tier_rows::OBJECTS, key: row.key() };
-        self.commit(due.iter().map(remove).collect())?;
+
+        self.delete_released(epoch, &due)?;
         Ok(has_changed)
+    }
+
+    /// Copies the live `extents` of an object to new objects, and releases it.
+    fn rewrite_object(
+        &mut self,
+        epoch: TierEpoch,
+        row: &ObjectRow,
+        mut extents: Vec<ObjectExtent>,
+        delete_at_ms: i64,
+    ) -> Result<(), UploadError> {
+        // Salvaged records lie between two extents of a log, so those cannot be joined.
+        while let Some(index) = extents.windows(2).position(|pair| pair[0].log == pair[1].log) {
+            let separate = extents.remove(index);
+            let replacement = self.rewrite(epoch, &[separate], vec![separate.remove()])?;
+            self.finish_replacement(replacement)?;
+        }
+
+        let release_ops = self.release(row, delete_at_ms)?;
+        let replacement = self.rewrite(epoch, &extents, release_ops)?;
+        self.finish_replacement(replacement)
+    }
+
+    /// Deletes released objects, except those that another shard holds, and removes their rows.
+    fn delete_released(&mut self, epoch: TierEpoch, rows: &[ObjectRow]) -> Result<(), UploadError> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        // A copy of this server can have stored a claim or a hold since the last check.
+        let claims = self.check_claim(epoch)?;
+        if claims.hold().is_some() {
+            return Ok(());
+        }
+
+        let unshared = sharing::leave(&*self.tier.store, epoch, rows)?;
+        self.delete(&unshared)?;
+        let remove = |row: &ObjectRow| Op::Remove { table: tier_rows::OBJECTS, key: row.key() };
+        Ok(self.commit(rows.iter().map(remove).collect())?)
     }
 
     /// Returns `false` if a backup, another server or a recovery can still need a released object.

@@ -89,9 +89,10 @@ impl WalOptions {
             (share / (reserve + self.preallocated_segments as u64)).max(SEGMENT_BYTES_MIN);
         let segment_bytes = self.segment_bytes.min(fitting) & !(ALIGN - 1);
         let segment_bytes = segment_bytes.max(self.segment_bytes.min(SEGMENT_BYTES_MIN));
-        let most = (share / segment_bytes.max(1)).saturating_sub(reserve);
+
+        let affordable = (share / segment_bytes.max(1)).saturating_sub(reserve);
         let preallocated_segments =
-            self.preallocated_segments.min(usize::try_from(most).unwrap_or(usize::MAX));
+            self.preallocated_segments.min(usize::try_from(affordable).unwrap_or(usize::MAX));
         Self { segment_bytes, preallocated_segments }
     }
 }
@@ -302,27 +303,34 @@ impl Wal {
     pub fn grow(&mut self, length: usize, priority: AllocPriority) -> Result<(), WriteError> {
         let length = (length as u64).next_multiple_of(ALIGN);
         let end = self.position + length;
+        // A single group can be larger than a segment.
         let limit = self.options.segment_bytes.max(end);
+        // Data must leave some allocated space for the control writes that free a full disk.
         let headroom = HEADROOM_BYTES.min(self.options.segment_bytes / 16) & !(ALIGN - 1);
         let needed = match priority {
             AllocPriority::Data => (end + headroom).min(limit),
             AllocPriority::Control | AllocPriority::Reserved => end,
         };
+
         let allocated = self.current.length();
         let filled = self.current.filled();
-        let small = length <= SMALL_BYTES && self.pool.rewrites() && !self.skips_zeros;
-        if small && (end > filled || needed > allocated) {
+        let writes_zeros = length <= SMALL_BYTES && self.pool.rewrites() && !self.skips_zeros;
+        if writes_zeros && (end > filled || needed > allocated) {
             let ahead = (length * ZEROS_GROUPS).max(ZEROS_BYTES_MIN);
             let least = if needed > allocated { needed } else { end };
             let to = (least + ahead).min(limit);
             return self.fill(self.position.max(filled), to, least);
         }
+
         if needed > allocated {
-            let to = needed.max((end + ALLOCATE_AHEAD_BYTES).min(limit));
+            let mut new_length = needed.max((end + ALLOCATE_AHEAD_BYTES).min(limit));
             let file = self.current.file();
-            let enough = file.allocate(to).map(|()| to);
-            let enough = enough.or_else(|_| file.allocate(needed).map(|()| needed));
-            self.current.record_growth(enough.map_err(WriteError::NotWritten)?, filled);
+            if file.allocate(new_length).is_err() {
+                // A nearly full disk can still have the space for this group.
+                new_length = needed;
+                file.allocate(new_length).map_err(WriteError::NotWritten)?;
+            }
+            self.current.record_growth(new_length, filled);
         }
         Ok(())
     }
@@ -368,10 +376,12 @@ impl Wal {
         group: &mut GroupBuilder,
         clocks: Clocks,
     ) -> Result<GroupPosition, PartialWrite> {
+        debug_assert!(self.durable_lsn <= self.written_lsn, "only written groups are durable");
         let lsn = self.written_lsn + 1;
         let uuid = self.current.header.uuid;
         let length = group.length();
         let bytes = group.seal(&uuid, lsn, self.durable_lsn, clocks.engine_ms);
+
         let position = self.position;
         let end = position + bytes.len() as u64;
         let written = vfs::write_counted(self.current.file(), bytes, position);
@@ -380,10 +390,12 @@ impl Wal {
             let untouched = taken == 0 && vfs::is_forbidden(&error);
             return Err(PartialWrite { error, untouched });
         }
+
         self.current.record_growth(end, end);
         self.position = end;
         self.written_lsn = lsn;
         self.pool.groups.fetch_add(1, Ordering::Relaxed);
+        // The WAL is in real use, so the pool starts to prepare the next segments.
         if end > self.options.segment_bytes / 2 {
             self.pool.activate();
         }
@@ -399,14 +411,19 @@ impl Wal {
         if untouched || file.length().is_ok_and(|length| length <= position) {
             return WriteError::NotWritten(error);
         }
+
         let zeros = [0; crate::format::group::HEADER_BYTES];
         // A power loss can leave a hole here, which a full disk cannot fill but which reads as zeros.
         let is_zero =
-            || vfs::read_bytes(file, position, zeros.len()).is_ok_and(|it| it[..] == zeros);
-        let erased = vfs::write_all(file, &zeros, position)
-            .or_else(|error| if vfs::is_full(&error) && is_zero() { Ok(()) } else { Err(error) });
+            || vfs::read_bytes(file, position, zeros.len()).is_ok_and(|header| header[..] == zeros);
+        let erased = match vfs::write_all(file, &zeros, position) {
+            Err(error) if vfs::is_full(&error) && is_zero() => Ok(()),
+            written => written,
+        };
+
         match erased.and_then(|()| file.fdatasync()) {
             Ok(()) => {
+                // The fsync has also covered all earlier groups.
                 self.durable_lsn = self.written_lsn;
                 WriteError::NotWritten(error)
             }
@@ -442,6 +459,7 @@ impl Wal {
 
     /// Records the result of an fsync.
     pub(crate) fn synced(&mut self, lsn: u64, result: io::Result<()>) -> Result<(), WriteError> {
+        debug_assert!(lsn <= self.written_lsn, "an fsync covers only written groups");
         if let Err(error) = result {
             self.poisoned = true;
             tracing::error!(%error, "WAL fsync failed");
@@ -464,7 +482,9 @@ impl Wal {
         clocks: Clocks,
         priority: AllocPriority,
     ) -> Result<(), WriteError> {
+        // Recovery requires all groups of a segment with a successor to be valid.
         self.sync()?;
+
         let previous = self.current.header;
         let oldest = oldest.clamp(previous.oldest, previous.sequence + 1);
         let header = SegmentHeader {
@@ -479,6 +499,7 @@ impl Wal {
             oldest,
             is_replicated: self.is_replicated,
         };
+
         match next_segment(self.vfs.as_ref(), &self.pool, header, &[], priority) {
             Ok(segment) => self.switch_to(segment),
             Err(error) => return Err(self.failed_roll(&header, error)),
@@ -547,10 +568,13 @@ pub(crate) fn next_segment(
             done => return done,
         }
     }
+
     let error = match segment::create(vfs, header, groups) {
         Ok(segment) => return Ok(segment),
         Err(error) => error,
     };
+
+    // The creation can have failed after its rename, and that segment must not be replaced.
     if matches!(vfs.exists(&segment::name(header.sequence)), Ok(false))
         && let Some(free) = pool.take(priority)
     {
@@ -559,6 +583,7 @@ pub(crate) fn next_segment(
     Err(error)
 }
 
+/// Turns a free file of the pool into the segment with `header` and `groups`.
 fn adopt(
     vfs: &dyn Vfs,
     pool: &SegmentPool,
@@ -566,7 +591,6 @@ fn adopt(
     header: SegmentHeader,
     groups: &[u8],
 ) -> io::Result<Arc<Segment>> {
-    let end = FIRST_GROUP + groups.len() as u64;
     if let Err(error) = segment::begin(free.file.as_ref(), &header, groups) {
         if vfs::is_forbidden(&error) {
             pool.give_back(free);
@@ -576,12 +600,10 @@ fn adopt(
         }
         return Err(error);
     }
-    match segment::adopt(vfs, &free.name, header.sequence) {
-        Ok(()) => {
-            let length = free.length.max(end);
-            let filled = free.filled.max(end);
-            Ok(Arc::new(Segment::new(header, free.file, length, filled)))
-        }
-        Err(error) => Err(error),
-    }
+    segment::adopt(vfs, &free.name, header.sequence)?;
+
+    let end = FIRST_GROUP + groups.len() as u64;
+    let length = free.length.max(end);
+    let filled = free.filled.max(end);
+    Ok(Arc::new(Segment::new(header, free.file, length, filled)))
 }

@@ -48,7 +48,7 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::quarantine::Quarantine;
 use crate::random::Random;
-use crate::read_state::{Counters, ReadState, shares_buffer};
+use crate::read_state::{CommittedBatch, Counters, ReadState, shares_buffer};
 use crate::status::WriterStatus;
 use crate::wal::durable_mark::DurableMark;
 use crate::wal::pool::{RESERVE, SegmentPool};
@@ -77,6 +77,10 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3600);
 /// The space that must be available before data writes resume after a full disk.
 const RESUME_BYTES: usize = 1 << 20;
+/// The largest segment size. Positions in a segment must fit into 32 bits.
+const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// The number of group buffers that are reused: one is synced while the other is written.
+const SPARE_BUFFERS: usize = 2;
 
 /// Plans, writes, syncs and applies commit groups.
 #[derive(Debug)]
@@ -124,7 +128,7 @@ impl WalWriter {
     ) -> Result<(Self, Arc<ReadState>), OpenError> {
         let start = RecoveryOptions {
             options: WalOptions {
-                segment_bytes: options.segment_bytes.min(1 << 30),
+                segment_bytes: options.segment_bytes.min(SEGMENT_BYTES_MAX),
                 preallocated_segments: options.preallocated_segments,
             },
             uuids: Random::new(options.seed),
@@ -134,6 +138,7 @@ impl WalWriter {
             checkpoint_lsn,
         };
         let (wal, clocks) = recover_wal(vfs, start, &mut state)?;
+
         let throttle = WriteThrottle::of(
             options.maintenance().segments,
             wal.options().segment_bytes,
@@ -150,6 +155,7 @@ impl WalWriter {
             Clock::new(clocks, options),
         ));
         read_state.needed_from.store(oldest, Ordering::Relaxed);
+
         let writer = Self {
             wal,
             read_state: read_state.clone(),
@@ -224,8 +230,10 @@ impl WalWriter {
             self.await_sync();
             self.finished.data_bytes += batch.data_bytes;
             self.finished.control_bytes += batch.control_bytes;
-            return batch.reject(&SubmitError::Poisoned);
+            batch.reject(&SubmitError::Poisoned);
+            return;
         }
+
         let batch = self.admit(batch);
         if batch.writes.is_empty() {
             self.finished.control_bytes += batch.control_bytes;
@@ -236,26 +244,27 @@ impl WalWriter {
 
     /// Plans and writes a group, and starts its fsync.
     fn commit_admitted(&mut self, batch: WriteGroup) {
-        let more = batch.more;
+        let has_more_queued = batch.more;
         // One other group, such as a reader's position, does not end a series of delayed ones.
         let delay_ms = batch.delay_ms.max(self.previous_delay_ms);
         self.previous_delay_ms = batch.delay_ms;
         self.wal.skips_zeros = delay_ms > 0;
 
         // Planning consumes the writes, and the control writes must survive a lack of space for data.
-        let (priority, control_writes) = match batch.has_data() {
-            true => (AllocPriority::Data, batch.copy_control_writes()),
-            false => (AllocPriority::Control, Vec::new()),
-        };
+        let has_data = batch.has_data();
+        let control_writes = if has_data { batch.copy_control_writes() } else { Vec::new() };
+        let priority = if has_data { AllocPriority::Data } else { AllocPriority::Control };
         let (mut in_flight, steps) = self.plan(batch);
         if let Err(error) = self.write_group(&mut in_flight, steps, priority) {
             self.await_sync();
             // The results were planned on top of the previous group, which may have been lost.
             let error = if self.wal.poisoned() { SubmitError::Poisoned } else { error };
             if error == SubmitError::Full && !control_writes.is_empty() {
-                return self.commit_without_data(in_flight, control_writes);
+                self.commit_without_data(in_flight, control_writes);
+            } else {
+                self.reject(in_flight, &error);
             }
-            return self.reject(in_flight, &error);
+            return;
         }
 
         if delay_ms > 0 && in_flight.group.frames() > 0 {
@@ -263,7 +272,7 @@ impl WalWriter {
             let pause = Duration::from_millis(2 * u64::from(delay_ms));
             self.commit_marker_at = self.commit_marker_at.map(|at| at + pause);
         }
-        self.start_sync(in_flight, more);
+        self.start_sync(in_flight, has_more_queued);
     }
 
     /// Rejects the data writes of a group for which the disk had no space, and commits the copies of
@@ -273,7 +282,7 @@ impl WalWriter {
         let mut copies = copies.into_iter().peekable();
         for (index, (planned, done)) in std::mem::take(&mut failed.results).into_iter().enumerate()
         {
-            match copies.next_if(|(at, _)| *at == index) {
+            match copies.next_if(|(copied_index, _)| *copied_index == index) {
                 Some((_, write)) => {
                     let class = WriteClass::of(&write);
                     batch.push(write, done, class);
@@ -284,7 +293,8 @@ impl WalWriter {
         debug_assert!(!batch.has_data(), "only control writes are copied");
 
         // The new group releases the queue capacity of the control writes.
-        failed.bytes.1 -= batch.control_bytes;
+        debug_assert!(batch.control_bytes <= failed.control_bytes, "a copy has the same size");
+        failed.control_bytes -= batch.control_bytes;
         failed.requests -= batch.requests;
         self.reject(failed, &SubmitError::Full);
         self.commit_admitted(batch);
@@ -297,6 +307,7 @@ impl WalWriter {
         if good || !batch.has_data() {
             return batch;
         }
+
         let now = Instant::now();
         if self.retry_at.is_none_or(|at| at <= now) && self.retry_after_disk_full() {
             return batch;
@@ -315,28 +326,33 @@ impl WalWriter {
             group,
             urgent: batch.urgent,
             since: batch.since,
-            bytes: (batch.data_bytes, batch.control_bytes),
+            data_bytes: batch.data_bytes,
+            control_bytes: batch.control_bytes,
             ..InFlightGroup::default()
         };
-        let before = self.in_flight.as_ref().map(|(before, _)| &before.pending_state);
-        if before.is_some() {
+
+        let uncommitted = self.in_flight.as_ref().map(|(previous, _)| &previous.pending_state);
+        if uncommitted.is_some() {
             Metrics::count(&self.status.metrics.overlapped);
         }
         let clock_ms = self.clocks().engine_ms;
         let state = self.read_state.state();
-        let mut planner =
-            Planner::after(&state, LEASE, clock_ms, before).with_epochs(self.options.epoch_seed);
-        planner.expect(batch.writes.iter().map(|one| &one.write));
-        let mut rejected = false;
+        let mut planner = Planner::after(&state, LEASE, clock_ms, uncommitted)
+            .with_epochs(self.options.epoch_seed);
+        planner.expect(batch.writes.iter().map(|queued| &queued.write));
+
+        // A rejection reveals state, so that state must be durable before the reply is sent.
+        let mut must_sync_rejection = false;
         for GroupWrite { write, done, .. } in batch.writes {
-            let waits = write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
+            let is_durable_or_append =
+                write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
             let planned = planner.submit(write);
-            rejected |= waits && planned.is_err();
+            must_sync_rejection |= is_durable_or_append && planned.is_err();
             in_flight.results.push((planned, done));
         }
+
         let (plan, pending_state) = planner.finish_with_pending();
-        // A rejection reveals state, so that state must be durable before the reply is sent.
-        in_flight.sync = plan.sync || rejected;
+        in_flight.sync = plan.sync || must_sync_rejection;
         in_flight.pending_state = pending_state;
         in_flight.removals = plan.removals;
         (in_flight, plan.steps)
@@ -382,6 +398,7 @@ impl WalWriter {
             let segment = self.wal.segment();
             return Ok(GroupPosition { segment, position: 0, lsn: self.wal.written_lsn() });
         }
+
         let placed = match self.write_to_current_segment(group, priority) {
             // A reserved segment may have the space that the current one lacks.
             Err(WriteError::NotWritten(error)) if self.may_take_reserve(priority) => {
@@ -391,6 +408,7 @@ impl WalWriter {
             }
             written => written?,
         };
+
         let length = group.length() as u64;
         let padded = length.next_multiple_of(ALIGN);
         let counters = &self.read_state.counters;
@@ -425,8 +443,10 @@ impl WalWriter {
         }
         self.roll_early()?;
         self.wal.grow(group.length(), priority)?;
+
         let clocks = self.clocks();
         self.wal.write(group, clocks).map_err(|torn| {
+            // The erasure runs its own fsync, so the one in progress must end first.
             self.await_sync();
             if self.wal.poisoned() {
                 WriteError::Poisoned
@@ -447,6 +467,7 @@ impl WalWriter {
         if !good || !(damaged || self.wal.has_clock_stepped(self.clocks())) {
             return Ok(());
         }
+
         match self.roll(AllocPriority::Data) {
             Err(WriteError::NotWritten(error)) => {
                 tracing::debug!(%error, "failed to start a new WAL segment early");
@@ -503,6 +524,7 @@ impl WalWriter {
         self.wal.roll(oldest, clocks, priority)?;
         self.read_state.maintenance_signal.notify();
         self.sync_at = None;
+        // A new segment costs one fsync of its file and one of the directory.
         Counters::add(&self.read_state.counters.syncs, 2);
         self.update_disk_bytes();
         Ok(())
@@ -510,48 +532,51 @@ impl WalWriter {
 
     /// Completes the previous group, then syncs this written group if it requires that. The fsync
     /// runs either inline or in the background while the next group is built.
-    fn start_sync(&mut self, in_flight: InFlightGroup, more: bool) {
-        let mut before = None;
+    fn start_sync(&mut self, in_flight: InFlightGroup, prefers_background: bool) {
+        let mut synced_previous = None;
         if let Some((previous, job)) = self.in_flight.take() {
             let synced = self.syncer.wait();
             if self.on_synced(&job, synced).is_err() {
                 self.reject(previous, &SubmitError::Poisoned);
-                return self.reject(in_flight, &SubmitError::Poisoned);
+                self.reject(in_flight, &SubmitError::Poisoned);
+                return;
             }
-            before = Some(previous);
+            synced_previous = Some(previous);
         }
-        let wanted = in_flight.sync && self.wal.is_unsynced();
+
+        let needs_sync = in_flight.sync && self.wal.is_unsynced();
         let job = self.wal.sync_job();
-        let long = in_flight.group.length() >= OVERLAP_BYTES;
-        if wanted && (more || long || before.is_some()) {
+        let is_large = in_flight.group.length() >= OVERLAP_BYTES;
+        if needs_sync && (prefers_background || is_large || synced_previous.is_some()) {
             // Overlap the fsync with the callbacks and with writing the next group.
             self.syncer.start(job.file.clone());
             self.in_flight = Some((in_flight, job));
-            if let Some(durable) = before {
-                self.finish(durable);
+            if let Some(previous) = synced_previous {
+                self.finish(previous);
             }
             return;
         }
-        if let Some(durable) = before {
-            self.finish(durable);
+
+        if let Some(previous) = synced_previous {
+            self.finish(previous);
         }
-        if wanted {
+        if needs_sync {
             let synced = syncer::sync(job.file.as_ref());
             if self.on_synced(&job, synced).is_err() {
-                return self.reject(in_flight, &SubmitError::Poisoned);
+                self.reject(in_flight, &SubmitError::Poisoned);
+                return;
             }
         } else if self.wal.is_unsynced() {
-            let timeout = match in_flight.urgent {
-                true => self.options.sync_interval,
-                false => self.options.ack_sync_interval,
-            };
-            let at = Instant::now() + timeout;
-            self.sync_at = Some(self.sync_at.map_or(at, |sooner| sooner.min(at)));
+            // The group completes now, and a timer syncs it later.
+            let Options { sync_interval, ack_sync_interval, .. } = self.options;
+            let timeout = if in_flight.urgent { sync_interval } else { ack_sync_interval };
+            let due = Instant::now() + timeout;
+            self.sync_at = Some(self.sync_at.map_or(due, |scheduled| scheduled.min(due)));
         }
         self.finish(in_flight);
     }
 
-    /// Records the result and duration of an fsync.
+    /// Records the result and duration of an fsync. A failure poisons the writer.
     fn on_synced(&mut self, job: &SyncJob, synced: SyncResult) -> Result<(), ()> {
         let (result, time) = synced;
         Counters::add(&self.read_state.counters.syncs, 1);
@@ -593,8 +618,9 @@ impl WalWriter {
         self.complete(in_flight, &Err(error.clone()));
     }
 
+    /// Calls the callbacks of a group, and releases its queue capacity and its buffer.
     fn complete(&mut self, in_flight: InFlightGroup, outcome: &Result<(), SubmitError>) {
-        let InFlightGroup { results, requests, mut group, since, bytes, .. } = in_flight;
+        let InFlightGroup { results, requests, mut group, since, .. } = in_flight;
         let metrics = &self.status.metrics;
         // The leader counts the writes of a replicated group.
         if !self.read_state.is_replica() {
@@ -604,68 +630,85 @@ impl WalWriter {
             // Read this first, because a client may submit again before the last callback runs.
             self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
         }
+
         for (planned, done) in results {
             done(match outcome {
                 Ok(()) => planned,
+                // The group can be on the disk although its fsync has failed.
                 Err(SubmitError::Poisoned) => Err(SubmitError::InDoubt),
                 // The write's own error can be based on an earlier write of the group, which is lost.
                 Err(error) => Err(error.clone()),
             });
         }
+
         if let Some(since) = since {
             metrics.commits.record_time(since.elapsed());
         }
-        self.finished.data_bytes += bytes.0;
-        self.finished.control_bytes += bytes.1;
+        self.finished.data_bytes += in_flight.data_bytes;
+        self.finished.control_bytes += in_flight.control_bytes;
         self.finished.completed += requests;
+
         group.clear(BUFFER_BYTES);
-        if self.spare.len() < 2 {
+        if self.spare.len() < SPARE_BUFFERS {
             self.spare.push(group);
         }
     }
 
     /// Applies a committed group to the index, including the WAL location of each batch.
     fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, in_flight: &mut InFlightGroup) {
-        let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
+        // If large batches fill most of the group's buffer, the cache keeps it instead of copies.
         let group = &mut in_flight.group;
-        let reserved = group.length().max(in_flight.bytes.0 + in_flight.bytes.1);
-        let is_shared = shares_buffer(framed.iter().map(|one| one.length), reserved);
-        let shared = is_shared.then(|| group.take_bytes());
-        let bytes = |start: usize| match &shared {
+        let reserved = group.length().max(in_flight.data_bytes + in_flight.control_bytes);
+        let is_shared = shares_buffer(framed.iter().map(|step| step.length), reserved);
+        let shared = if is_shared { Some(group.take_bytes()) } else { None };
+        let frame_at = |start: usize| match &shared {
             Some(shared) => shared.get(start..),
             None => group.frame(start),
         };
+
+        let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
         let mut cached = Vec::new();
-        let mut batches = Vec::with_capacity(framed.len());
+        let mut locations = Vec::with_capacity(framed.len());
         for EncodedStep { step, start, length } in framed {
-            let PlanStep::Batch { meta: mutation, payload, volatile } = step else { continue };
+            let PlanStep::Batch { meta, payload, volatile } = step else { continue };
             if *volatile {
-                let bytes = payload.to_bytes(mutation.base);
-                let bytes = self.read_state.state().charge_volatile(mutation.log, &bytes);
-                batches.push(BatchLocation::Memory(Arc::new(bytes)));
+                let bytes = payload.to_bytes(meta.base);
+                let bytes = self.read_state.state().charge_volatile(meta.log, &bytes);
+                locations.push(BatchLocation::Memory(Arc::new(bytes)));
                 continue;
             }
+
             let position = u32::try_from(placed.position + *start as u64);
             let position = position.expect("a segment is shorter than 4 GiB");
             let length = u32::try_from(*length).expect("a frame is at most 264 MiB");
-            batches.push(BatchLocation::Disk { segment: segment_id, position, length });
-            if let Some(payload) = bytes(*start).and_then(entry::payload_of) {
-                cached.push((mutation.log, mutation.base, payload));
+            locations.push(BatchLocation::Disk { segment: segment_id, position, length });
+            if let Some(payload) = frame_at(*start).and_then(entry::payload_of) {
+                cached.push(CommittedBatch { log: meta.log, base: meta.base, payload });
             }
         }
+
         // Fill the cache first, so that a reader who finds a batch in the index also finds it
         // cached.
         self.read_state.cache_batches(cached, shared.as_ref());
+        self.apply_steps(framed, locations, placed.lsn);
+    }
+
+    /// Applies the steps of the group `lsn` to the index. `locations` has one entry per batch.
+    #[inline]
+    fn apply_steps(&self, framed: &[EncodedStep], locations: Vec<BatchLocation>, lsn: u64) {
         let mut state = self.read_state.state_mut();
-        state.begin(placed.lsn);
-        let mut locations = batches.into_iter();
+        state.begin(lsn);
+
+        let mut locations = locations.into_iter();
         for EncodedStep { step, .. } in framed {
             match step {
                 PlanStep::Mutation(mutation) => state.apply(mutation),
-                PlanStep::Batch { meta: mutation, .. } => {
-                    if let Some(location) = locations.next() {
-                        state.apply_batch(mutation, location);
-                    }
+                PlanStep::Batch { meta, .. } => {
+                    let Some(location) = locations.next() else {
+                        debug_assert!(false, "each batch has a location");
+                        continue;
+                    };
+                    state.apply_batch(meta, location);
                 }
             }
         }
@@ -776,7 +819,7 @@ impl WalWriter {
 
     /// Returns how long a group may be delayed for expected writes, or `None` for no delay.
     pub(crate) fn commit_delay(&self) -> Option<Duration> {
-        self.sync_latency.commit_delay().filter(|_| self.in_flight.is_none())
+        if self.in_flight.is_some() { None } else { self.sync_latency.commit_delay() }
     }
 
     /// Returns the totals of the writes that completed since the last call.
@@ -800,6 +843,7 @@ impl WalWriter {
         if due(self.sync_at) {
             self.sync();
         }
+
         if now >= self.heartbeat_at {
             self.heartbeat_at = now + HEARTBEAT_INTERVAL;
             self.commit_marker_at = Some(now);
@@ -807,11 +851,9 @@ impl WalWriter {
         if due(self.commit_marker_at) {
             self.write_commit_marker();
         }
-        if self.status.health_state.health() == Health::Full
-            && self.retry_at.is_none_or(|at| at <= now)
-            && self.retry_after_disk_full()
-        {
-            self.status.health_state.clear_full(self.clocks().wall_ms);
+
+        if self.retry_at.is_none_or(|at| at <= now) {
+            self.retry_if_full();
         }
         self.seal_if_requested();
         self.check_wall_clock();
@@ -838,6 +880,7 @@ impl WalWriter {
         if !self.wal.poisoned() && self.wal.is_unsynced() {
             let job = self.wal.sync_job();
             let synced = syncer::sync(job.file.as_ref());
+            // A failure has poisoned the writer, and no write waits for this fsync.
             let _ = self.on_synced(&job, synced);
         }
     }
@@ -849,6 +892,7 @@ impl WalWriter {
     fn write_commit_marker(&mut self) {
         let wanted = self.commit_marker_at.take().is_some() && !self.closed;
         self.sync();
+
         let mut group = self.spare.pop().unwrap_or_default();
         self.push_commit_index(&mut group);
         let good = !self.wal.poisoned() && self.status.health_state.health() == Health::Good;
@@ -861,6 +905,7 @@ impl WalWriter {
                 Err(error) => tracing::debug!(%error, "failed to write WAL commit marker"),
             }
         }
+
         group.clear(BUFFER_BYTES);
         self.spare.push(group);
     }
@@ -871,13 +916,17 @@ impl WalWriter {
         if self.closed {
             return;
         }
+
         self.check_wall_clock();
         let mutations = self.read_state.state().end_leases();
         let steps: Vec<_> = mutations.into_iter().map(PlanStep::Mutation).collect();
         if !self.wal.poisoned() {
             let mut in_flight = InFlightGroup { sync: true, ..InFlightGroup::default() };
             match self.write_group(&mut in_flight, steps, AllocPriority::Control) {
-                Ok(()) => self.start_sync(in_flight, false),
+                Ok(()) => {
+                    let prefers_background = false;
+                    self.start_sync(in_flight, prefers_background);
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to close the journal cleanly; the next startup runs crash \
                          recovery");

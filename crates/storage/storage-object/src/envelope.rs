@@ -39,9 +39,11 @@ impl MasterKey {
                  `openssl rand -hex 32`"
             ));
         }
+
         let key = Self { id: PLAIN, key: hmac::Key::new(hmac::HMAC_SHA256, secret) };
         let id =
             key.derive(b"id", b"").as_ref().first_chunk().map_or(1, |id| u32::from_be_bytes(*id));
+        // The id 0 is `PLAIN`.
         Ok(Self { id: id.max(1), ..key })
     }
 
@@ -92,6 +94,7 @@ impl Keys {
     /// Reverses [`Self::seal`] for a short, encrypted value. Returns `None` if the key is unknown, or if
     /// the value was changed or has another name.
     pub fn decrypt(&self, name: &str, stored: &[u8]) -> Option<Vec<u8>> {
+        // No key has the id `PLAIN`, so this also rejects an unencrypted value.
         self.find(blocks(name, stored).next()??.id)?;
         let length = content_length(name, stored.len() as u64);
         self.open(&ObjectInfo { name: name.to_owned(), length }, &(0..length), stored).ok()
@@ -114,6 +117,7 @@ impl Keys {
         let key = self.current.as_ref().map(|key| key.for_object(name)).transpose()?;
         let length = content.len() as u64;
         let mut out = Vec::with_capacity(stored_length(name, length) as usize);
+
         for (number, block) in (0..).zip(content.chunks(block_bytes(name) as usize)) {
             let context = context(number, length);
             let mut nonce = [0; NONCE_LEN];
@@ -122,6 +126,7 @@ impl Keys {
             }
             out.extend_from_slice(&self.current_id().unwrap_or(PLAIN).to_be_bytes());
             out.extend_from_slice(&nonce);
+
             let start = out.len();
             out.extend_from_slice(block);
             let Some(key) = &key else {
@@ -146,6 +151,7 @@ impl Keys {
         if stored.len() as u64 != expected.end - expected.start {
             return Err(ObjectError::truncated(&object.name));
         }
+
         let mut out = Vec::with_capacity(stored.len());
         let mut object_key = None;
         let block_bytes = block_bytes(&object.name);
@@ -155,6 +161,7 @@ impl Keys {
             let start = out.len();
             let context = context(number, object.length);
             out.extend_from_slice(content);
+
             if id == PLAIN {
                 // A zeroed sector has this id too.
                 if *tag != checksum(&object.name, &context, content) {
@@ -163,6 +170,8 @@ impl Keys {
                 self.check_unencrypted(object)?;
                 continue;
             }
+
+            // The derived key is reused as long as the blocks name the same master key.
             let key = match object_key.take() {
                 Some((known, key)) if known == id => key,
                 Some(_) | None => {
@@ -175,21 +184,33 @@ impl Keys {
                 .map_err(|_| damaged())?;
             object_key = Some((id, key));
         }
+
+        // The first and the last block can extend beyond the range.
         out.drain(..out.len().min((range.start % block_bytes) as usize));
         out.truncate((range.end - range.start) as usize);
         Ok(out)
     }
 
     /// Returns an error if stored blocks name an unknown key. Damage can have that effect on one
-    /// block, so the key counts as wrong only if a second block names it, or if the object has none.
+    /// block, so the key counts as wrong only if a second block names it, or if the object has only
+    /// one block.
     pub(crate) fn find_unknown(&self, object: &ObjectInfo, stored: &[u8]) -> Option<ObjectError> {
-        // A nonce is random, unlike a sector that is filled with a pattern.
-        let encrypted = blocks(&object.name, stored).flatten();
-        let encrypted = encrypted.filter(|it| it.id != PLAIN && it.nonce[4..] != it.nonce[..8]);
-        let mut unknown = encrypted.map(|block| block.id).filter(|id| self.find(*id).is_none());
-        let mut seen = BTreeSet::new();
-        let repeated = unknown.find(|id| !seen.insert(*id));
-        let id = repeated.or(seen.pop_first())?;
+        let mut unknown_ids = BTreeSet::new();
+        let mut repeated = None;
+        for Block { id, nonce, .. } in blocks(&object.name, stored).flatten() {
+            // A nonce is random, unlike a sector that is filled with a pattern of up to 4 bytes.
+            let is_pattern = nonce[4..] == nonce[..8];
+            if id == PLAIN || is_pattern || self.find(id).is_some() {
+                continue;
+            }
+            let is_first = unknown_ids.insert(id);
+            if !is_first {
+                repeated = Some(id);
+                break;
+            }
+        }
+        let id = repeated.or(unknown_ids.pop_first())?;
+
         let reason = format!(
             "it is corrupt, or encrypted with the unknown key {id:08x}; add that key to \
              object_store.previous_encryption_keys"
@@ -197,7 +218,7 @@ impl Keys {
         if repeated.is_none() && object.length > block_bytes(&object.name) {
             return Some(corrupt(&object.name, reason));
         }
-        let unconfirmed_id = repeated.is_none().then_some(id);
+        let unconfirmed_id = if repeated.is_some() { None } else { Some(id) };
         Some(ObjectError::WrongKey { name: object.name.clone(), reason, unconfirmed_id })
     }
 

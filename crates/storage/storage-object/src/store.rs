@@ -98,12 +98,14 @@ impl RemoteStore {
     /// Returns a message for the operator if the URL or the settings are invalid.
     pub fn open(url: &str, options: &StoreOptions) -> Result<Self, String> {
         let backend = open_plain(url, options)?;
+
         let no_thread = |error| format!("failed to start the thread of the object store: {error}");
         let runtime = Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("object-store".to_owned());
         thread.spawn(move || runtime.block_on(stopped)).map_err(no_thread)?;
+
         Ok(Self {
             url: url.to_owned(),
             backend,
@@ -150,7 +152,9 @@ impl RemoteStore {
         let counters = self.counters.clone();
         self.runtime.spawn(async move {
             let result = request.await;
-            add(&counters.failed, result.is_err().into());
+            if result.is_err() {
+                add(&counters.failed, 1);
+            }
             done(result);
         });
     }
@@ -161,6 +165,7 @@ impl ObjectStore for RemoteStore {
         add(&self.counters.put, 1);
         // The caller's thread encrypts, so that reads do not wait for that.
         let stored = self.keys.seal(name, &content);
+
         let backend = self.backend.clone();
         let counters = self.counters.clone();
         let name = name.to_owned();
@@ -182,8 +187,10 @@ impl ObjectStore for RemoteStore {
 
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
         if range.is_empty() {
-            return done(Ok(Bytes::new()));
+            done(Ok(Bytes::new()));
+            return;
         }
+
         add(&self.counters.get, 1);
         let backend = self.backend.clone();
         let counters = self.counters.clone();
@@ -192,20 +199,24 @@ impl ObjectStore for RemoteStore {
         let request = async move {
             let stored = download(&backend, &object, &range).await?;
             add(&counters.received_bytes, stored.len());
-            let error = match keys.open(&object, &range, &stored) {
+            let open_error = match keys.open(&object, &range, &stored) {
                 Ok(content) => return Ok(Bytes::from(content)),
                 Err(error) => error,
             };
-            let error = match keys.find_unknown(&object, &stored) {
+
+            let unconfirmed = match keys.find_unknown(&object, &stored) {
+                // Only one block names an unknown key, which can also be damage.
                 Some(error @ ObjectError::Corrupt { .. }) => error,
-                found => return Err(found.unwrap_or(error)),
+                Some(wrong_key) => return Err(wrong_key),
+                None => return Err(open_error),
             };
+
             // The adjacent blocks can confirm the unknown key.
             let margin = 2 * block_bytes(&object.name);
             let wider = range.start.saturating_sub(margin)..range.end + margin;
             let stored = download(&backend, &object, &wider).await?;
             add(&counters.received_bytes, stored.len());
-            Err(keys.find_unknown(&object, &stored).unwrap_or(error))
+            Err(keys.find_unknown(&object, &stored).unwrap_or(unconfirmed))
         };
         self.spawn(request, done);
     }
@@ -276,70 +287,87 @@ fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>>
     };
     let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+    // Every scheme but `file` needs a bucket, and `file` must have none.
     if bucket.is_empty() != (scheme == "file") {
         return Err(invalid().into());
     }
-    let retry = RetryConfig { max_retries: 3, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
-    let StoreOptions { endpoint, region, access_key_id, secret_access_key, .. } = options;
-    let is_http = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
-    let timeout = format!("{}ms", options.request_timeout.as_millis());
-    let client = [(ClientConfigKey::Timeout, timeout)];
-    let client =
-        client.into_iter().chain(is_http.then(|| (ClientConfigKey::AllowHttp, "true".into())));
-    let connector = CaConnector(options.ca_certificates.clone());
+
     let store: Backend = match scheme {
         "file" => {
             std::fs::create_dir_all(rest)?;
             return Ok(Arc::new(LocalFileSystem::new_with_prefix(rest)?.with_fsync(true)));
         }
-        "s3" => {
-            let own = [
-                (AmazonS3ConfigKey::Endpoint, endpoint),
-                (AmazonS3ConfigKey::Region, region),
-                (AmazonS3ConfigKey::AccessKeyId, access_key_id),
-                (AmazonS3ConfigKey::SecretAccessKey, secret_access_key),
-            ];
-            let builder = AmazonS3Builder::from_env()
-                .with_bucket_name(bucket)
-                .with_retry(retry)
-                .with_http_connector(connector);
-            let settings = given(own).chain(client.map(|(k, v)| (AmazonS3ConfigKey::Client(k), v)));
-            Arc::new(
-                settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
-            )
-        }
-        "gs" => {
-            let own = [
-                (GoogleConfigKey::BaseUrl, endpoint),
-                (GoogleConfigKey::ServiceAccountKey, secret_access_key),
-            ];
-            let builder = GoogleCloudStorageBuilder::from_env()
-                .with_bucket_name(bucket)
-                .with_retry(retry)
-                .with_http_connector(connector);
-            let settings = given(own).chain(client.map(|(k, v)| (GoogleConfigKey::Client(k), v)));
-            Arc::new(
-                settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
-            )
-        }
-        "az" => {
-            let own = [
-                (AzureConfigKey::Endpoint, endpoint),
-                (AzureConfigKey::AccountName, access_key_id),
-                (AzureConfigKey::AccessKey, secret_access_key),
-            ];
-            let builder = MicrosoftAzureBuilder::from_env()
-                .with_container_name(bucket)
-                .with_retry(retry)
-                .with_http_connector(connector);
-            let settings = given(own).chain(client.map(|(k, v)| (AzureConfigKey::Client(k), v)));
-            Arc::new(
-                settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
-            )
-        }
+        "s3" => s3_backend(bucket, options)?,
+        "gs" => gcs_backend(bucket, options)?,
+        "az" => azure_backend(bucket, options)?,
         _ => return Err(invalid().into()),
     };
     Ok(Arc::new(PrefixStore::new(store, Path::parse(prefix)?)))
+}
+
+fn s3_backend(bucket: &str, options: &StoreOptions) -> object_store::Result<Backend> {
+    let mut builder = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_retry(retry_config())
+        .with_http_connector(CaConnector(options.ca_certificates.clone()));
+
+    let settings = [
+        (AmazonS3ConfigKey::Endpoint, &options.endpoint),
+        (AmazonS3ConfigKey::Region, &options.region),
+        (AmazonS3ConfigKey::AccessKeyId, &options.access_key_id),
+        (AmazonS3ConfigKey::SecretAccessKey, &options.secret_access_key),
+    ];
+    for (key, value) in given(settings).chain(client_settings(options, AmazonS3ConfigKey::Client)) {
+        builder = builder.with_config(key, value);
+    }
+    Ok(Arc::new(builder.build()?))
+}
+
+fn gcs_backend(bucket: &str, options: &StoreOptions) -> object_store::Result<Backend> {
+    let mut builder = GoogleCloudStorageBuilder::from_env()
+        .with_bucket_name(bucket)
+        .with_retry(retry_config())
+        .with_http_connector(CaConnector(options.ca_certificates.clone()));
+
+    let settings = [
+        (GoogleConfigKey::BaseUrl, &options.endpoint),
+        (GoogleConfigKey::ServiceAccountKey, &options.secret_access_key),
+    ];
+    for (key, value) in given(settings).chain(client_settings(options, GoogleConfigKey::Client)) {
+        builder = builder.with_config(key, value);
+    }
+    Ok(Arc::new(builder.build()?))
+}
+
+fn azure_backend(container: &str, options: &StoreOptions) -> object_store::Result<Backend> {
+    let mut builder = MicrosoftAzureBuilder::from_env()
+        .with_container_name(container)
+        .with_retry(retry_config())
+        .with_http_connector(CaConnector(options.ca_certificates.clone()));
+
+    let settings = [
+        (AzureConfigKey::Endpoint, &options.endpoint),
+        (AzureConfigKey::AccountName, &options.access_key_id),
+        (AzureConfigKey::AccessKey, &options.secret_access_key),
+    ];
+    for (key, value) in given(settings).chain(client_settings(options, AzureConfigKey::Client)) {
+        builder = builder.with_config(key, value);
+    }
+    Ok(Arc::new(builder.build()?))
+}
+
+fn retry_config() -> RetryConfig {
+    RetryConfig { max_retries: 3, retry_timeout: RETRY_TIMEOUT, ..Default::default() }
+}
+
+/// Returns the settings of the HTTP client. `key` converts their keys to those of a provider.
+fn client_settings<K>(options: &StoreOptions, key: fn(ClientConfigKey) -> K) -> Vec<(K, String)> {
+    let timeout = format!("{}ms", options.request_timeout.as_millis());
+    let mut settings = vec![(key(ClientConfigKey::Timeout), timeout)];
+    if options.endpoint.as_ref().is_some_and(|url| url.starts_with("http://")) {
+        settings.push((key(ClientConfigKey::AllowHttp), "true".to_owned()));
+    }
+    settings
 }
 
 /// Returns the settings that have a value.
@@ -361,6 +389,7 @@ async fn download(
         Ok(stored) => return Ok(stored),
         Err(error) => error,
     };
+
     // A range beyond the end has no error type of its own, so only the size tells it from an outage.
     let converted = convert(&object.name, &error);
     let has_answered = !causes(&error).any(|cause| cause.is::<HttpError>());

@@ -35,6 +35,13 @@ pub(crate) mod prefix {
     pub(crate) const HEADER: u8 = b'm';
 }
 
+/// The first byte of each step of a stored group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StepKind {
+    Mutation = 0,
+    Batch = 1,
+}
+
 /// The version of the layout. Lower ones are those of the development builds before version 0.1.0.
 pub(crate) const VERSION: u8 = 5;
 const BATCHES: &str = "batches";
@@ -134,31 +141,36 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        // Opening for writes changes the files. It also reports any error that this check ignores.
-        if let Ok(db) = DB::open_for_read_only(&rocksdb::Options::default(), path, false)
+        // Opening for writes changes the files, so the version is checked in read-only mode first.
+        // The second open reports any error that this check ignores.
+        let fails_if_wal_exists = false;
+        if let Ok(db) =
+            DB::open_for_read_only(&rocksdb::Options::default(), path, fails_if_wal_exists)
             && let Ok(Some(header)) = db.get([prefix::HEADER])
             && let Some(&version) = header.first()
             && version != VERSION
         {
             return Err(OpenError::OtherVersion(version));
         }
+
         let mut tables = BlockBasedOptions::default();
         tables.set_block_cache(&Cache::new_lru_cache(options.tail_cache_bytes));
-        let mut own = rocksdb::Options::default();
-        own.create_if_missing(true);
-        own.create_missing_column_families(true);
-        own.set_block_based_table_factory(&tables);
+        let mut settings = rocksdb::Options::default();
+        settings.create_if_missing(true);
+        settings.create_missing_column_families(true);
+        settings.set_block_based_table_factory(&tables);
         // Producers compress their batches themselves.
-        own.set_compression_type(DBCompressionType::None);
-        own.set_write_buffer_size(MEMTABLE_BYTES);
-        own.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);
-        own.set_max_open_files(OPEN_FILES_MAX);
-        own.set_keep_log_file_num(4);
+        settings.set_compression_type(DBCompressionType::None);
+        settings.set_write_buffer_size(MEMTABLE_BYTES);
+        settings.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);
+        settings.set_max_open_files(OPEN_FILES_MAX);
+        settings.set_keep_log_file_num(4);
         // The default would silently discard acknowledged writes after a damaged record.
-        own.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+        settings.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+
         let families = [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, BATCHES];
-        let families = families.map(|name| ColumnFamilyDescriptor::new(name, own.clone()));
-        Ok(Self { db: DB::open_cf_descriptors(&own, path, families)? })
+        let families = families.map(|name| ColumnFamilyDescriptor::new(name, settings.clone()));
+        Ok(Self { db: DB::open_cf_descriptors(&settings, path, families)? })
     }
 
     pub(crate) fn batches(&self) -> &ColumnFamily {
@@ -206,16 +218,18 @@ impl FetchBatch<BatchLocation> for Database {
             BatchLocation::Memory(bytes) => return Ok(bytes.clone()),
             BatchLocation::Stored(stored) => stored.key,
         };
+
         let mut options = ReadOptions::default();
         if !storage::may_block() {
             options.set_read_tier(ReadTier::BlockCache);
         }
-        Err(FetchError::Failed(match self.db.get_pinned_cf_opt(self.batches(), key, &options) {
+        let error = match self.db.get_pinned_cf_opt(self.batches(), key, &options) {
             Ok(Some(bytes)) => return Ok(Bytes::copy_from_slice(&bytes)),
             Ok(None) => ReadError::Unreadable("RocksDB does not have the batch".into()),
             Err(error) if error.kind() == ErrorKind::Incomplete => ReadError::NotResident,
             Err(error) => ReadError::Unreadable(error.into_string()),
-        }))
+        };
+        Err(FetchError::Failed(error))
     }
 }
 

@@ -23,7 +23,7 @@ use storage_journal::parts::{EngineClock, ReaderThreads};
 
 use crate::database::{Database, Garbage, OpenError};
 use crate::recovery::{Recovered, recover};
-use crate::writer::{Counters, Shared, WriteQueue, Writer};
+use crate::writer::{Counters, Fsync, Shared, WriteQueue, Writer};
 
 /// A storage engine on RocksDB.
 #[derive(Debug)]
@@ -54,10 +54,12 @@ impl RocksDbEngine {
             queue: WriteQueue::default(),
             counters: Counters::default(),
         });
+
         let max_pending_bytes = options.max_pending_bytes;
         let mut writer = Writer::new(shared.clone(), garbage, options, checkpoint_lsn);
         // After a process crash, recovered groups may exist only in the page cache.
-        writer.checkpoint(true)?;
+        writer.checkpoint(Fsync::Now)?;
+
         let thread = thread::Builder::new().name("rocksdb-writer".into());
         let writer = thread.spawn(move || writer.run()).map_err(OpenError::Thread)?;
         let writer = Mutex::new(Some(writer));

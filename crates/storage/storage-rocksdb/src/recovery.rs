@@ -5,7 +5,9 @@ use storage::state::State;
 use storage::state::mutation::BatchMeta;
 use storage_journal::parts::{self, Clocks};
 
-use crate::database::{BatchLocation, Database, Garbage, OpenError, VERSION, batch_key, prefix};
+use crate::database::{
+    BatchLocation, Database, Garbage, OpenError, StepKind, VERSION, batch_key, prefix,
+};
 
 /// The contents of a database.
 pub(crate) struct Recovered {
@@ -17,7 +19,6 @@ pub(crate) struct Recovered {
 }
 
 pub(crate) fn recover(database: &Database, garbage: &Garbage) -> Result<Recovered, OpenError> {
-    let mut state = State::new();
     let mut checkpoint_lsn = 0;
     let mut clocks = None;
     database.scan(prefix::HEADER, |_, mut header| {
@@ -28,40 +29,57 @@ pub(crate) fn recover(database: &Database, garbage: &Garbage) -> Result<Recovere
         clocks = Some(Clocks { engine_ms: header.try_get_i64()?, wall_ms: header.try_get_i64()? });
         Ok(())
     })?;
+
+    let mut state = State::new();
     database.scan(prefix::ROW, |key, value| {
         let (key, value) = parts::decode_row(&key, value)?;
         state.load(key, value);
         Ok(())
     })?;
     state.loaded(checkpoint_lsn);
+
+    // The rows lack the locations of their batches. Later batches are replayed with their groups.
     database.scan(prefix::INDEX, |_, mut value| {
-        if value.try_get_u64()? <= checkpoint_lsn {
+        let lsn = value.try_get_u64()?;
+        if lsn <= checkpoint_lsn {
             let (meta, location) = decode_batch(value, garbage)?;
             state.restore_batch_location(&meta, location);
         }
         Ok(())
     })?;
-    database.scan(prefix::GROUP, |mut key, mut group| {
+
+    database.scan(prefix::GROUP, |mut key, group| {
         state.begin(key.try_get_u64()?);
-        while !group.is_empty() {
-            let is_batch = group.try_get_u8()? == 1;
-            let length = group.try_get_u32()? as usize;
-            if length > group.len() {
-                return Err(OpenError::Layout);
-            }
-            let mut step = group.split_to(length);
-            if is_batch {
-                step.try_get_u64()?;
-                let (meta, location) = decode_batch(step, garbage)?;
-                state.apply_batch(&meta, location);
-            } else {
-                parts::decode_mutations(step)?.iter().for_each(|mutation| state.apply(mutation));
-            }
-        }
-        Ok(())
+        replay_group(&mut state, group, garbage)
     })?;
     state.finish_replay();
     Ok(Recovered { state, checkpoint_lsn, clocks })
+}
+
+/// Applies the steps of a stored group.
+fn replay_group(
+    state: &mut State<BatchLocation>,
+    mut group: Bytes,
+    garbage: &Garbage,
+) -> Result<(), OpenError> {
+    while !group.is_empty() {
+        let is_batch = group.try_get_u8()? == StepKind::Batch as u8;
+        let length = group.try_get_u32()? as usize;
+        if length > group.len() {
+            return Err(OpenError::Layout);
+        }
+
+        let mut step = group.split_to(length);
+        if is_batch {
+            // The step is an index entry, which repeats the LSN of its group.
+            step.try_get_u64()?;
+            let (meta, location) = decode_batch(step, garbage)?;
+            state.apply_batch(&meta, location);
+        } else {
+            parts::decode_mutations(step)?.iter().for_each(|mutation| state.apply(mutation));
+        }
+    }
+    Ok(())
 }
 
 /// Decodes an index entry after its LSN.

@@ -19,7 +19,9 @@ use storage::{CommitCallback, Op, SubmitError, WriteBatch, WriteMode};
 use storage_journal::Options;
 use storage_journal::parts::{self, EngineClock, LEASE_OFFSETS, WriteCost};
 
-use crate::database::{BatchLocation, Database, Garbage, VERSION, batch_key, prefix, prefixed};
+use crate::database::{
+    BatchLocation, Database, Garbage, StepKind, VERSION, batch_key, prefix, prefixed,
+};
 
 /// The size of the queued writes at which a group is closed, in bytes.
 const GROUP_BYTES: usize = 1 << 20;
@@ -27,6 +29,14 @@ const GROUP_BYTES: usize = 1 << 20;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which an idle engine stores its clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The time at which a write is synced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fsync {
+    Now,
+    /// The write is synced within the sync interval.
+    Deferred,
+}
 
 /// The state that the engine shares with its writer.
 #[derive(Debug)]
@@ -72,9 +82,15 @@ pub(crate) struct WriteQueue {
     pub(crate) bytes: AtomicU64,
 }
 
+struct QueuedWrite {
+    write: WriteBatch,
+    done: CommitCallback,
+    bytes: usize,
+}
+
 #[derive(Default)]
 struct QueuedWrites {
-    writes: VecDeque<(WriteBatch, CommitCallback, usize)>,
+    writes: VecDeque<QueuedWrite>,
     is_closed: bool,
 }
 
@@ -91,10 +107,12 @@ impl WriteQueue {
         if waiting.is_closed || self.bytes.load(Ordering::Relaxed) > limit {
             let error = if waiting.is_closed { SubmitError::Poisoned } else { SubmitError::Busy };
             drop(waiting);
-            return done(Err(error));
+            done(Err(error));
+            return;
         }
+
         self.bytes.fetch_add(cost.bytes as u64, Ordering::Relaxed);
-        waiting.writes.push_back((write, done, cost.bytes));
+        waiting.writes.push_back(QueuedWrite { write, done, bytes: cost.bytes });
         self.changed.notify_one();
     }
 
@@ -109,16 +127,18 @@ impl WriteQueue {
         let is_idle = |waiting: &mut QueuedWrites| waiting.writes.is_empty() && !waiting.is_closed;
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, is_idle);
         let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
+
         let mut group = Vec::new();
         let mut total = 0;
         while total < GROUP_BYTES
-            && let Some((write, done, bytes)) = waiting.writes.pop_front()
+            && let Some(QueuedWrite { write, done, bytes }) = waiting.writes.pop_front()
         {
             group.push((write, done));
             total += bytes;
         }
         self.bytes.fetch_sub(total as u64, Ordering::Relaxed);
-        (!group.is_empty() || !waiting.is_closed).then_some(group)
+
+        if group.is_empty() && waiting.is_closed { None } else { Some(group) }
     }
 }
 
@@ -157,15 +177,19 @@ impl Writer {
         let shared = self.shared.clone();
         while let Some(group) = shared.queue.next_group(self.timeout()) {
             if self.is_poisoned() {
-                group.into_iter().for_each(|(_, done)| done(Err(SubmitError::Poisoned)));
+                for (_, done) in group {
+                    done(Err(SubmitError::Poisoned));
+                }
             } else if let Err(error) = self.commit(group).and_then(|()| self.maintain()) {
                 self.poison(&error);
             }
         }
+
+        // A clean shutdown ends the offset leases, so that the next start skips no offsets.
         if !self.is_poisoned() {
             let steps = shared.state().end_leases().into_iter().map(PlanStep::Mutation).collect();
             let ended = self.store(&Plan { steps, ..Plan::default() });
-            if let Err(error) = ended.and_then(|()| self.checkpoint(true)) {
+            if let Err(error) = ended.and_then(|()| self.checkpoint(Fsync::Now)) {
                 self.poison(&error);
             }
         }
@@ -189,14 +213,17 @@ impl Writer {
         until_sync.unwrap_or(CHECKPOINT_INTERVAL)
     }
 
+    /// Plans and stores a group of writes, and calls their callbacks.
     fn commit(&mut self, group: Vec<(WriteBatch, CommitCallback)>) -> Result<(), rocksdb::Error> {
         if group.is_empty() {
             return Ok(());
         }
+
         let state = self.shared.state();
         let mut planner = Planner::new(&state, LEASE_OFFSETS, self.shared.clock.now().engine_ms)
             .with_epochs(self.options.epoch_seed);
         planner.expect(group.iter().map(|(write, _)| write));
+
         let mut results = Vec::with_capacity(group.len());
         let mut reveals_state = false;
         for (write, done) in group {
@@ -210,6 +237,7 @@ impl Writer {
         let mut plan = planner.finish();
         drop(state);
         plan.sync |= reveals_state;
+
         let stored = self.store(&plan);
         for (done, result) in results {
             done(if stored.is_ok() { result } else { Err(SubmitError::InDoubt) });
@@ -226,7 +254,9 @@ impl Writer {
         for step in &plan.steps {
             match step {
                 PlanStep::Mutation(mutation) => {
-                    put_step(&mut group, false, |out| parts::encode_mutation(out, mutation));
+                    put_step(&mut group, StepKind::Mutation, |out| {
+                        parts::encode_mutation(out, mutation)
+                    });
                 }
                 PlanStep::Batch { meta, payload, volatile: true } => {
                     let bytes = payload.to_bytes(meta.base);
@@ -236,7 +266,7 @@ impl Writer {
                 PlanStep::Batch { meta, payload, volatile: false } => {
                     let key = batch_key(meta.log, meta.base);
                     let bytes = payload.to_bytes(meta.base);
-                    let entry = put_step(&mut group, true, |out| {
+                    let entry = put_step(&mut group, StepKind::Batch, |out| {
                         out.put_u64(lsn);
                         out.put_i64(meta.appended_ms);
                         out.put_u64(bytes.len() as u64);
@@ -248,16 +278,27 @@ impl Writer {
                 }
             }
         }
+
         if !group.is_empty() {
             batch.put(prefixed(prefix::GROUP, &lsn.to_be_bytes()), &group);
-            self.write(batch, plan.sync)?;
+            self.write(batch, if plan.sync { Fsync::Now } else { Fsync::Deferred })?;
         } else if plan.sync && self.sync_due.is_some() {
-            self.write(batch, true)?;
+            // The plan stores nothing, but its results can depend on groups that are not synced.
+            self.write(batch, Fsync::Now)?;
         }
         self.shared.counters.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.counters.removals.add(plan.removals);
-        let (mut state, mut locations) = (self.shared.state_mut(), locations.into_iter());
+
+        self.apply(plan, locations, lsn);
+        Ok(())
+    }
+
+    /// Applies the group `lsn` to the state. `locations` has one entry per batch.
+    fn apply(&self, plan: &Plan, locations: Vec<BatchLocation>, lsn: u64) {
+        let mut state = self.shared.state_mut();
         state.begin(lsn);
+
+        let mut locations = locations.into_iter();
         for step in &plan.steps {
             match step {
                 PlanStep::Mutation(mutation) => state.apply(mutation),
@@ -266,11 +307,14 @@ impl Writer {
                 }
             }
         }
-        Ok(())
     }
 
     /// Writes a batch together with the header.
-    fn write(&mut self, mut batch: rocksdb::WriteBatch, sync: bool) -> Result<(), rocksdb::Error> {
+    fn write(
+        &mut self,
+        mut batch: rocksdb::WriteBatch,
+        fsync: Fsync,
+    ) -> Result<(), rocksdb::Error> {
         let clocks = self.shared.clock.now();
         let counters = &self.shared.counters;
         let mut header = vec![VERSION];
@@ -278,11 +322,16 @@ impl Writer {
         header.put_i64(clocks.engine_ms);
         header.put_i64(clocks.wall_ms);
         batch.put([prefix::HEADER], header);
+
         counters.written_bytes.fetch_add(batch.size_in_bytes() as u64, Ordering::Relaxed);
-        self.shared.database.0.write(batch, sync)?;
-        counters.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
-        let due = self.sync_due.unwrap_or_else(|| Instant::now() + self.options.sync_interval);
-        self.sync_due = (!sync).then_some(due);
+        self.shared.database.0.write(batch, fsync == Fsync::Now)?;
+
+        if fsync == Fsync::Now {
+            counters.syncs.fetch_add(1, Ordering::Relaxed);
+            self.sync_due = None;
+        } else if self.sync_due.is_none() {
+            self.sync_due = Some(Instant::now() + self.options.sync_interval);
+        }
         Ok(())
     }
 
@@ -292,26 +341,29 @@ impl Writer {
         if let Some(log) = unresolved {
             self.shared.query().resolve_subjects(log).expect("a log without extents needs no read");
         }
+
         let state = self.shared.state();
         let is_changed = state.applied() > self.checkpoint_lsn;
         let has_many_rows = state.changed_rows() >= self.options.checkpoint_rows;
         drop(state);
         let interval = if is_changed { CHECKPOINT_INTERVAL } else { CLOCK_INTERVAL };
         if has_many_rows || self.checkpointed_at.elapsed() >= interval {
-            self.checkpoint(false)?;
+            self.checkpoint(Fsync::Deferred)?;
         }
+
         if self.sync_due.is_some_and(|due| due <= Instant::now()) {
-            self.write(rocksdb::WriteBatch::default(), true)?;
+            self.write(rocksdb::WriteBatch::default(), Fsync::Now)?;
         }
         Ok(())
     }
 
     /// Atomically replaces the groups with the changed rows, and deletes the freed batches.
-    pub(crate) fn checkpoint(&mut self, sync: bool) -> Result<(), rocksdb::Error> {
+    pub(crate) fn checkpoint(&mut self, fsync: Fsync) -> Result<(), rocksdb::Error> {
         let mut state = self.shared.state_mut();
         let lsn = state.applied();
         let rows = state.take_rows();
         drop(state);
+
         let mut batch = rocksdb::WriteBatch::default();
         for (key, value) in rows {
             let key = prefixed(prefix::ROW, &parts::encode_row_key(&key));
@@ -323,25 +375,29 @@ impl Writer {
         for group in self.checkpoint_lsn + 1..=lsn {
             batch.delete(prefixed(prefix::GROUP, &group.to_be_bytes()));
         }
+
         let freed =
             std::mem::take(&mut *self.garbage.lock().unwrap_or_else(PoisonError::into_inner));
         for key in freed {
             batch.delete(prefixed(prefix::INDEX, &key));
             batch.delete_cf(self.shared.database.0.batches(), key);
         }
-        (self.checkpoint_lsn, self.checkpointed_at) = (lsn, Instant::now());
-        self.write(batch, sync)?;
-        self.shared
-            .counters
-            .disk_bytes
-            .store(self.shared.database.0.disk_bytes(), Ordering::Relaxed);
+
+        // This precedes the write, whose header stores the LSN.
+        self.checkpoint_lsn = lsn;
+        self.checkpointed_at = Instant::now();
+        self.write(batch, fsync)?;
+
+        let disk_bytes = self.shared.database.0.disk_bytes();
+        self.shared.counters.disk_bytes.store(disk_bytes, Ordering::Relaxed);
         Ok(())
     }
 }
 
 /// Appends a step to a group, and returns its content.
-fn put_step(group: &mut Vec<u8>, is_batch: bool, encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
-    group.extend_from_slice(&[u8::from(is_batch), 0, 0, 0, 0]);
+fn put_step(group: &mut Vec<u8>, kind: StepKind, encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+    // The length is filled in after the encoding.
+    group.extend_from_slice(&[kind as u8, 0, 0, 0, 0]);
     let start = group.len();
     encode(group);
     let length = u32::try_from(group.len() - start).expect("a write is at most 524 MiB");

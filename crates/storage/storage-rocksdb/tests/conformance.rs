@@ -9,7 +9,7 @@ use std::{fs, process};
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
-use storage::suite::{self, Generator, Model, commit};
+use storage::suite::{self, Generator, Model, Shutdown, commit};
 use storage::{
     Append, Body, Engine, LogId, NonBlocking, Op, ReadError, ReadLimits, StoredRecord, WriteBatch,
     WriteMode,
@@ -67,7 +67,7 @@ fn rocksdb_engine_recovers_from_a_copy_of_its_open_files() {
             let path = scratch.path(seed * 10 + round);
             let next = scratch.path(seed * 10 + round + 1);
             let engine = open(&path);
-            model.stop(engine.as_ref(), false);
+            model.stop(engine.as_ref(), Shutdown::Unclean);
             assert_eq!(model.difference(engine.as_ref()), None, "seed {seed} round {round}");
             for _ in 0..60 {
                 let write = generator.write(&model);

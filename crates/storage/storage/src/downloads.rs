@@ -103,7 +103,11 @@ impl DownloadGuard {
 impl Drop for DownloadGuard {
     fn drop(&mut self) {
         if let Some(downloads) = self.0.upgrade().map(Downloads) {
-            downloads.progress().running -= 1;
+            let mut progress = downloads.progress();
+            debug_assert!(progress.running > 0, "each guard counts as a running download");
+            progress.running -= 1;
+            drop(progress);
+
             downloads.notify();
         }
     }

@@ -45,43 +45,66 @@ fn subjects_below(
     if end > bounds.end {
         return None;
     }
-    let all = Filter::everything(WildcardScope::All);
+
+    let everything = Filter::everything(WildcardScope::All);
     let record_bytes = (bounds.stored_bytes / bounds.records.max(1)).max(1);
     let wanted = (STEP_BYTES / record_bytes).clamp(1, STEP_RECORDS);
-    // Offsets can have large gaps, so the range grows until it has enough records.
-    let mut start = end;
-    let mut span = wanted;
-    let mut found = 0;
-    while start > 0 && 2 * found < wanted {
-        let lower = start.saturating_sub(span);
-        let total = found + engine.count(log, &all, lower..start).ok()?;
-        if total > wanted {
-            span /= 2;
-        } else {
-            start = lower;
-            span = span.saturating_mul(2);
-            found = total;
-        }
-    }
+    let mut start = start_of_last_records(engine, log, &everything, end, wanted)?;
+
     let mut batches = Vec::<StoredBatch>::new();
     let mut records = VecDeque::new();
-    let mut bytes = 0;
-    for offset in engine.offsets(log, &all, start..end, STEP_RECORDS as usize).ok()? {
+    let mut subject_bytes = 0;
+    for offset in engine.offsets(log, &everything, start..end, STEP_RECORDS as usize).ok()? {
         if batches.last().is_none_or(|batch| batch.last < offset) {
             batches = engine.read(log, offset, READ).ok()?;
         }
+        // The record can be damaged, or have been removed since the search.
         let Some(subject) = subject_at(&batches, offset) else { continue };
-        bytes += subject.as_bytes().len();
+        subject_bytes += subject.as_bytes().len();
         records.push_back((offset, subject.detached()));
-        while bytes > STEP_SUBJECT_BYTES
+
+        // The range must reach `end`, so the oldest records are left to the next step.
+        while subject_bytes > STEP_SUBJECT_BYTES
             && let Some((oldest, subject)) = records.pop_front()
         {
-            (start, bytes) = (oldest + 1, bytes - subject.as_bytes().len());
+            start = oldest + 1;
+            subject_bytes -= subject.as_bytes().len();
         }
     }
+
     let mut subjects = BTreeMap::<_, Vec<_>>::new();
-    records.into_iter().for_each(|(at, subject)| subjects.entry(subject).or_default().push(at));
+    for (offset, subject) in records {
+        subjects.entry(subject).or_default().push(offset);
+    }
     Some(SubjectOffsets { range: start..end, subjects: subjects.into_iter().collect() })
+}
+
+/// Returns the start of a range up to `end` that has at most `wanted` matching records, and at
+/// least half as many unless it starts at 0. Returns `None` if a read fails.
+fn start_of_last_records(
+    engine: &dyn Engine,
+    log: LogId,
+    filter: &Filter,
+    end: Offset,
+    wanted: u64,
+) -> Option<Offset> {
+    let mut start = end;
+    let mut span = wanted;
+    let mut count = 0;
+
+    // Offsets can have large gaps, so the span doubles until it would add too many records.
+    while start > 0 && 2 * count < wanted {
+        let candidate = start.saturating_sub(span);
+        let total = count + engine.count(log, filter, candidate..start).ok()?;
+        if total > wanted {
+            span /= 2;
+        } else {
+            start = candidate;
+            span = span.saturating_mul(2);
+            count = total;
+        }
+    }
+    Some(start)
 }
 
 fn subject_at(batches: &[StoredBatch], offset: Offset) -> Option<&Subject> {
@@ -94,6 +117,7 @@ fn sizes_from(engine: &dyn Engine, log: LogId, from: Offset) -> Option<Vec<SizeR
     let batches = engine.read(log, from, READ).ok()?;
     let mut runs = Vec::new();
     batches.iter().for_each(|batch| add_batch(&mut runs, batch));
+
     let covered: Vec<_> = runs.iter().map(SizeRun::offsets).collect();
     for gap in ranges::gaps(&(from..batches.last()?.last + 1), &covered) {
         let base = gap.start;
@@ -110,6 +134,7 @@ fn first_sizes(engine: &dyn Engine, log: LogId, bounds: &Bounds) -> Vec<SizeRun>
     // Without deleted records, the estimates of a large log add up to its size.
     let is_estimated = bounds.bytes > READ_BYTES_MAX && bounds.contiguous_from <= bounds.first;
     let mut from = if is_estimated { bounds.end } else { bounds.first };
+
     let mut runs = Vec::new();
     let mut read_bytes = 0;
     while from < bounds.end && read_bytes < READ_BYTES_MAX && runs.len() < RUNS_MAX {
@@ -123,14 +148,19 @@ fn first_sizes(engine: &dyn Engine, log: LogId, bounds: &Bounds) -> Vec<SizeRun>
     runs
 }
 
+/// Adds the sizes of the records of a batch, unless it cannot be decoded.
 fn add_batch(runs: &mut Vec<SizeRun>, StoredBatch { base, bytes, .. }: &StoredBatch) {
     let Ok(header) = BatchHeader::decode(bytes) else { return };
     let is_from_client = !batch::is_broker_built(bytes);
+    let has_no_gaps = header.count == header.last_delta + 1;
+
     // Compressed records keep their stored size, with which the log was within its limit.
-    if header.count == header.last_delta + 1 && (is_from_client || batch::is_compressed(bytes)) {
+    if has_no_gaps && (is_from_client || batch::is_compressed(bytes)) {
         let run = SizeRun::batch(*base, header.count, bytes);
-        return sizes::push(runs, SizeRun { is_batch: run.is_batch && is_from_client, ..run }, 0);
+        sizes::push(runs, SizeRun { is_batch: run.is_batch && is_from_client, ..run }, 0);
+        return;
     }
+
     for (offset, _, tail) in batch::tails(bytes).unwrap_or_default() {
         sizes::push(runs, SizeRun::record(offset, &tail), 0);
     }

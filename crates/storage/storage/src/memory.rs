@@ -25,6 +25,9 @@ use crate::state::query::{BatchSource, FetchError, Query, Search, WantedPart};
 use crate::state::{DeletedOffsets, Extent, LocatedBatch, State, memory_metric};
 use crate::transaction::{Isolation, ProducerStatus};
 
+/// No offsets are reserved in advance, because nothing survives a crash.
+const LEASE_OFFSETS: u64 = 0;
+
 /// A storage engine without a disk. Its data is lost when the process ends.
 #[derive(Debug)]
 pub struct MemoryEngine {
@@ -81,47 +84,59 @@ impl MemoryEngine {
     fn query(&self) -> Query<'_, Bytes, WithoutExtents<InIndex>> {
         Query { state: &self.state, source: &WithoutExtents(InIndex) }
     }
+
+    /// Applies the steps of the commit with the number `lsn`.
+    #[inline]
+    fn apply(&self, steps: &[PlanStep], lsn: u64) {
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        state.begin(lsn);
+        for step in steps {
+            match step {
+                PlanStep::Mutation(mutation) => state.apply(mutation),
+                PlanStep::Batch { meta, payload, .. } => {
+                    let mut bytes = payload.to_bytes(meta.base);
+                    if self.limit.is_some() {
+                        bytes = self.records.charge(meta.log, &bytes);
+                    }
+                    state.apply_batch(meta, bytes);
+                }
+            }
+        }
+        // This engine writes no checkpoints, so it does not need the dirty rows.
+        state.clear_dirty();
+
+        let unresolved = state.take_unresolved_log();
+        // The query takes the lock itself.
+        drop(state);
+        if let Some(log) = unresolved {
+            self.query().resolve_subjects(log).expect("a log without extents needs no read");
+        }
+    }
 }
 
 impl Engine for MemoryEngine {
     fn submit(&self, write: WriteBatch, callback: CommitCallback) {
         let mut committer = self.committer.lock().unwrap_or_else(PoisonError::into_inner);
         if committer.closed {
-            return callback(Err(SubmitError::Poisoned));
+            callback(Err(SubmitError::Poisoned));
+            return;
         }
-        if self.limit.is_some_and(|limit| self.records.total_bytes() >= limit)
-            && write.ops.iter().any(|op| matches!(op, Op::Append(_)))
-        {
-            return callback(Err(SubmitError::Full));
+        let is_full = self.limit.is_some_and(|limit| self.records.total_bytes() >= limit);
+        if is_full && write.ops.iter().any(|op| matches!(op, Op::Append(_))) {
+            callback(Err(SubmitError::Full));
+            return;
         }
-        let (committed, plan) = {
-            let state = self.state();
-            let mut planner = Planner::new(&state, 0, (self.clock)());
-            let committed = planner.submit(write);
-            (committed, planner.finish())
-        };
+
+        let state = self.state();
+        let mut planner = Planner::new(&state, LEASE_OFFSETS, (self.clock)());
+        let committed = planner.submit(write);
+        let plan = planner.finish();
+        drop(state);
+
         if committed.is_ok() {
             committer.commits += 1;
             committer.removals = committer.removals.plus(plan.removals);
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-            state.begin(committer.commits);
-            for step in &plan.steps {
-                match step {
-                    PlanStep::Mutation(mutation) => state.apply(mutation),
-                    PlanStep::Batch { meta, payload, .. } => {
-                        let bytes = payload.to_bytes(meta.base);
-                        let charged = self.limit.map(|_| self.records.charge(meta.log, &bytes));
-                        state.apply_batch(meta, charged.unwrap_or(bytes));
-                    }
-                }
-            }
-            // This engine writes no checkpoints, so it does not need the dirty rows.
-            state.clear_dirty();
-            let unresolved = state.take_unresolved_log();
-            drop(state);
-            if let Some(log) = unresolved {
-                self.query().resolve_subjects(log).expect("a log without extents needs no read");
-            }
+            self.apply(&plan.steps, committer.commits);
         }
         callback(committed);
     }

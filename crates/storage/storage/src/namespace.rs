@@ -39,14 +39,26 @@ pub fn checkpoints_of_log(log: LogId) -> (Table, Bytes) {
 
 /// Returns the tenant that owns a row of the shared engine.
 pub(crate) fn tenant_of_row(table: &str, key: &[u8]) -> u32 {
-    key.first_chunk().filter(|_| table == ROWS).map_or(0, |number| u32::from_be_bytes(*number))
+    if table != ROWS {
+        return 0;
+    }
+    key.first_chunk().map_or(0, |number| u32::from_be_bytes(*number))
 }
 
 /// Returns the table and the key under which its tenant knows a row of the shared engine.
 pub fn row_in_tenant<'a>(table: &'a str, key: &'a [u8]) -> (&'a str, &'a [u8]) {
-    let split = |rest: &'a [u8]| {
-        let end = rest.iter().position(|byte| *byte == 0)?;
-        Some((str::from_utf8(&rest[..end]).ok()?, &rest[end + 1..]))
-    };
-    key.get(size_of::<u32>()..).filter(|_| table == ROWS).and_then(split).unwrap_or((table, key))
+    if table == ROWS
+        && let Some(row) = split_shared_key(key)
+    {
+        row
+    } else {
+        (table, key)
+    }
+}
+
+/// Returns the table and the key in a result of [`shared_key`].
+fn split_shared_key(key: &[u8]) -> Option<(&str, &[u8])> {
+    let rest = key.get(size_of::<u32>()..)?;
+    let end = rest.iter().position(|byte| *byte == 0)?;
+    Some((str::from_utf8(&rest[..end]).ok()?, &rest[end + 1..]))
 }

@@ -47,23 +47,24 @@ pub fn intersect(set: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
 
 /// Returns the offsets of `set` that are not in `other`. The ranges of `other` can be adjacent.
 pub fn subtract(set: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     let mut other = other.iter().peekable();
     for range in set {
         let mut from = range.start;
         while let Some(removed) = other.next_if(|removed| removed.end <= range.end) {
             if from < removed.start {
-                left.push(from..removed.start);
+                remaining.push(from..removed.start);
             }
             from = from.max(removed.end);
         }
+
         // The next range of `other` can also overlap later ranges, so do not consume it.
         let end = other.peek().map_or(range.end, |removed| removed.start.min(range.end));
         if from < end {
-            left.push(from..end);
+            remaining.push(from..end);
         }
     }
-    left
+    remaining
 }
 
 #[cfg(test)]

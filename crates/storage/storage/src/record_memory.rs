@@ -57,8 +57,10 @@ impl AsRef<[u8]> for ChargedBatch {
 
 impl Drop for ChargedBatch {
     fn drop(&mut self) {
+        let charged = self.bytes.len() as u64 + BATCH_OVERHEAD;
         for counter in &self.counters {
-            counter.fetch_sub(self.bytes.len() as u64 + BATCH_OVERHEAD, Ordering::Relaxed);
+            let before = counter.fetch_sub(charged, Ordering::Relaxed);
+            debug_assert!(before >= charged, "the batch was charged to this counter");
         }
     }
 }

@@ -96,6 +96,7 @@ impl Engine for RenamingEngine {
             };
             *log = self.aliases.stored(*log);
         }
+
         self.inner.submit(write, done);
     }
 

@@ -85,6 +85,8 @@ impl SizeRun {
         if count == self.count {
             return Some(self);
         }
+
+        // This many records of the part have one byte of the remainder.
         let larger = (self.bytes % self.count).saturating_sub(base - self.base).min(count);
         Some(Self { base, count, bytes: self.bytes / self.count * count + larger, ..self })
     }
@@ -94,6 +96,8 @@ impl SizeRun {
         if self.is_batch || bytes >= self.bytes {
             return self.end();
         }
+
+        // The first `larger` records have `share + 1` bytes each, and the others have `share`.
         let share = self.bytes / self.count;
         let larger = self.bytes % self.count;
         match bytes.checked_sub(larger * (share + 1)) {
@@ -117,15 +121,17 @@ impl SizeRun {
 /// are smaller than `joined_bytes`.
 #[inline]
 pub(crate) fn push(runs: &mut Vec<SizeRun>, run: SizeRun, joined_bytes: u64) {
-    let last = runs.last_mut().filter(|last| last.is_unknown() == run.is_unknown());
-    match last.filter(|last| last.end() == run.base) {
-        Some(last) if last.bytes + run.bytes < joined_bytes || last.has_sizes_of(&run) => {
-            last.is_average = joined_bytes > 0 && !last.has_sizes_of(&run);
-            last.count += run.count;
-            last.bytes += run.bytes;
-            last.is_batch |= run.is_batch;
-        }
-        Some(_) | None => runs.push(run),
+    if let Some(last) = runs.last_mut()
+        && last.is_unknown() == run.is_unknown()
+        && last.end() == run.base
+        && (last.bytes + run.bytes < joined_bytes || last.has_sizes_of(&run))
+    {
+        last.is_average = joined_bytes > 0 && !last.has_sizes_of(&run);
+        last.count += run.count;
+        last.bytes += run.bytes;
+        last.is_batch |= run.is_batch;
+    } else {
+        runs.push(run);
     }
 }
 
@@ -143,7 +149,9 @@ pub fn encode(out: &mut Vec<u8>, runs: &[SizeRun]) {
         put_varint(out, run.bytes << 1 | u64::from(is_long));
         if is_long {
             put_varint(out, run.base - end);
-            out.extend(run.is_average.then_some(0));
+            if run.is_average {
+                out.push(0);
+            }
             put_varint(out, run.count << 1 | u64::from(run.is_batch));
         }
         end = run.end();
@@ -164,16 +172,21 @@ pub(crate) fn iter(mut bytes: &[u8]) -> impl Iterator<Item = SizeRun> {
     std::iter::successors(take_run(&mut bytes, 0), move |last| take_run(&mut bytes, last.end()))
 }
 
+/// Decodes the run that follows one that ends at `end`. The module documentation has the encoding.
 fn take_run(bytes: &mut &[u8], end: u64) -> Option<SizeRun> {
     let size = take_varint(bytes)?;
-    let (gap, shape) =
-        if size & 1 == 0 { (0, 1 << 1) } else { (take_varint(bytes)?, take_varint(bytes)?) };
+    let is_long = size & 1 == 1;
+    let gap = if is_long { take_varint(bytes)? } else { 0 };
+    // The shape is `count << 1 | is_batch`, and the short form stands for one record.
+    let shape = if is_long { take_varint(bytes)? } else { 1 << 1 };
     let is_average = shape == 0;
     let shape = if is_average { take_varint(bytes)? } else { shape };
+
     let base = end.checked_add(gap)?;
     let count = shape >> 1;
     let run = SizeRun { base, count, bytes: size >> 1, is_batch: shape & 1 == 1, is_average };
-    (base.checked_add(count)? > base).then_some(run)
+    let run_end = base.checked_add(count)?;
+    (run_end > base).then_some(run)
 }
 
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {

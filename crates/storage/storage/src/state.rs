@@ -29,6 +29,9 @@
 //! and an [`Extent`] for each range in a data file. Writes change it only through mutations, group
 //! by group. Applying the mutations at commit time gives the same state as loading a checkpoint and
 //! replaying the groups after it.
+//!
+//! A change of a log that is not in the table is usually ignored. A dropped log leaves the table
+//! with its last record, and the replay of a damaged WAL can miss the creation of a log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -41,8 +44,8 @@ pub use self::checkpoint_rows::{LogValue, RowKey, RowValue};
 use self::cursors::Cursors;
 use self::dirty::Dirty;
 pub use self::flush::FlushCandidate;
+use self::log::{BatchAccounting, Log, Reader, RowStatus};
 pub use self::log::{DeletedOffsets, Extent, LocatedBatch};
-use self::log::{Log, Reader, RowStatus};
 use self::log_table::LogTable;
 pub use self::memory_usage::memory_metric;
 use self::memory_usage::{EntryKind, MemoryUsage};
@@ -52,7 +55,7 @@ use self::producers::ProducerState;
 use self::references::refs_block;
 pub use self::references::{References, StoredRef};
 pub use self::subjects::removed_subject;
-use self::table::TableRows;
+use self::table::{RowState, TableRows};
 pub use self::time_limits::{TimeLimit, TimeLimits, TimedWork, is_engine_table};
 use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
@@ -215,6 +218,7 @@ impl<P: Location> State<P> {
             producers.remove(producer);
         }
         producers.shrink_to(2 * producers.len());
+
         self.usage.adjust(id, EntryKind::Producer, before, producers.len());
         self.dirty.extend(removed.iter().map(|producer| RowKey::Producer(id, *producer)));
     }
@@ -226,6 +230,7 @@ impl<P: Location> State<P> {
         let before = log.extra().producers.len();
         let (window, removed) = log.producer(producer, over_budget);
         change(window);
+
         let after = log.extra().producers.len();
         self.usage.adjust(id, EntryKind::Producer, before, after);
         self.dirty.add(RowKey::Producer(id, producer));
@@ -236,24 +241,30 @@ impl<P: Location> State<P> {
     pub fn apply_batch(&mut self, meta: &BatchMeta, location: P) {
         let segment_id = location.segment_id();
         let size = location.bytes();
+
         let log = self.log_mut(meta.log);
-        let before = log.subjects.heap_subjects();
-        let inserted = log.insert(meta, location, false);
+        let subjects_before = log.subjects.heap_subjects();
+        let inserted = log.insert(meta, location, BatchAccounting::New);
+        // Searches skip markers, so a marker must not become the last record of its subject.
         let is_marker = meta.producer.is_some_and(|producer| producer.kind.is_marker());
-        let slots = if inserted && !is_marker { log.index_subjects(meta) } else { Vec::new() };
-        let after = log.subjects.heap_subjects();
-        self.usage.adjust(meta.log, EntryKind::Subject, before, after);
+        let dirty_slots =
+            if inserted && !is_marker { log.index_subjects(meta) } else { Vec::new() };
+        let subjects_after = log.subjects.heap_subjects();
+        self.usage.adjust(meta.log, EntryKind::Subject, subjects_before, subjects_after);
         if !inserted {
+            // The index already has these offsets, and applying a batch twice must change nothing.
             return;
         }
+
         let log = self.logs.get_or_insert(meta.log);
-        let clean = !std::mem::replace(&mut log.row.dirty, true);
+        let was_dirty = std::mem::replace(&mut log.row.dirty, true);
         self.dirty.extend(log.subjects.take_changed_pages(meta.log));
-        for slot in slots {
+        for slot in dirty_slots {
             if let Some(slot) = log.subjects.get(slot) {
                 self.dirty.mark_subject(meta.log, slot.name);
             }
         }
+
         if let Some(producer) = &meta.producer {
             self.with_producer(meta.log, producer.id, |window| {
                 window.push(producer, meta.base, meta.last);
@@ -261,29 +272,40 @@ impl<P: Location> State<P> {
             });
             self.apply_transaction(meta, producer);
         }
-        if clean {
+        if !was_dirty {
             self.dirty.mark_log(meta.log);
         }
-        for (index, id) in &meta.dedup_ids {
-            let over_budget = self.usage.total(EntryKind::DedupId) >= DEDUP_IDS_MAX;
-            let extra = self.log_mut(meta.log).extra_mut();
-            let before = extra.dedup.seen.len();
-            let offset = meta.base + u64::from(*index);
-            let window = extra.policy.dedup_window_ms;
-            let removed = extra.dedup.push(*id, offset, meta.appended_ms, window, over_budget);
-            let after = extra.dedup.seen.len();
-            self.usage.adjust(meta.log, EntryKind::DedupId, before, after);
-            self.dirty.add(RowKey::DedupId(meta.log, *id));
-            self.dirty.extend(removed.into_iter().map(|id| RowKey::DedupId(meta.log, id)));
-        }
+        self.apply_dedup_ids(meta);
+
         for targets in meta.targets.chunk_by(|one, next| one.queue == next.queue) {
             self.apply_targets(meta, targets);
         }
         self.add_sizes(meta.log, &meta.sizes);
         self.note_segment(segment_id, size, meta);
+
+        // A batch that is already expired stays only if it is pinned, so its references were added
+        // first.
         let log = self.log_mut(meta.log);
         if log.row.dropped || meta.last < log.row.first {
             self.free(meta.log, meta.base, meta.last + 1);
+        }
+    }
+
+    /// Adds the message ids of a batch to the deduplication window of its log.
+    #[inline]
+    fn apply_dedup_ids(&mut self, meta: &BatchMeta) {
+        for (index, id) in &meta.dedup_ids {
+            let over_budget = self.usage.total(EntryKind::DedupId) >= DEDUP_IDS_MAX;
+            let extra = self.log_mut(meta.log).extra_mut();
+            let before = extra.dedup.seen.len();
+            let offset = meta.base + u64::from(*index);
+            let window_ms = extra.policy.dedup_window_ms;
+            let evicted = extra.dedup.push(*id, offset, meta.appended_ms, window_ms, over_budget);
+
+            let after = extra.dedup.seen.len();
+            self.usage.adjust(meta.log, EntryKind::DedupId, before, after);
+            self.dirty.add(RowKey::DedupId(meta.log, *id));
+            self.dirty.extend(evicted.into_iter().map(|id| RowKey::DedupId(meta.log, id)));
         }
     }
 
@@ -291,24 +313,32 @@ impl<P: Location> State<P> {
     pub fn restore_batch_location(&mut self, meta: &BatchMeta, location: P) {
         let segment_id = location.segment_id();
         let size = location.bytes();
+
+        // The log can have been dropped before the checkpoint.
         let Some(log) = self.logs.get_mut(meta.log) else { return };
         let before = log.subjects.heap_subjects();
-        let inserted = log.insert(meta, location, true);
+        let inserted = log.insert(meta, location, BatchAccounting::InCheckpoint);
         self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
-        if inserted {
-            self.note_segment(segment_id, size, meta);
-            // The batch may have been freed before the checkpoint. Its bytes are already subtracted
-            // then.
-            let Some(log) = self.logs.get_mut(meta.log) else { return };
-            let bytes = log.bytes;
-            let before = log.subjects.heap_subjects();
-            let _ = log.free(meta.base, meta.last + 1);
-            log.bytes = bytes;
-            log.release_deleted_subjects(&(meta.base..meta.last + 1));
-            log.subjects.sweep();
-            self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
-            self.note_held_subjects(meta.log);
+        if !inserted {
+            return;
         }
+        self.note_segment(segment_id, size, meta);
+
+        let Some(log) = self.logs.get_mut(meta.log) else {
+            debug_assert!(false, "the batch was just added to the log");
+            return;
+        };
+        // If the batch was freed before the checkpoint, its bytes are already subtracted.
+        let checkpointed_bytes = log.bytes;
+        let before = log.subjects.heap_subjects();
+        let freed_extents = log.free(meta.base, meta.last + 1);
+        debug_assert!(freed_extents.is_empty(), "an inserted batch follows all extents");
+        log.bytes = checkpointed_bytes;
+
+        log.release_deleted_subjects(&(meta.base..meta.last + 1));
+        log.subjects.sweep();
+        self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
+        self.note_held_subjects(meta.log);
     }
 
     fn note_segment(&mut self, segment_id: u32, bytes: u64, meta: &BatchMeta) {
@@ -322,46 +352,54 @@ impl<P: Location> State<P> {
 
     /// Adds references to a batch's records. All targets must belong to the same queue.
     fn apply_targets(&mut self, meta: &BatchMeta, targets: &[BatchRef]) {
-        let Some(id) = targets.first().map(|target| target.queue) else { return };
+        let Some(queue_id) = targets.first().map(|target| target.queue) else {
+            debug_assert!(false, "a chunk of targets is not empty");
+            return;
+        };
         let ends = targets.iter().map(|target| target.queue_offset + 1);
-        let queue = self.log_mut(id);
+        let queue = self.log_mut(queue_id);
         queue.row.next = ends.fold(queue.row.next, u64::max);
-        let clean = !std::mem::replace(&mut queue.row.dirty, true);
-        let dropped = queue.row.dropped;
-        if clean {
-            self.dirty.mark_log(id);
+        let was_dirty = std::mem::replace(&mut queue.row.dirty, true);
+        let is_dropped = queue.row.dropped;
+        if !was_dirty {
+            self.dirty.mark_log(queue_id);
         }
-        if dropped {
+        if is_dropped {
             return;
         }
-        let mut refs = std::mem::take(&mut self.log_mut(id).extra_mut().refs);
-        let before = refs.bytes();
-        let mut block = None;
+
+        // The references are taken out, because the table cannot lend two logs at once.
+        let mut refs = std::mem::take(&mut self.log_mut(queue_id).extra_mut().refs);
+        let refs_before = refs.bytes();
         let log = self.logs.get_or_insert(meta.log);
         let counts_before = log.extra().reference_bytes();
+
+        let mut marked_block = None;
         for BatchRef { index, queue_offset, priority, .. } in targets.iter().copied() {
-            let log_id = meta.log;
             let offset = meta.base + u64::from(index);
             let reference =
-                StoredRef { log: log_id, offset, priority, deliveries: 0, expires_ms: 0 };
-            if !refs.insert(queue_offset, &reference) {
+                StoredRef { log: meta.log, offset, priority, deliveries: 0, expires_ms: 0 };
+            let is_new = refs.insert(queue_offset, &reference);
+            if !is_new {
                 continue;
             }
             log.add_ref(offset);
-            let touched = refs_block(queue_offset);
-            if block.replace(touched) != Some(touched) {
-                self.dirty.add(RowKey::Refs(id, touched));
+            let block = refs_block(queue_offset);
+            if marked_block != Some(block) {
+                marked_block = Some(block);
+                self.dirty.add(RowKey::Refs(queue_id, block));
             }
         }
+
         self.usage.adjust(meta.log, EntryKind::Ref, counts_before, log.extra().reference_bytes());
-        self.usage.adjust(id, EntryKind::Ref, before, refs.bytes());
-        self.log_mut(id).extra_mut().refs = refs;
+        self.usage.adjust(queue_id, EntryKind::Ref, refs_before, refs.bytes());
+        self.log_mut(queue_id).extra_mut().refs = refs;
     }
 
     fn load_ref(&mut self, queue: LogId, queue_offset: u64, reference: StoredRef) {
-        if self.change_refs(queue, |log| log.extra_mut().refs.insert(queue_offset, &reference))
-            == Some(true)
-        {
+        let is_new =
+            self.change_refs(queue, |log| log.extra_mut().refs.insert(queue_offset, &reference));
+        if is_new == Some(true) {
             self.change_refs(reference.log, |log| log.add_ref(reference.offset));
         }
     }
@@ -375,6 +413,7 @@ impl<P: Location> State<P> {
         Some(result)
     }
 
+    /// Marks the row of a log for the next checkpoint.
     fn changed(&mut self, id: LogId) {
         if let Some(log) = self.logs.get_mut(id)
             && !std::mem::replace(&mut log.row.dirty, true)
@@ -389,6 +428,7 @@ impl<P: Location> State<P> {
         if row.first > self.log_mut(row.log).row.first {
             self.trim(row.log, row.first);
         }
+
         let log = self.log_mut(row.log);
         let before = log.row();
         log.set_row(&LogRow { first: before.first, next: before.next.max(row.next), ..*row });
@@ -422,13 +462,16 @@ impl<P: Location> State<P> {
     }
 
     fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
-        let readers = policy.indexes_cursors.then(|| self.readers(id).collect());
+        let readers =
+            if policy.indexes_cursors { self.readers(id).collect() } else { BTreeSet::new() };
         if self.log_mut(id).extra().policy.restarts_counting(policy) {
             self.restart_counting(id);
         }
+
         let extra = self.log_mut(id).extra_mut();
         let old = std::mem::replace(&mut extra.policy, policy.clone());
-        extra.readers = readers.unwrap_or_default();
+        extra.readers = readers;
+
         // New time limits also apply to the existing records.
         if old.erase_within_ms != policy.erase_within_ms {
             self.free(id, 0, Offset::MAX);
@@ -439,6 +482,7 @@ impl<P: Location> State<P> {
         if policy.max_bytes.is_none() {
             self.trim_sizes(id, Offset::MAX);
         }
+
         self.changed(id);
         self.share_policy(id);
     }
@@ -459,19 +503,27 @@ impl<P: Location> State<P> {
                 self.apply_cursor(&name, id, None);
             }
         }
+
         self.trim_sizes(id, Offset::MAX);
         self.change_histories(id, |log| drop(log.subjects.clear_histories()));
         self.clear_deleted_rows(id, Offset::MAX);
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            debug_assert!(false, "only the last step removes the log");
+            return;
+        };
         log.clear_floors();
-        let mut removed: Vec<_> =
+
+        let extra = log.extra();
+        let queue_offsets: Vec<_> = extra.refs.iter_from(0).map(|(offset, _)| offset).collect();
+        let mut removed_rows: Vec<_> =
             log.subjects.all().map(|slot| RowKey::Subject(id, slot.subject())).collect();
-        let queue_offsets: Vec<_> = log.extra().refs.iter_from(0).map(|(at, _)| at).collect();
-        let producers =
-            log.extra().producers.keys().map(|producer| RowKey::Producer(id, *producer));
-        removed.extend(log.extra().transactions.iter().flat_map(|all| all.row_keys(id)));
-        removed.extend(producers);
-        removed.extend(log.extra().dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
+        if let Some(transactions) = &extra.transactions {
+            removed_rows.extend(transactions.row_keys(id));
+        }
+        removed_rows.extend(extra.producers.keys().map(|producer| RowKey::Producer(id, *producer)));
+        removed_rows.extend(extra.dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
+
+        // The checks avoid `extra_mut`, which allocates for a log that has no such state.
         if !log.extra().producers.is_empty() {
             self.usage.adjust(id, EntryKind::Producer, log.extra().producers.len(), 0);
             log.extra_mut().producers.clear();
@@ -479,7 +531,9 @@ impl<P: Location> State<P> {
         if log.extra().transactions.is_some() {
             log.extra_mut().transactions = None;
         }
-        self.dirty.extend(removed);
+        self.dirty.extend(removed_rows);
+
+        // If the log is a queue, its references stop pinning the records of other logs.
         self.apply_settle(id, &queue_offsets);
         self.free(id, 0, Offset::MAX);
         self.remove_if_dropped(id);
@@ -503,22 +557,26 @@ impl<P: Location> State<P> {
     }
 
     fn apply_delete(&mut self, id: LogId, ranges: &[Range<Offset>]) {
-        let mut touched = Vec::new();
+        let mut touched_spans = Vec::new();
         for range in ranges {
             let Some(log) = self.logs.get_mut(id) else { return };
-            touched.extend(log.delete(range));
+            touched_spans.extend(log.delete(range));
             let last = range.end.saturating_sub(1).max(range.start).min(log.row.next);
             for block in block_of(range.start)..=block_of(last) {
                 self.dirty.add(RowKey::Deleted(id, block));
             }
         }
+
         self.remove_sizes(id, ranges);
         self.remove_from_histories(id, ranges);
         self.changed(id);
-        touched.dedup();
-        for (base, last) in touched {
+
+        touched_spans.dedup();
+        for (base, last) in touched_spans {
             self.free(id, base, last + 1);
         }
+
+        // If the oldest records were deleted, the log start moves past them.
         self.trim(id, 0);
         self.release_deleted_subjects(id, ranges);
         self.update_subjects(id, ranges);
@@ -528,15 +586,20 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get_mut(id) else { return };
         // Cursors never pin records below the lowest floor.
         let Some(floor) = log.floor() else { return };
+
         let mut touched = Vec::new();
         for range in ranges {
             let base = range.start.max(floor);
             let end = range.end.min(log.row.next);
-            let Some(last) = end.checked_sub(1).filter(|last| *last >= base) else { continue };
+            if end <= base {
+                continue;
+            }
+            let last = end - 1;
             touched.extend(log.unpin(base, last));
             let blocks = block_of(base)..=block_of(last);
             self.dirty.extend(blocks.map(|block| RowKey::Unpinned(id, block)));
         }
+
         touched.dedup();
         for (base, last) in touched {
             self.free(id, base, last + 1);
@@ -562,9 +625,10 @@ impl<P: Location> State<P> {
         if state.is_none() && before.is_none() {
             return;
         }
+
         let log = self.log_mut(id);
-        let floor = before.as_ref().map(|before| before.floor);
-        let freed = log.move_floor(name, floor, state.map(|state| state.floor));
+        let old_floor = before.as_ref().map(|before| before.floor);
+        let freed = log.move_floor(name, old_floor, state.map(|state| state.floor));
         if let Some((from, to)) = freed {
             self.clear_unpinned(id, to);
             self.free(id, from, to);
@@ -586,8 +650,10 @@ impl<P: Location> State<P> {
         self.cursors.of_log(id)
     }
 
+    /// Removes references from a queue, and frees the expired records that only they pinned.
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
         let mut records = Vec::with_capacity(queue_offsets.len());
+        // Each block of references is one checkpoint row.
         for block in queue_offsets.chunk_by(|one, next| refs_block(*one) == refs_block(*next)) {
             if self.logs.get(queue).is_none_or(|log| log.extra().refs.is_empty()) {
                 break;
@@ -601,8 +667,9 @@ impl<P: Location> State<P> {
                 self.dirty.add(RowKey::Refs(queue, refs_block(block[0])));
             }
         }
+
         for of_log in records.chunk_by(|(one, _), (next, _)| one == next) {
-            let id = of_log[0].0;
+            let (id, _) = of_log[0];
             let offsets = of_log.iter().map(|(_, offset)| *offset);
             let released = self.change_refs(id, |log| {
                 ranges::of(offsets.filter(|offset| log.remove_ref(*offset)))
@@ -630,7 +697,9 @@ impl<P: Location> State<P> {
         }
     }
 
+    /// Sets a table row, or removes it if `value` is `None`.
     fn apply_row(&mut self, table: &str, key: &[u8], value: Option<&Bytes>) {
+        // A log caches the tag of its last epoch, so that an append need not read this table.
         if table == epochs::TABLE
             && let Ok(id) = key.try_into()
             && let Some(log) = self.logs.get_mut(LogId(u64::from_be_bytes(id)))
@@ -638,27 +707,35 @@ impl<P: Location> State<P> {
             log.row.epoch_tag = value.map_or(0, |row| epochs::last_tag(row));
         }
         self.timed_work.is_erasure_requested |= table == crate::engine::ERASURE_TABLE;
+
         let rows = self.table_mut(table);
         let old = match value {
-            Some(value) => rows.put(key, value, true),
+            Some(value) => rows.put(key, value, RowState::Dirty),
             None => rows.remove(key),
         };
+
         if let Some(value) = value {
             self.usage.add_row(table, key, value.len());
         }
         if let Some(old) = &old {
             self.usage.remove_row(table, key, old.bytes);
             if !is_engine_table(table) {
+                // The old value must be erased from the files, within the engine's own limit.
                 self.timed_work.erasures.insert(None);
             }
         }
-        if old.map_or(value.is_some(), |old| !old.was_dirty) {
+
+        let has_become_dirty = match old {
+            Some(old) => !old.was_dirty,
+            None => value.is_some(),
+        };
+        if has_become_dirty {
             self.dirty.mark_row(table, key);
         }
     }
 
     fn load_table_row(&mut self, table: &str, key: &[u8], value: &[u8]) {
-        if let Some(old) = self.table_mut(table).put(key, value, false) {
+        if let Some(old) = self.table_mut(table).put(key, value, RowState::Clean) {
             self.usage.remove_row(table, key, old.bytes);
         }
         self.usage.add_row(table, key, value.len());
@@ -689,11 +766,13 @@ impl<P: Location> State<P> {
         let removed = log.free(from, to);
         log.subjects.sweep();
         self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
+
         let touched = log.index.extents_from(from).take_while(|extent| extent.base < to);
         self.touched_files.extend(touched.map(|extent| extent.file));
         if removed.is_empty() {
             return;
         }
+
         self.changed(id);
         for extent in removed {
             self.uncount_extent(&extent);
@@ -725,7 +804,10 @@ impl<P: Location> State<P> {
     pub fn finish_replay(&mut self) {
         let ids: Vec<_> = self.logs.ids().collect();
         for id in &ids {
-            let Some(log) = self.logs.get_mut(*id) else { continue };
+            let Some(log) = self.logs.get_mut(*id) else {
+                debug_assert!(false, "skipping a lease removes no log");
+                continue;
+            };
             if log.row.lease > log.row.next {
                 let skipped = log.row.next..log.row.lease;
                 log.row.next = log.row.lease;
@@ -734,17 +816,20 @@ impl<P: Location> State<P> {
                 self.note_skipped_lease(*id, skipped);
             }
         }
+
         // The records and references of memory logs did not survive the restart.
-        let lost = |logs: &LogTable<P>, id: LogId| {
+        let is_lost = |logs: &LogTable<P>, id: LogId| {
             logs.get(id).is_none_or(|log| log.row.mode == WriteMode::Memory)
         };
         for id in ids {
+            // Settling the references of an earlier queue can have removed a dropped log.
             let Some(log) = self.logs.get(id) else { continue };
             let refs = log.extra().refs.iter_from(0);
-            let removed = refs
-                .filter(|(_, reference)| lost(&self.logs, id) || lost(&self.logs, reference.log));
-            let queue_offsets: Vec<_> = removed.map(|(queue_offset, _)| queue_offset).collect();
+            let lost_refs = refs
+                .filter(|(_, stored)| is_lost(&self.logs, id) || is_lost(&self.logs, stored.log));
+            let queue_offsets: Vec<_> = lost_refs.map(|(queue_offset, _)| queue_offset).collect();
             self.apply_settle(id, &queue_offsets);
+
             if let Some(log) = self.logs.get(id).filter(|log| log.row.mode == WriteMode::Memory) {
                 let row = LogRow { first: log.row.next, ..log.row() };
                 self.apply_log(&row);
@@ -803,23 +888,26 @@ impl<P: Location> State<P> {
     /// See [`Engine::deleted`](crate::Engine::deleted).
     pub fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
         let Some(extra) = self.existing(log).map(Log::extra) else { return Vec::new() };
-        let excluded = extra.transactions.as_ref().map(|all| &all.excluded);
-        let mut found = Vec::new();
+        let excluded = extra.transactions.as_ref().map(|transactions| &transactions.excluded);
+
+        let mut deleted = Vec::new();
         let mut from = range.start;
-        while found.len() < limit
+        while deleted.len() < limit
             && let Some(start) = extra.deleted.next(from).filter(|start| *start < range.end)
         {
             // Compaction also deletes aborted records and markers, which no reader would have got.
-            match excluded.and_then(|excluded| Some((excluded, excluded.next(start)?))) {
-                Some((excluded, next)) if next == start => from = excluded.next_absent(start),
-                next => {
-                    let end = next.map_or(range.end, |(_, next)| next.min(range.end));
-                    from = extra.deleted.next_absent(start).min(end);
-                    found.push(start..from);
-                }
+            let next_excluded = excluded.and_then(|excluded| excluded.next(start));
+            if let Some(excluded) = excluded
+                && next_excluded == Some(start)
+            {
+                from = excluded.next_absent(start);
+            } else {
+                let end = range.end.min(next_excluded.unwrap_or(Offset::MAX));
+                from = extra.deleted.next_absent(start).min(end);
+                deleted.push(start..from);
             }
         }
-        found
+        deleted
     }
 
     /// See [`Engine::retention`](crate::Engine::retention).

@@ -22,7 +22,7 @@ mod queues;
 mod transactions;
 
 pub use generate::Generator;
-pub use model::Model;
+pub use model::{Model, Shutdown};
 
 /// Runs all checks that need no restart. Each call of `open` must return a new, empty engine.
 ///
@@ -36,11 +36,13 @@ pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
         case(engine.as_ref());
         engine.close();
     }
+
     for seed in 0..20 {
         let engine = open();
         random_writes(engine.as_ref(), &mut Model::default(), seed, 120);
         engine.close();
     }
+
     cases::callbacks_are_ordered_across_threads(&open());
     cases::closed_engine_is_read_only(&open());
 }
@@ -55,11 +57,12 @@ pub fn restart(open: impl Fn(u64) -> Arc<dyn Engine>) {
     transactions::survive_restarts(|| open(10));
     limits::measured_sizes_survive_restarts(|| open(11));
     limits::long_history_survives_restarts(|| open(12));
+
     for seed in 0..10 {
         let mut model = Model::default();
         for round in 0..4 {
             let engine = open(seed);
-            model.stop(engine.as_ref(), true);
+            model.stop(engine.as_ref(), Shutdown::Clean);
             assert_eq!(model.difference(engine.as_ref()), None, "seed {seed} round {round}");
             random_writes(engine.as_ref(), &mut model, seed * 10 + round, 60);
             engine.close();

@@ -67,12 +67,15 @@ impl TenantEngine {
             .filter(|(key, _)| own(key))
             .map(|(key, _)| Op::Remove { table: ROWS, key })
             .collect();
+
         for (name, log, _) in self.cursors(b"", max) {
             ops.push(self.to_engine_op(Op::Cursor { name, log, state: None }));
         }
+
         let exists = |log: &LogId| self.inner.bounds(*log).is_some();
         let logs = (0..logs).map(|log| self.log(LogId(log))).filter(exists);
         ops.extend(logs.take(max).map(Op::DropLog));
+
         let finished = ops.len() < max;
         self.inner.submit(WriteBatch { ops, mode: crate::engine::WriteMode::Durable }, callback);
         finished
@@ -130,7 +133,8 @@ impl TenantEngine {
                 *table = ROWS;
             }
             Op::PutEnd { log, table, key } => {
-                (*log, *key) = (self.log(*log), self.key(table, key));
+                *log = self.log(*log);
+                *key = self.key(table, key);
                 *table = ROWS;
             }
             Op::UseReserve | Op::CountRemovals(_) => {}

@@ -114,6 +114,7 @@ impl AuditLog {
             let percent = if kind == AuditKind::Change { CHANGES_PERCENT } else { OTHERS_PERCENT };
             state.sections[kind as usize].bytes_max = budget.share(percent, usize::MAX);
         }
+
         each_row(engine, table::AUDIT, |key, value| {
             let Some(event) = AuditEvent::read(&key, value) else { return false };
             state.last = event.number;
@@ -153,8 +154,10 @@ impl AuditLog {
         let AuditState { unsent, sections, .. } = &mut *self.lock();
         unsent.extend_from_slice(events);
         if unsent.is_empty() || try_send(unsent) {
-            return unsent.clear();
+            unsent.clear();
+            return;
         }
+
         for event in unsent.drain(UNWRITTEN_MAX.min(unsent.len())..) {
             sections[event.kind as usize].dropped += 1;
         }
@@ -181,7 +184,8 @@ impl AuditLog {
         state.complete(&mut event);
         let AuditState { last, sections, .. } = &mut *state;
         let kind = event.kind;
-        let section = &mut sections[event.kind as usize];
+        let section = &mut sections[kind as usize];
+
         if event.number == 0 {
             if section.merge(&mut event) {
                 return None;
@@ -190,18 +194,22 @@ impl AuditLog {
             event.number = *last;
             section.remember(event.clone());
         } else {
+            // The event has its number from `prepare`. A later change must not be merged into one
+            // that precedes it.
             section.close_oldest();
         }
+
         section.enqueue(event);
-        (!section.is_failing).then(|| section.take_batch(kind))?
+        if section.is_failing { None } else { section.take_batch(kind) }
     }
 
     /// Ends the merging into events that are a minute old at `unix_ms`, and returns all events to write.
     pub(crate) fn take_batches(&self, unix_ms: i64) -> Vec<AuditBatch> {
-        let (mut state, mut batches) = (self.lock(), Vec::new());
+        let is_old = |event: &AuditEvent| unix_ms.abs_diff(event.unix_ms) >= REPEAT_MS;
+        let mut state = self.lock();
+        let mut batches = Vec::new();
         for (kind, section) in AuditKind::ALL.into_iter().zip(&mut state.sections) {
-            while section.recent.front().is_some_and(|it| unix_ms.abs_diff(it.unix_ms) >= REPEAT_MS)
-            {
+            while section.recent.front().is_some_and(is_old) {
                 section.close_oldest();
             }
             batches.extend(section.take_batch(kind));
@@ -271,15 +279,19 @@ impl AuditLog {
         limit: usize,
     ) -> Vec<AuditEvent> {
         let mut found = BTreeMap::new();
+
         let mut from = numbers.start;
         while found.len() < limit && from < numbers.end {
             let rows = engine.scan(table::AUDIT, &event_key(from), PAGE_ROWS);
+            // An empty page ends the scan.
             from = numbers.end;
             for event in rows.into_iter().filter_map(|(key, value)| AuditEvent::read(&key, value)) {
                 from = event.number + 1;
                 found.insert(event.number, event);
             }
         }
+
+        // The version in memory replaces that of the row, which can lack repetitions.
         for event in self.lock().sections.iter().flat_map(Section::in_memory) {
             found.insert(event.number, event.clone());
         }
@@ -298,12 +310,18 @@ impl AuditLog {
     }
 }
 
-/// What the limits need to know of a stored event.
+/// The fields of a stored event to which the limits apply.
 #[derive(Debug)]
 struct Row {
     number: u64,
     unix_ms: i64,
     bytes: usize,
+}
+
+impl Row {
+    fn remove_op(&self) -> Op {
+        Op::Remove { table: table::AUDIT, key: event_key(self.number) }
+    }
 }
 
 /// The events of one kind.
@@ -339,6 +357,7 @@ impl Section {
         if event.kind != AuditKind::Denial {
             return false;
         }
+
         let of_client = self.recent.iter().filter(|known| known.has_same_source(event));
         if self.recent.len() >= DENIALS_MAX {
             let of_all = AuditEvent::anonymous(event.kind, event.unix_ms, String::new());
@@ -346,10 +365,12 @@ impl Section {
         } else if of_client.count() < CLIENT_DENIALS_MAX {
             return false;
         }
+
         AGGREGATED_ACTION.clone_into(&mut event.action);
         self.count_repeat(event)
     }
 
+    /// Counts an event in an equal recent one. Returns `false` if there is none.
     fn count_repeat(&mut self, event: &AuditEvent) -> bool {
         let known = self.recent.iter_mut().rev().find(|known| {
             known.has_same_source(event)
@@ -411,44 +432,52 @@ impl Section {
         }
     }
 
-    /// Removes the expired rows. Beyond the other limits, it removes those of the busiest user in the
-    /// busiest tenant, so that neither can displace the events of all others.
+    /// Removes the expired rows, and then those beyond the limits of number and size.
     fn trim(&mut self, options: AuditOptions, unix_ms: i64, ops: &mut Vec<Op>) {
-        let removal = |row: Row| Op::Remove { table: table::AUDIT, key: event_key(row.number) };
         let oldest_ms = unix_ms.saturating_sub_unsigned(options.max_age_ms);
         let mut count = 0;
         for rows in self.rows.values_mut() {
             while let Some(row) = rows.pop_front_if(|row| row.unix_ms < oldest_ms) {
                 self.bytes -= row.bytes;
-                ops.push(removal(row));
+                ops.push(row.remove_op());
             }
             count += rows.len() as u64;
         }
-        let is_over = |count, bytes| count > options.max_events || bytes > self.bytes_max;
-        if is_over(count, self.bytes) {
-            let mut users: Vec<_> = self.rows.iter_mut().collect();
-            // Among users with as many rows, the oldest row goes first.
-            let rank =
-                |rows: &VecDeque<Row>| (rows.len(), Reverse(rows.front().map(|it| it.number)));
-            let mut tenants = BTreeMap::<&str, (usize, BinaryHeap<_>)>::new();
-            for (index, (owner, rows)) in users.iter().enumerate() {
-                let (tenant, _) = *owner;
-                let (total, ranks) = tenants.entry(tenant).or_default();
-                *total += rows.len();
-                ranks.push((rank(rows), index));
-            }
-            while is_over(count, self.bytes)
-                && let Some((total, ranks)) = tenants.values_mut().max_by_key(|(total, _)| *total)
-                && let Some((_, index)) = ranks.pop()
-                && let Some(row) = users[index].1.pop_front()
-            {
-                ranks.push((rank(users[index].1), index));
-                *total -= 1;
-                count -= 1;
-                self.bytes -= row.bytes;
-                ops.push(removal(row));
-            }
-        }
+
+        self.trim_busiest(count, options.max_events, ops);
         self.rows.retain(|_, rows| !rows.is_empty());
+    }
+
+    /// Reduces the section's `count` rows to the limits. Each removal takes a row of the busiest
+    /// user in the busiest tenant, so that neither can displace the events of all others.
+    fn trim_busiest(&mut self, mut count: u64, count_max: u64, ops: &mut Vec<Op>) {
+        let is_over = |count, bytes| count > count_max || bytes > self.bytes_max;
+        if !is_over(count, self.bytes) {
+            return;
+        }
+
+        // Among users with as many rows, the oldest row goes first.
+        let rank = |rows: &VecDeque<Row>| (rows.len(), Reverse(rows.front().map(|row| row.number)));
+        let mut user_rows: Vec<&mut VecDeque<Row>> = Vec::with_capacity(self.rows.len());
+        // Each tenant has its number of rows, and a heap of its users' indexes in `user_rows`.
+        let mut tenants = BTreeMap::<&str, (usize, BinaryHeap<_>)>::new();
+        for ((tenant, _), rows) in &mut self.rows {
+            let (total, users) = tenants.entry(tenant.as_str()).or_default();
+            *total += rows.len();
+            users.push((rank(rows), user_rows.len()));
+            user_rows.push(rows);
+        }
+
+        while is_over(count, self.bytes)
+            && let Some((total, users)) = tenants.values_mut().max_by_key(|(total, _)| *total)
+            && let Some((_, busiest)) = users.pop()
+            && let Some(row) = user_rows[busiest].pop_front()
+        {
+            users.push((rank(user_rows[busiest]), busiest));
+            *total -= 1;
+            count -= 1;
+            self.bytes -= row.bytes;
+            ops.push(row.remove_op());
+        }
     }
 }

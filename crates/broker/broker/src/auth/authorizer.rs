@@ -10,6 +10,7 @@
 //!   lost its permission.
 
 pub(crate) mod login;
+mod policy_change;
 mod rates;
 
 use std::collections::BTreeSet;
@@ -32,7 +33,8 @@ use security::{
     Quota, ResourceKind,
 };
 
-use self::login::{Membership, can_select_tenant, has_grant_in_tenant};
+use self::login::Membership;
+use self::policy_change::ChangeCause;
 use super::denies::{check_message, has_deny};
 use super::inboxes::{InboxName, Inboxes};
 use super::permissions::{address_steps, can_receive, resource_of, symbols};
@@ -181,46 +183,64 @@ impl AuthState {
         self.connections.get(&conn).map_or(&self.anonymous, |auth| &auth.permissions)
     }
 
+    /// Adds a connection, or replaces its entry.
     fn insert(&mut self, conn: ConnId, auth: ConnectionAuth) {
         self.memory += auth.memory();
-        auth.account_kind().inspect(|kind| self.account_connections[*kind] += 1);
-        self.restricted += usize::from(auth.is_restricted());
+        if let Some(kind) = auth.account_kind() {
+            self.account_connections[kind] += 1;
+        }
+        if auth.is_restricted() {
+            self.restricted += 1;
+        }
         self.any_consume_deny |= has_deny(&auth.permissions, Action::Consume);
+
         if let (Some(name), Some(principal)) = (auth.counted_user(), &auth.principal) {
-            let permissions = auth.permissions.clone();
-            let quota = auth.quota.clone();
-            let first = || ConnectedUser {
-                connections: 0,
-                identity: principal.identity.clone(),
-                permissions,
-                quota,
-            };
-            let user = self.users.get_or_insert_with(&name, || (name.clone(), first()));
+            let user = self.users.get_or_insert_with(&name, || {
+                let user = ConnectedUser {
+                    connections: 0,
+                    identity: principal.identity.clone(),
+                    permissions: auth.permissions.clone(),
+                    quota: auth.quota.clone(),
+                };
+                (name.clone(), user)
+            });
             user.connections += 1;
             self.authenticated += 1;
         }
-        let expiry = auth.expires_ms().map(|at| (at, conn));
-        if let Some(before) = self.connections.insert(conn, auth) {
-            self.uncount(conn, &before);
+
+        let expires_ms = auth.expires_ms();
+        if let Some(replaced) = self.connections.insert(conn, auth) {
+            self.uncount(conn, &replaced);
         }
-        self.expiries.extend(expiry);
+        // This comes last, because `uncount` would remove an equal expiry.
+        if let Some(expires_ms) = expires_ms {
+            self.expiries.insert((expires_ms, conn));
+        }
     }
 
     /// Removes a connection from the counters.
     fn uncount(&mut self, conn: ConnId, auth: &ConnectionAuth) {
-        if let Some(at) = auth.expires_ms() {
-            self.expiries.remove(&(at, conn));
+        if let Some(expires_ms) = auth.expires_ms() {
+            self.expiries.remove(&(expires_ms, conn));
         }
+        debug_assert!(self.memory >= auth.memory(), "the entry was charged at its insertion");
         self.memory -= auth.memory();
-        auth.account_kind().inspect(|kind| self.account_connections[*kind] -= 1);
-        self.restricted -= usize::from(auth.is_restricted());
-        let Some(user) = auth.counted_user() else { return };
+        if let Some(kind) = auth.account_kind() {
+            self.account_connections[kind] -= 1;
+        }
+        if auth.is_restricted() {
+            self.restricted -= 1;
+        }
+
+        let Some(name) = auth.counted_user() else { return };
         self.authenticated -= 1;
-        if let Some(known) = self.users.get_mut(&user) {
-            known.connections -= 1;
-            if known.connections == 0 {
-                self.users.remove(&user);
-            }
+        let Some(user) = self.users.get_mut(&name) else {
+            debug_assert!(false, "the user of a counted connection has an entry");
+            return;
+        };
+        user.connections -= 1;
+        if user.connections == 0 {
+            self.users.remove(&name);
         }
     }
 
@@ -239,6 +259,7 @@ impl AuthState {
     }
 
     fn remove(&mut self, conn: ConnId) {
+        // An anonymous connection need not have an entry.
         let Some(auth) = self.connections.remove(&conn) else { return };
         self.uncount(conn, &auth);
         if let Some(session) = auth.session
@@ -246,87 +267,6 @@ impl AuthState {
         {
             self.owners.remove(&session);
         }
-    }
-
-    /// Applies a new policy and returns the affected connections. `captures_changed` is `true` if
-    /// the denies for streams may now stand for other subjects.
-    fn set_policy(&mut self, policy: AccessPolicy, captures_changed: bool) -> AffectedConnections {
-        let has_new_rates =
-            self.tenant_quota(&policy).rates() != self.tenant_quota(&self.policy).rates();
-        let mut affected = AffectedConnections { anonymous: has_new_rates, ..Default::default() };
-        let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
-        let changed_users = policy.changed_users(&self.policy);
-        for (conn, auth) in self.connections.iter_mut() {
-            let Some(principal) = &auth.principal else { continue };
-            // The admin API serves anonymous clients only until the first user exists.
-            if !auth.membership.is_counted
-                && principal.identity.is_anonymous()
-                && policy.has_users()
-            {
-                affected.to_kick.push(*conn);
-            }
-            // Skip unaffected users quickly: most changes affect few, and all workers wait for this
-            // lock.
-            if connection_quota == self.connection_quota
-                && !(captures_changed && auth.permissions.has_any_deny(ResourceKind::Stream))
-                && changed_users.as_ref().map_or_else(
-                    || policy.is_unchanged_for(&principal.identity, &self.policy),
-                    |users| !users.contains(&principal.identity.user),
-                )
-            {
-                continue;
-            }
-            // A client cannot act in a tenant that a new login would not reach. As in RabbitMQ, it
-            // stays connected if no grant applies there any more.
-            let is_moved =
-                policy.tenant(&principal.identity) != self.policy.tenant(&principal.identity);
-            let has_lost_tenant = auth.membership.has_selected_tenant
-                && !can_select_tenant(&policy, principal, &self.captures.tenant)
-                && has_grant_in_tenant(&policy, principal, &self.captures.tenant);
-            // A replaced secret is revoked like a token. Any other new password closes only the links,
-            // which reconnect whenever they are affected.
-            let has_new_password = policy.password_id(&principal.identity)
-                != self.policy.password_id(&principal.identity);
-            affected.conns.extend(has_new_password.then_some(*conn));
-            let user = self.policy.user(&principal.identity.user);
-            let is_revoked =
-                has_new_password && user.is_some_and(|user| user.has_generated_secret());
-            if is_moved || has_lost_tenant || is_revoked || !policy.is_active(&principal.identity) {
-                affected.to_kick.push(*conn);
-            }
-            let permissions = self.captures.compile(
-                &policy,
-                &principal.identity,
-                &principal.client,
-                principal.address,
-            );
-            let quota = policy.quota(&principal.identity).or(connection_quota);
-            if permissions != *auth.permissions || quota != *auth.quota || has_new_rates {
-                let known = self.users.get_mut(&principal.identity.user);
-                auth.permissions =
-                    intern(known.as_ref().map(|user| &user.permissions), permissions);
-                auth.quota = intern(known.as_ref().map(|user| &user.quota), quota);
-                if let Some(known) = known {
-                    known.permissions = auth.permissions.clone();
-                    known.quota = auth.quota.clone();
-                }
-                affected.conns.insert(*conn);
-            }
-        }
-        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), b"", None);
-        if anonymous != *self.anonymous {
-            self.anonymous = Arc::new(anonymous);
-            affected.anonymous = true;
-        }
-        self.anonymous_quota = policy.quota(&Identity::anonymous()).or(connection_quota);
-        self.connection_quota = connection_quota;
-        self.policy = policy;
-        self.restricted = self.connections.values().filter(|auth| auth.is_restricted()).count()
-            + usize::from(is_restricted(&self.anonymous));
-        let mut all =
-            self.connections.values().map(|auth| &auth.permissions).chain([&self.anonymous]);
-        self.any_consume_deny = all.any(|permissions| has_deny(permissions, Action::Consume));
-        affected
     }
 
     /// Returns `true` if a client can read an inbox that has this owner. An inbox without an owner is
@@ -342,22 +282,10 @@ impl AuthState {
     /// Returns the current permissions of a principal, ignoring the scope of its original
     /// credential.
     fn permissions_of(&self, principal: &Option<Arc<Principal>>) -> Arc<Permissions> {
-        match principal {
-            Some(principal) => {
-                let user = Identity {
-                    scope: None,
-                    credential_digest: None,
-                    ..(*principal.identity).clone()
-                };
-                Arc::new(self.captures.compile(
-                    &self.policy,
-                    &user,
-                    &principal.client,
-                    principal.address,
-                ))
-            }
-            None => self.anonymous.clone(),
-        }
+        let Some(principal) = principal else { return self.anonymous.clone() };
+        let Principal { identity, client, address } = &**principal;
+        let unscoped = Identity { scope: None, credential_digest: None, ..(**identity).clone() };
+        Arc::new(self.captures.compile(&self.policy, &unscoped, client, *address))
     }
 }
 
@@ -417,6 +345,7 @@ impl Authorizer {
             bans: RwLock::default(),
             any_bans: AtomicBool::new(false),
         };
+
         authorizer.set_policy(policy);
         authorizer.set_bans(bans);
         authorizer
@@ -480,7 +409,7 @@ impl Authorizer {
 
     /// Applies a new policy and returns the affected connections.
     pub(crate) fn set_policy(&self, policy: AccessPolicy) -> AffectedConnections {
-        let affected = self.write(|state| state.set_policy(policy, false));
+        let affected = self.write(|state| state.set_policy(policy, ChangeCause::Policy));
         self.epoch.fetch_add(1, Ordering::Release);
         affected
     }
@@ -491,7 +420,13 @@ impl Authorizer {
         &self,
         streams: impl Iterator<Item = &'a Stream>,
     ) -> Option<AffectedConnections> {
-        self.change_captures(|captures| streams.filter(|stream| captures.add(stream)).count() > 0)
+        self.change_captures(|captures| {
+            let mut has_changed = false;
+            for stream in streams {
+                has_changed |= captures.add(stream);
+            }
+            has_changed
+        })
     }
 
     /// Reverses [`Self::add_streams`] for a deleted stream.
@@ -505,7 +440,8 @@ impl Authorizer {
     ) -> Option<AffectedConnections> {
         let affected = self.write(|state| {
             let policy = state.policy.clone();
-            change(&mut state.captures).then(|| state.set_policy(policy, true))
+            let has_changed = change(&mut state.captures);
+            has_changed.then(|| state.set_policy(policy, ChangeCause::Captures))
         })?;
         self.epoch.fetch_add(1, Ordering::Release);
         Some(affected)
@@ -586,6 +522,7 @@ impl Authorizer {
 
         let permissions = self.permissions(conn);
         if permissions.check_cost().is_some() {
+            // A dead letter is also checked under its earlier addresses and queues.
             steps.add(address_steps(&permissions, &message.address));
             for death in message.record.properties.iter().flat_map(|properties| &properties.deaths)
             {
@@ -668,9 +605,9 @@ impl Authorizer {
     /// Returns `true` if a connection exceeds its listener's connection limit and must not
     /// authenticate.
     pub(crate) fn is_over_limit(&self, conn: ConnId) -> bool {
-        let is_none =
+        let has_zero_quota =
             |auth: &ConnectionAuth| auth.principal.is_none() && auth.quota.connections == Some(0);
-        self.read(|state| state.connections.get(&conn).is_some_and(is_none))
+        self.read(|state| state.connections.get(&conn).is_some_and(has_zero_quota))
     }
 
     /// Returns `true` if a connection has authenticated or does not need to.
@@ -685,9 +622,15 @@ impl Authorizer {
         if !self.read(is_due) {
             return Vec::new();
         }
+
         self.write(|state| {
-            let next = || is_due(state).then(|| state.expiries.pop_first())?;
-            std::iter::from_fn(next).map(|(_, conn)| conn).collect()
+            let mut expired = Vec::new();
+            while is_due(state)
+                && let Some((_, conn)) = state.expiries.pop_first()
+            {
+                expired.push(conn);
+            }
+            expired
         })
     }
 
@@ -709,6 +652,7 @@ impl Authorizer {
         if !self.read(affected) {
             return false;
         }
+
         self.write(|state| match state.connections.get_mut(&conn) {
             Some(auth) => {
                 auth.session = Some(session);
@@ -829,12 +773,14 @@ impl PermissionCache {
             self.slots.clear();
             self.epoch = epoch;
         }
+
         let slot = conn.slot as usize;
         if let Some(Some((generation, permissions))) = self.slots.get(slot)
             && *generation == conn.generation
         {
             return permissions.clone();
         }
+
         let permissions = authorizer.permissions(conn);
         if slot >= self.slots.len() {
             self.slots.resize(slot + 1, None);
@@ -870,33 +816,42 @@ fn filter_inbox_route(state: &AuthState, owner: Option<&str>, route: &mut Route)
     }
     route.groups.retain(|group| !group.members.is_empty());
     route.sessions.retain(|(id, _)| state.can_read_inbox(state.owners.get(id).copied(), owner));
+
     // Other users could consume a queue. Those of a temporary topic are exclusive to its owner.
     let is_private = state.policy.has_users() || owner.is_some_and(|owner| !owner.is_empty());
     if route.shared && is_private && !route.is_temporary_topic {
         route.queues.clear();
         route.conditional.clear();
     }
+
     for chained in route.chained.values_mut().filter_map(Arc::get_mut) {
         filter_inbox_route(state, owner, chained);
     }
 }
 
+/// Removes the receivers that have no permission for the subject. Offline sessions stay.
 fn filter_route(state: &AuthState, subject: &Subject, route: &mut Route) {
     // The connections of a user share their permissions, which then need only one check.
     let mut last: Option<(&Arc<Permissions>, bool)> = None;
     let mut allowed = |conn| {
         let permissions = state.permissions(conn);
-        match last {
-            Some((checked, is_allowed)) if Arc::ptr_eq(checked, permissions) => is_allowed,
-            Some(_) | None => last.insert((permissions, can_receive(permissions, subject))).1,
+        if let Some((checked, is_allowed)) = last
+            && Arc::ptr_eq(checked, permissions)
+        {
+            return is_allowed;
         }
+        let is_allowed = can_receive(permissions, subject);
+        last = Some((permissions, is_allowed));
+        is_allowed
     };
+
     route.live.retain(|target| allowed(target.conn));
     for group in &mut route.groups {
         group.members.retain(|member| allowed(member.conn));
     }
     route.groups.retain(|group| !group.members.is_empty());
     route.sessions.retain(|(id, _)| state.owners.get(id).is_none_or(|conn| allowed(*conn)));
+
     for chained in route.chained.values_mut().filter_map(Arc::get_mut) {
         filter_route(state, subject, chained);
     }

@@ -173,7 +173,7 @@ impl Creators {
     }
 
     /// Records the client of a connection as the creator of a new route, and adds the operation
-    /// that stores the entry if the route is durable.
+    /// that stores the entry if the route is durable. Returns `None` if nothing is recorded.
     pub(crate) fn record(
         &mut self,
         authorizer: &Authorizer,
@@ -198,6 +198,7 @@ impl Creators {
         if principal.is_none() && !authorizer.has_users() {
             return None;
         }
+
         let row = principal.as_ref().map(|known| known.encode_with_client()).unwrap_or_default();
         if durable {
             ops.push(Op::Put { table: table::CREATORS, key: key.clone(), value: row.clone() });
@@ -205,6 +206,7 @@ impl Creators {
         Some(self.insert(key, &row, principal, durable))
     }
 
+    /// Sets the creator of a route, in place of an earlier one. `row` is the encoded principal.
     fn insert(
         &mut self,
         key: Bytes,
@@ -219,8 +221,13 @@ impl Creators {
             checked: None,
         });
         usage.routes += 1;
-        self.memory += usize::from(usage.routes == 1) * creator_memory(&usage.creator.row);
-        self.memory += usize::from(!self.by_key.contains_key(&key)) * route_memory(&key);
+        if usage.routes == 1 {
+            self.memory += creator_memory(&usage.creator.row);
+        }
+        if !self.by_key.contains_key(&key) {
+            self.memory += route_memory(&key);
+        }
+
         let creator = usage.creator.clone();
         if let Some((replaced, _)) = self.by_key.insert(key, (creator.clone(), stored)) {
             self.release(&replaced);
@@ -230,14 +237,21 @@ impl Creators {
 
     /// Removes the entry of a deleted route.
     pub(crate) fn remove(&mut self, RouteKey(key): RouteKey, ops: &mut Vec<Op>) {
+        // A route that was created anonymously before the first user existed has no entry.
         let Some((creator, stored)) = self.by_key.remove(&key) else { return };
+        debug_assert!(self.memory >= route_memory(&key), "the route was charged at its insertion");
         self.memory -= route_memory(&key);
         self.release(&creator);
-        ops.extend(stored.then(|| RouteKey(key).remove_op()));
+        if stored {
+            ops.push(RouteKey(key).remove_op());
+        }
     }
 
     fn release(&mut self, creator: &Creator) {
-        let Some(usage) = self.distinct.get_mut(&creator.row) else { return };
+        let Some(usage) = self.distinct.get_mut(&creator.row) else {
+            debug_assert!(false, "a creator keeps its entry as long as it has a route");
+            return;
+        };
         usage.routes -= 1;
         if usage.routes == 0 {
             self.distinct.remove(&creator.row);

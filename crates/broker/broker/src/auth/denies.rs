@@ -101,6 +101,7 @@ pub(crate) fn check_subscription(
     {
         return Err("describe admin audit".to_owned());
     }
+
     if let Some(group) = group {
         check_filter(permissions, Action::Consume, filter)?;
         return match shared_queue_filter(group) {
@@ -108,6 +109,7 @@ pub(crate) fn check_subscription(
             None => Ok(()),
         };
     }
+
     let is_denied = permissions.has_deny(Action::Consume, ResourceKind::Subject)
         && permissions.denies_all_subjects(Action::Consume, &symbols(filter));
     if is_denied { Err(describe_filter(Action::Consume, filter)) } else { Ok(()) }
@@ -123,6 +125,7 @@ pub(crate) fn check_queue(
     if !permissions.has_any_deny(ResourceKind::Subject) {
         return Ok(());
     }
+
     let on_subjects = match action {
         Action::Publish => Action::Publish,
         Action::Describe => return Ok(()),
@@ -271,6 +274,7 @@ fn check_upstream(
     if !permissions.has_deny(Action::Consume, ResourceKind::Exchange) {
         return Ok(());
     }
+
     let mut visited = HashSet::new();
     let mut next = vec![target];
     let mut pairs = 0;

@@ -49,11 +49,14 @@ impl InboxName {
             | FilterToken::TailOne
             | FilterToken::AnyZero => None,
         });
-        exchange.is_shared().then(|| Self::of_tokens(literals)).flatten()
+        if exchange.is_shared() { Self::of_tokens(literals) } else { None }
     }
 
     fn of_tokens<'a>(mut tokens: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
-        tokens.next().filter(|first| *first == INBOX)?;
+        if tokens.next()? != INBOX {
+            return None;
+        }
+
         let mut token = tokens.next()?;
         let mut name = token.to_vec();
         let first_len = token.len();
@@ -96,9 +99,15 @@ impl Claims {
     }
 
     fn release(&mut self, subscription: (ConnId, u32)) {
+        // Only the subscriptions that name an inbox have a claim.
         let Some(name) = self.by_subscription.remove(&subscription) else { return };
+        debug_assert!(self.memory >= claim_memory(&name), "every claim is charged");
         self.memory -= claim_memory(&name);
-        let Some((_, count)) = self.owners.get_mut(&name) else { return };
+
+        let Some((_, count)) = self.owners.get_mut(&name) else {
+            debug_assert!(false, "an inbox has an owner as long as it is claimed");
+            return;
+        };
         *count -= 1;
         if *count == 0 {
             self.owners.remove(&name);
@@ -140,7 +149,8 @@ impl Inboxes {
         self.update(|claims| {
             claims.release(subscription);
             if claims.owner(&inbox).is_none_or(|owner| *owner == user) {
-                claims.owners.entry(inbox.name.clone()).or_insert((user, 0)).1 += 1;
+                let (_, count) = claims.owners.entry(inbox.name.clone()).or_insert((user, 0));
+                *count += 1;
                 claims.memory += claim_memory(&inbox.name);
                 claims.by_subscription.insert(subscription, inbox.name);
             }

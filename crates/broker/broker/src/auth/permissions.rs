@@ -21,32 +21,40 @@ pub(crate) const STREAM_ACTIONS: [Action; 5] =
 /// log.
 pub(crate) type RequiredPermission<'a> = (Action, ResourceKind, &'a [u8]);
 
+/// Decides whether a client can use a filter that also matches subjects that are denied to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeniedSubjects {
+    /// Every matching subject must be allowed.
+    Reject,
+    /// The filter is accepted, and the denied subjects are left out on delivery.
+    Skip,
+}
+
 /// Permission checks in terms of the broker's resources.
 pub(crate) trait PermissionChecks {
-    /// Returns `true` if a filter can be subscribed to. With `whole`, every matching subject must
-    /// be allowed. Otherwise denied subjects are tolerated and are filtered out on delivery.
-    fn can_subscribe(&self, exchange: &Exchange, filter: &Filter, whole: bool) -> bool;
+    /// Returns `true` if a filter can be subscribed to.
+    fn can_subscribe(&self, exchange: &Exchange, filter: &Filter, denied: DeniedSubjects) -> bool;
     /// Returns `true` if an action is allowed on every stream and view, whatever it contains.
     fn allows_all_streams(&self, action: Action) -> bool;
 }
 
 impl PermissionChecks for Permissions {
-    fn can_subscribe(&self, exchange: &Exchange, filter: &Filter, whole: bool) -> bool {
-        match exchange.name().and_then(|name| name.strip_prefix(EXCHANGE_PREFIX)) {
-            Some(exchange) => {
-                self.allows(Action::Consume, ResourceKind::Exchange, exchange.as_bytes())
-            }
-            None if self.allows_all(Action::Consume, ResourceKind::Subject) => true,
-            None => match filter.as_literal() {
-                Some(one) => self.allows(Action::Consume, ResourceKind::Subject, one.as_bytes()),
-                None => {
-                    match self.coverage(Action::Consume, ResourceKind::Subject, &symbols(filter)) {
-                        FilterCoverage::Full => true,
-                        FilterCoverage::Partial => !whole,
-                        FilterCoverage::None => false,
-                    }
-                }
-            },
+    fn can_subscribe(&self, exchange: &Exchange, filter: &Filter, denied: DeniedSubjects) -> bool {
+        if let Some(declared) = exchange.name().and_then(|name| name.strip_prefix(EXCHANGE_PREFIX))
+        {
+            return self.allows(Action::Consume, ResourceKind::Exchange, declared.as_bytes());
+        }
+        if self.allows_all(Action::Consume, ResourceKind::Subject) {
+            return true;
+        }
+        if let Some(subject) = filter.as_literal() {
+            return self.allows(Action::Consume, ResourceKind::Subject, subject.as_bytes());
+        }
+
+        match self.coverage(Action::Consume, ResourceKind::Subject, &symbols(filter)) {
+            FilterCoverage::Full => true,
+            FilterCoverage::Partial => denied == DeniedSubjects::Skip,
+            FilterCoverage::None => false,
         }
     }
 
@@ -148,7 +156,8 @@ pub(crate) fn can_consume(permissions: &Permissions, queue: &Bytes) -> bool {
     let has_grant = permissions.allows(Action::Consume, ResourceKind::Queue, &queue_label(queue));
     let Some(filter) = shared_queue_filter(queue) else { return has_grant };
     check_subscription(permissions, &filter, Some(queue)).is_ok()
-        && (has_grant || permissions.can_subscribe(&Exchange::SHARED, &filter, true))
+        && (has_grant
+            || permissions.can_subscribe(&Exchange::SHARED, &filter, DeniedSubjects::Reject))
 }
 
 /// Returns `true` for a subject to which only the server publishes, whatever the grants allow.
@@ -192,7 +201,11 @@ pub(crate) fn symbols(filter: &Filter) -> Vec<Symbol> {
     let mut symbols = Vec::new();
     let mut first = true;
     for token in filter.tokens() {
-        let separate = !first;
+        let can_match_nothing = matches!(token, FilterToken::TailZero | FilterToken::AnyZero);
+        if !first && !can_match_nothing {
+            symbols.push(Symbol::Byte(b'/'));
+        }
+
         match token {
             FilterToken::TailZero | FilterToken::AnyZero if first => {
                 // If this wildcard matches nothing, the next token has no separator before it.
@@ -200,18 +213,11 @@ pub(crate) fn symbols(filter: &Filter) -> Vec<Symbol> {
                 continue;
             }
             FilterToken::TailZero | FilterToken::AnyZero => symbols.push(Symbol::Rest),
-            FilterToken::TailOne => {
-                symbols.extend(separate.then_some(Symbol::Byte(b'/')));
-                symbols.extend([Symbol::One, Symbol::Rest]);
-            }
+            FilterToken::TailOne => symbols.extend([Symbol::One, Symbol::Rest]),
             FilterToken::Literal(bytes) => {
-                symbols.extend(separate.then_some(Symbol::Byte(b'/')));
                 symbols.extend(bytes.iter().map(|byte| Symbol::Byte(*byte)));
             }
-            FilterToken::One => {
-                symbols.extend(separate.then_some(Symbol::Byte(b'/')));
-                symbols.push(Symbol::One);
-            }
+            FilterToken::One => symbols.push(Symbol::One),
         }
         first = false;
     }

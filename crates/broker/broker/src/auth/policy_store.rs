@@ -60,13 +60,18 @@ pub(crate) fn restore_policy(engine: &dyn Engine) -> Result<AccessPolicy, OpenEr
 fn put_row(policy: &mut AccessPolicy, key: &[u8], value: &[u8]) -> bool {
     match key.split_first() {
         Some((&USER, _)) => User::decode(value).is_ok_and(|user| policy.put_user(user).is_ok()),
-        Some((&DELETED_USER, _)) => User::decode(value)
-            .map(|user| policy.set_deleted_user(&user.name.clone(), Some(user)))
-            .is_ok(),
+        Some((&DELETED_USER, _)) => {
+            let Ok(user) = User::decode(value) else { return false };
+            policy.set_deleted_user(&user.name.clone(), Some(user));
+            true
+        }
         Some((&ROLE, _)) => Role::decode(value).is_ok_and(|role| policy.put_role(role).is_ok()),
         Some((kind, name)) => {
-            let row = quota_owner(*kind, &String::from_utf8_lossy(name)).zip(Quota::decode(value));
-            row.map(|(grantee, quota)| policy.put_quota(grantee, quota)).is_some()
+            let name = String::from_utf8_lossy(name);
+            let Some(grantee) = quota_owner(*kind, &name) else { return false };
+            let Some(quota) = Quota::decode(value) else { return false };
+            policy.put_quota(grantee, quota);
+            true
         }
         None => false,
     }
@@ -93,7 +98,13 @@ pub(crate) fn refresh_policy<'a>(
         let (kind, name) = key.split_first()?;
         let name = std::str::from_utf8(name).ok()?;
         match (*kind, engine.get(table::SECURITY, key)) {
-            (_, Some(value)) => put_row(&mut policy, key, &value).then_some(())?,
+            (_, Some(value)) => {
+                let is_valid = put_row(&mut policy, key, &value);
+                if !is_valid {
+                    return None;
+                }
+            }
+            // A user that was created and deleted since the last refresh is not in the policy.
             (USER, None) => _ = policy.remove_user(name),
             (DELETED_USER, None) => policy.set_deleted_user(name, None),
             (ROLE, None) => {
@@ -133,6 +144,7 @@ pub fn put_user(engine: &dyn Engine, user: &User) -> Result<(), OpenError> {
 }
 
 /// Returns a policy row without secrets, and describes the removed credentials in `omitted`.
+/// Returns `None` for an unknown or malformed row, which could contain secrets.
 pub(crate) fn redact_policy_row(
     key: &[u8],
     value: Bytes,
@@ -147,6 +159,7 @@ pub(crate) fn redact_policy_row(
         omitted.insert(format!("the security row {}", key.escape_ascii()));
         return None;
     };
+
     let was_local = user.has_local_credential();
     // The pattern has all fields, so that a new one needs a decision here.
     let User { name, tenant, roles, grants, mut credentials, enabled } = user;
@@ -157,9 +170,12 @@ pub(crate) fn redact_policy_row(
             Credential::Token { name, .. } => format!("token {name:?}"),
             Credential::AccessKey { key, .. } => format!("access key {key}"),
         };
-        omitted.extend(key.starts_with(&[USER]).then(|| format!("user {name}: {secret}")));
+        if key.starts_with(&[USER]) {
+            omitted.insert(format!("user {name}: {secret}"));
+        }
         false
     });
+
     if was_local && credentials.is_empty() {
         // No password matches this hash. Without it, an external login could take over the user.
         credentials.push(Credential::Password { hash: "!".to_owned() });

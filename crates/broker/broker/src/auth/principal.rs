@@ -35,8 +35,9 @@ impl Principal {
     /// refers to it, so an anonymous client usually encodes as an empty row.
     pub(crate) fn encode(&self, permissions: &Permissions) -> Bytes {
         let client = if permissions.depends_on_client_id() { &self.client[..] } else { b"" };
+        let address = if permissions.depends_on_address() { self.address } else { None };
         // The credential's scope was checked when the message was published.
-        self.encode_as(client, self.address.filter(|_| permissions.depends_on_address()), None)
+        self.encode_as(client, address, None)
     }
 
     /// Encodes the principal with its client id, to which a later grant can refer, and its scope.
@@ -50,17 +51,22 @@ impl Principal {
         if self.identity.is_anonymous() && client.is_empty() {
             return Bytes::new();
         }
+
         let mut row = Writer::default().bytes(user.as_bytes()).flags(&[*builtin]).bytes(client);
         if !self.identity.is_anonymous() {
             let roles = roles.iter().map(|role| format!("r{role}"));
             let grants = grants.iter().map(|grant| format!("g{grant}"));
-            for text in roles.chain(grants).chain(address.map(|address| format!("a{address}"))) {
+            let address = address.map(|address| format!("a{address}"));
+            for text in roles.chain(grants).chain(address) {
                 row = row.bytes(text.as_bytes());
             }
         }
+
         if let Some(scope) = scope {
-            let add = |row: Writer, role| row.bytes(format!("s{role}").as_bytes());
-            row = scope.iter().fold(row.bytes(b"S"), add);
+            row = row.bytes(b"S");
+            for role in scope {
+                row = row.bytes(format!("s{role}").as_bytes());
+            }
         }
         row.finish()
     }
@@ -74,6 +80,7 @@ impl Principal {
         if user.is_empty() {
             return Some(Self { identity: Identity::anonymous().into(), client, address: None });
         }
+
         let mut roles = Vec::new();
         let mut grants = Vec::new();
         let mut address = None;
@@ -89,6 +96,7 @@ impl Principal {
                 _ => return None,
             }
         }
+
         let user = user.into();
         let roles = roles.into();
         let grants = grants.into();

@@ -50,6 +50,10 @@ pub(crate) struct StateMemory {
 
 impl StateMemory {
     fn without(self, part: Self) -> Self {
+        debug_assert!(
+            part.routing <= self.routing && part.cursors <= self.cursors,
+            "the lent components are part of the total"
+        );
         Self { routing: self.routing - part.routing, cursors: self.cursors - part.cursors }
     }
 }

@@ -73,28 +73,34 @@ impl BrokerHandle {
         sink: &mut dyn ConnectionSink,
     ) {
         if self.is_closed() {
-            return sink.notice(conn, Notice::BrokerClosed);
+            sink.notice(conn, Notice::BrokerClosed);
+            return;
         }
+
         let broker = self.local.clone();
-        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let cx = &mut cx;
+        let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
         let reply_to = ReplyTo { conn, request_id };
         cx.requester = Some(conn);
         // The last requests of a closing connection are not suspended, and must keep their order.
         self.finish_unsubscribe(cx, conn);
+
         if cx.shared.shards.is_distributed() {
+            // A request that is not kept belongs to another shard, or waits for a partition's move.
             let Some(kept) = self.keep_or_move(cx, reply_to, request) else { return };
             request = kept;
         }
         if let Err(error) = self.authorize(cx, conn, &request) {
-            return reject_denied(cx, reply_to, &request, error);
+            reject_denied(cx, reply_to, &request, error);
+            return;
         }
         if let Some(id) = transactional_id(&request) {
+            // A request that waits for the lookup of its id is repeated afterwards.
             let Some(kept) = self.await_archived_id(cx, reply_to, id.clone(), request) else {
                 return;
             };
             request = kept;
         }
+
         self.execute(cx, reply_to, request);
     }
 
@@ -113,15 +119,18 @@ impl BrokerHandle {
         if self.is_closed() {
             return;
         }
+
         let broker = self.local.clone();
         let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
         cx.requester = Some(conn);
         self.finish_unsubscribe(cx, conn);
+
         // This is set if an earlier authorization covers the next publish.
         let mut route = None;
         let mut epoch = cx.shared.router.epoch();
         let is_distributed = cx.shared.shards.is_distributed();
         for _ in 0..RUN_MAX {
+            // The run ends with the queue, or at a request of another kind.
             let [(request_id, request @ Request::Publish(_)), rest @ ..] =
                 requests.as_mut_slices().0
             else {
@@ -130,10 +139,12 @@ impl BrokerHandle {
             if is_distributed && !self.can_join_run(cx, conn, request) {
                 return;
             }
+
             let reply_to = ReplyTo { conn, request_id: *request_id };
             // A new binding can lead to a queue that the publisher is denied.
             if epoch != cx.shared.router.epoch() {
-                (route, epoch) = (None, cx.shared.router.epoch());
+                route = None;
+                epoch = cx.shared.router.epoch();
             }
             if route.is_none()
                 && let Err(error) = self.authorize(cx, conn, request)
@@ -142,18 +153,25 @@ impl BrokerHandle {
                 requests.pop_front();
                 continue;
             }
+
             let Request::Publish(publish) = request else { unreachable!("this is a publish") };
-            let covers_next = cx.reply_target.is_none()
-                && matches!(rest, [(_, Request::Publish(next)), ..] if publish.has_same_destination(next));
-            let is_admitted = self.prepare(cx, Some(reply_to), publish, &mut route);
-            match &route {
-                _ if !is_admitted => drop(requests.pop_front()),
-                Some(route) => {
-                    self.publish_prepared(cx, Some(reply_to), pop_publish(requests), route)
+            // The target of a reply alias is resolved by each authorization, and used only once.
+            let covers_next = match rest.first() {
+                Some((_, Request::Publish(next))) => {
+                    cx.reply_target.is_none() && publish.has_same_destination(next)
                 }
-                None => self.publish_delayed(cx, reply_to, pop_publish(requests)),
+                Some(_) | None => false,
+            };
+            let is_admitted = self.prepare(cx, Some(reply_to), publish, &mut route);
+            if !is_admitted {
+                requests.pop_front();
+            } else if let Some(route) = &route {
+                self.publish_prepared(cx, Some(reply_to), pop_publish(requests), route);
+            } else {
+                self.publish_delayed(cx, reply_to, pop_publish(requests));
             }
             self.publish_derived(cx);
+
             if !covers_next {
                 route = None;
             }
@@ -170,6 +188,7 @@ impl BrokerHandle {
         if !matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_))) {
             self.submit_batch(cx.sink);
         }
+
         match request {
             Request::Publish(publish) => {
                 self.publish(cx, Some(reply_to), publish);
@@ -222,7 +241,8 @@ impl BrokerHandle {
     ) {
         match request {
             WriteRequest::PublishSystem(publish) => {
-                self.publish(cx, reply_to.request_id.map(|_| reply_to), publish);
+                let requester = if reply_to.request_id.is_some() { Some(reply_to) } else { None };
+                self.publish(cx, requester, publish);
                 self.publish_derived(cx);
             }
             WriteRequest::PublishAtomic(atomic) => self.publish_atomic(cx, reply_to, *atomic),
@@ -270,6 +290,7 @@ impl BrokerHandle {
                 self.run_deferred(cx);
             }
             SessionRequest::Report(report) => self.on_report(cx, reply_to.conn, report),
+
             SessionRequest::Attach(mut attach) => {
                 if let Some(will) = &mut attach.will {
                     self.add_will_sender(cx, reply_to.conn, &attach.name, &mut will.publish);
@@ -290,11 +311,14 @@ impl BrokerHandle {
                     state.session_handler().put_session_state(cx, reply_to, &put)
                 });
             }
+
             SessionRequest::Subscribe(subscribe) => {
                 self.with_state(cx, reply_to, |state, cx| {
                     state.session_handler().subscribe(cx, reply_to, subscribe)
                 });
             }
+            // The request waits for the broadcasts in progress, which can still reach the
+            // subscription.
             SessionRequest::Unsubscribe(number)
                 if cx.shared.broadcast_bytes.load(Ordering::Relaxed) > 0 =>
             {
@@ -349,6 +373,7 @@ impl BrokerHandle {
                 {
                     cx.shared.presence.report_group(cx, reply_to.conn, &command.key);
                 }
+
                 let available = state.admission().available_memory(cx, reply_to.conn);
                 state.coordinators.set_available_memory(available);
                 state.coordinators.on_command(cx, &mut state.timers, reply_to, command);
@@ -368,6 +393,7 @@ impl BrokerHandle {
         self.submit_batch(sink);
         let broker = self.local.clone();
         let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
+
         match event.0 {
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
             EventKind::Written(write) => self.on_written(cx, *write),
@@ -379,6 +405,7 @@ impl BrokerHandle {
             EventKind::ResumeOrdered(publisher) => {
                 broker.lock().delivery_handler().release_in_order(cx, publisher)
             }
+
             EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();
                 state.scheduler.on_stored(cx, &mut state.timers, at_ms);
@@ -386,6 +413,7 @@ impl BrokerHandle {
             }
             EventKind::WillNotPostponed(will) => broker.lock().sessions.put_back_will(*will),
             EventKind::Scheduler(event) => self.on_scheduler_event(cx, event),
+
             EventKind::Subscribed { reply_to, retained } => {
                 broker.lock().session_handler().confirm_subscription(cx, reply_to, retained)
             }
@@ -404,6 +432,7 @@ impl BrokerHandle {
             EventKind::LeaveBarrier { conn, request_id, hops } => {
                 cx.reply_after_barrier(conn, request_id, hops)
             }
+
             EventKind::CreateFailed(create, error) => {
                 broker.lock().on_create_failed(cx, create, error)
             }
@@ -421,6 +450,7 @@ impl BrokerHandle {
             EventKind::Unbind(reply_to, unbinding) => {
                 broker.lock().topology_handler().finish_unbinding(cx, reply_to, unbinding)
             }
+
             EventKind::Auth(event) => self.on_auth_event(cx, event),
             EventKind::Stream(event) => self.on_stream_event(cx, event),
             EventKind::Queue(event) => broker.lock().queue_handler().on_queue_event(cx, event),
@@ -434,9 +464,10 @@ impl BrokerHandle {
             EventKind::Coordinator(CoordinatorEvent::Written(write)) => {
                 self.on_coordinator_write(cx, write);
             }
-            EventKind::Coordinator(CoordinatorEvent::End(end, is_ready)) => {
+            EventKind::Coordinator(CoordinatorEvent::End { end, is_ready }) => {
                 broker.lock().transaction_handler().end_transaction(cx, end, is_ready);
             }
+
             EventKind::Archive(event) => self.on_archive_event(cx, event),
             EventKind::Move(event) => self.on_move_event(cx, event),
             EventKind::Relay(event) => self.on_relay_event(cx, event),
@@ -451,8 +482,10 @@ impl BrokerHandle {
             }
             EventKind::Limit(LimitEvent::CheckStorageHealth) => broker.lock().check_resources(cx),
             EventKind::Presence(PresenceEvent::Write) => {
-                self.write_client_events(cx, false);
+                let is_last = false;
+                self.write_client_events(cx, is_last);
             }
+
             // The dispatcher handles these.
             EventKind::Lifecycle(_)
             | EventKind::Shard(_)
@@ -461,6 +494,7 @@ impl BrokerHandle {
             EventKind::Limit(LimitEvent::PublishingBlocked) | EventKind::Tick | EventKind::Noop => {
             }
         }
+
         self.announce_interest(cx);
         self.read_handler().catch_up(cx);
         self.publish_derived(cx);
@@ -470,8 +504,10 @@ impl BrokerHandle {
     /// exclusive resources.
     pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
         if self.is_closed() {
-            return self.clear_auth(conn);
+            self.clear_auth(conn);
+            return;
         }
+
         self.submit_batch(sink);
         let broker = self.local.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
@@ -479,6 +515,7 @@ impl BrokerHandle {
         self.close_direct_route(&mut cx, conn);
         self.drop_parked(&mut cx, conn);
         broker.shared.presence.disconnect(&cx, conn);
+
         let mut state = broker.lock();
         if has_will(&state.connections, &state.sessions, conn) {
             // The will keeps its place among the client's messages, as after a detach request.
@@ -488,6 +525,7 @@ impl BrokerHandle {
         }
         state.on_disconnect(&mut cx, conn);
         drop(state);
+
         self.clear_auth(conn);
         self.run_deferred(&mut cx);
     }
@@ -511,6 +549,7 @@ impl BrokerHandle {
         if self.is_closed() {
             return;
         }
+
         let broker = self.local.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let tail_readers = {
@@ -518,6 +557,7 @@ impl BrokerHandle {
             state.delivery_handler().set_paused(&mut cx, conn, paused);
             state.tail_readers.of_connection(conn)
         };
+
         self.read_handler().poll_tail_readers(&mut cx, tail_readers);
         self.read_handler().catch_up(&mut cx);
         self.publish_derived(&mut cx);
@@ -568,9 +608,11 @@ impl BrokerHandle {
         for fired in 1.. {
             let Some(due) = broker.lock().timers.take(cx.now.instant) else { break };
             if fired == TIMERS_PER_ITERATION {
+                // Paused timers return nothing, so the loop ends after this one.
                 broker.lock().timers.set_paused(true);
                 cx.shared.post(cx.worker, EventKind::ResumeTimers);
             }
+
             match due {
                 TimerEvent::Stream(StreamTimer::Fetch(fetch)) => {
                     self.read_handler().on_fetch_timeout(cx, fetch)
@@ -579,10 +621,12 @@ impl BrokerHandle {
                     broker.lock().stream_handler().on_expiry_timer(cx, log)
                 }
                 TimerEvent::Stream(StreamTimer::Compact) => self.compaction_step(cx),
+
                 TimerEvent::Deadline(DeadlineTimer::Due) => broker.lock().fire_due_deadlines(cx),
                 TimerEvent::Deadline(DeadlineTimer::Unstored(deadline)) => {
                     broker.lock().fire_deadline(cx, deadline)
                 }
+
                 TimerEvent::Queue(QueueTimer::Queue(id)) => {
                     broker.lock().queue_handler().on_queue_timer(cx, id)
                 }
@@ -595,6 +639,7 @@ impl BrokerHandle {
                 TimerEvent::Queue(QueueTimer::RetryDeletions) => {
                     broker.lock().queue_handler().finish_deletions(cx)
                 }
+
                 TimerEvent::Consumer(timer) => broker.lock().consumers.on_timer(cx, timer),
                 TimerEvent::Coordinator(CoordinatorTimer(index)) => {
                     let state = &mut *broker.lock();
@@ -603,9 +648,11 @@ impl BrokerHandle {
                 TimerEvent::Scheduler(_) => self.on_scheduler_timer(cx),
                 TimerEvent::Pin(PinTimer) => self.unpin_scan_step(cx),
                 TimerEvent::Attach(delayed) => {
-                    let worker = delayed.0.conn.worker;
+                    let (reply_to, _) = &*delayed;
+                    let worker = reply_to.conn.worker;
                     cx.shared.post(worker, OrderEvent::Attach(delayed));
                 }
+
                 TimerEvent::Flush => broker.lock().cursor_handler().flush(cx),
                 TimerEvent::SweepSessions => broker.lock().session_handler().sweep_sessions(cx),
                 TimerEvent::Sweep => {
@@ -616,6 +663,7 @@ impl BrokerHandle {
                 }
             }
         }
+
         self.run_deferred(cx);
     }
 
@@ -650,6 +698,7 @@ impl BrokerHandle {
                 self.broker.lock().delivery_handler().on_committed(cx, log, last);
                 self.read_handler().wake_readers(cx, log, bytes);
             }
+
             StreamEvent::PollTailReader(key) => self.read_handler().poll_tail_readers(cx, [key]),
             StreamEvent::ProducerIdsReserved { upto, failed } => {
                 self.broker.lock().producers.on_reserved(cx, upto, failed)
@@ -658,6 +707,7 @@ impl BrokerHandle {
                 let state = &mut *self.broker.lock();
                 state.compactor.on_written(cx, &mut state.timers, log, written);
             }
+
             StreamEvent::ResumeOffsetLookup(lookup) => {
                 self.read_handler().resume_offset_lookup(cx, lookup)
             }
@@ -674,6 +724,7 @@ impl BrokerHandle {
             StreamEvent::RereadLoaded(reply_to, messages) => {
                 self.finish_reread(cx, reply_to, &messages)
             }
+
             StreamEvent::CompactionLoaded(run, result) => {
                 let state = &mut *self.broker.lock();
                 state.compactor.end_step(cx, &mut state.timers, run, result);
@@ -731,6 +782,7 @@ impl TopologyHandler<'_> {
             QueueRequest::Bind(binding) => self.queue_handler().bind(cx, reply_to, binding),
             QueueRequest::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
             QueueRequest::ListBindings(first) => cx.reply(reply_to, self.list_bindings(&first)),
+
             QueueRequest::Describe(name) => {
                 let reply = self.queue_handler().describe_queue(cx, conn, &name);
                 cx.reply(reply_to, reply);
@@ -757,20 +809,24 @@ impl TopologyHandler<'_> {
                 };
                 cx.reply(reply_to, reply);
             }
+
             QueueRequest::Consume(consume) => {
                 let number = consume.number;
                 match self.admission().admit(cx, Lifetime::Connection, CONSUMER_BYTES) {
                     Ok(()) => self.queue_handler().consume(cx, reply_to, consume),
                     Err(error) => cx.reject(reply_to, error),
                 }
+                // The event describes the consumer, so it is reported only if that exists now.
                 let describe = || describe_consumer(self.queues, conn, number);
                 report_subscription(cx, conn, ClientEventKind::Subscribed, describe);
             }
             QueueRequest::Cancel(number) => {
+                // The event comes first, because it describes the consumer that is removed.
                 let describe = || describe_consumer(self.queues, conn, number);
                 report_subscription(cx, conn, ClientEventKind::Unsubscribed, describe);
                 self.queue_handler().cancel_request(cx, reply_to, number)
             }
+
             QueueRequest::SetPrefetch { prefetch_id, size } => {
                 self.set_prefetch(cx, reply_to, prefetch_id, size)
             }
@@ -796,7 +852,8 @@ impl QueueHandler<'_> {
             QueueEvent::WakeWorker(worker) => cx.shared.post(worker, QueueEvent::DeliverAssigned),
             QueueEvent::DeliverAssigned => self.queues.on_woken(cx, self.timers),
             QueueEvent::Loaded(id, loaded) => {
-                if self.queues.on_loaded(cx, self.timers, id, &loaded) {
+                let is_loaded = self.queues.on_loaded(cx, self.timers, id, &loaded);
+                if is_loaded {
                     self.resume_pulls(cx, id);
                     self.queues.after_requeue(cx, self.timers, self.connections, id);
                     self.queues.trim_cache(id);

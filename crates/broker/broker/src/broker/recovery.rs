@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    Alter, Consumption, Declare, Durability, ExchangeDeclaration, MessageTtl, Now, QueueOptions,
-    Retention, StreamDeclaration, StreamOptions, StreamRef,
+    Alter, Consumption, Declare, Durability, ExchangeDeclaration, MessageTtl, Now,
+    QueueDeclaration, QueueOptions, Retention, StreamDeclaration, StreamOptions, StreamRef,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -20,7 +20,7 @@ use crate::broker::handlers::stream::register_capture;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
-use crate::context::random::next_random;
+use crate::context::random::random_id;
 use crate::context::sink::NullSink;
 use crate::context::tables::{
     DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, catalog_ops, table, write_blocking,
@@ -64,6 +64,7 @@ pub(super) fn delays_writes(catalog: &Catalog) -> bool {
 }
 
 impl BrokerState {
+    /// Restores all components from the catalog and the tables, and adds the built-in exchanges.
     pub(super) fn restore(
         &mut self,
         shared: &Arc<SharedState>,
@@ -73,8 +74,10 @@ impl BrokerState {
         let engine = &shared.engine;
         let mut sink = NullSink;
         let cx = &RequestContext::new(now, &mut sink, shared, 0);
-        let declared = self.catalog.streams().filter(|stream| !stream.internal);
-        declared.for_each(|stream| shared.scopes.add_partitions(&stream.logs));
+
+        for stream in self.catalog.streams().filter(|stream| !stream.internal) {
+            shared.scopes.add_partitions(&stream.logs);
+        }
         for builtin in builtins {
             if let Declare::Exchange(exchange) = builtin {
                 self.catalog.add_exchange(
@@ -83,42 +86,16 @@ impl BrokerState {
                 );
             }
         }
-        let queues: Vec<_> =
-            self.catalog.queues().map(|q| (QueueId(q.log), q.declaration.clone())).collect();
+
         let shutdown = CleanShutdown::take(&**engine);
         let has_gap = shutdown.is_none() && delays_writes(&self.catalog);
         shared.has_sync_gap.store(has_gap, Ordering::Relaxed);
+
         self.policies = ResourcePolicies::restore(&**engine)?;
         self.settings = crate::tenant_settings::restore(&**engine)?;
-        let mut limited_streams = Vec::new();
-        for (log, declared) in queues {
-            let declaration = self.policies.queue(&shared.protocols.0, &declared);
-            let has_policy = declaration.options != declared.options;
-            let limits =
-                |options: &QueueOptions| (options.is_stream, options.max_age_ms, options.max_bytes);
-            if declared.options().is_stream
-                && limits(declaration.options()) != limits(declared.options())
-            {
-                limited_streams.push(declaration.clone());
-            }
-            self.queues.restore(
-                cx,
-                &mut self.timers,
-                &shared.shared_subscriptions,
-                log,
-                declaration,
-                shutdown.as_ref(),
-            );
-            if has_policy {
-                self.queues.set_declared(log, declared.options);
-            }
-        }
-        // Dead letters are assigned to workers, which do not exist yet.
-        if self.queues.has_restored_overflow()
-            || !engine.scan(table::DELETED_QUEUES, &[], 1).is_empty()
-        {
-            self.timers.add(now.instant, TimerEvent::Queue(QueueTimer::RestoreDeadLetters));
-        }
+        let limited_streams = self.restore_queues(cx, shutdown.as_ref());
+
+        // These steps collect the removal of the rows that are no longer needed.
         let mut orphans = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(shared, router);
@@ -133,6 +110,7 @@ impl BrokerState {
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
             write_at_start(&**engine, ops.to_vec())?;
         }
+
         // A crash can separate the change of a policy from that of the retention.
         for queue in limited_streams {
             let ops = self.stream_handler().apply_stream_limits(cx, &queue.name, queue.options());
@@ -140,6 +118,7 @@ impl BrokerState {
                 write_at_start(&**engine, ops)?;
             }
         }
+
         self.delete_unused_shared_queues(shared, now);
         self.restore_authorization(cx)?;
         self.restore_deadlines(cx);
@@ -147,6 +126,7 @@ impl BrokerState {
             self.moves.restore(&self.catalog);
         }
         shared.retained.restore()?;
+
         self.coordinators.attach(&shared.node);
         self.coordinators.restore(&**engine);
         self.transaction_handler().restore_remote_transactions(&remote_transactions);
@@ -155,8 +135,57 @@ impl BrokerState {
             let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
             self.producers = ProducerIds::from(i64::from_be_bytes(next));
         }
+
         self.timers.add(now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
         Ok(())
+    }
+
+    /// Restores the queues with their policies applied. Returns the stream queues whose limits a
+    /// policy has changed.
+    fn restore_queues(
+        &mut self,
+        cx: &RequestContext<'_>,
+        shutdown: Option<&CleanShutdown>,
+    ) -> Vec<QueueDeclaration> {
+        let shared = cx.shared;
+        let queues: Vec<_> = self
+            .catalog
+            .queues()
+            .map(|queue| (QueueId(queue.log), queue.declaration.clone()))
+            .collect();
+        let limits =
+            |options: &QueueOptions| (options.is_stream, options.max_age_ms, options.max_bytes);
+
+        let mut limited_streams = Vec::new();
+        for (id, declared) in queues {
+            let effective = self.policies.queue(&shared.protocols.0, &declared);
+            let has_policy = effective.options != declared.options;
+            if declared.options().is_stream
+                && limits(effective.options()) != limits(declared.options())
+            {
+                limited_streams.push(effective.clone());
+            }
+
+            self.queues.restore(
+                cx,
+                &mut self.timers,
+                &shared.shared_subscriptions,
+                id,
+                effective,
+                shutdown,
+            );
+            if has_policy {
+                self.queues.set_declared(id, declared.options);
+            }
+        }
+
+        // Dead letters are assigned to workers, which do not exist yet.
+        if self.queues.has_restored_overflow()
+            || !shared.engine.scan(table::DELETED_QUEUES, &[], 1).is_empty()
+        {
+            self.timers.add(cx.now().instant, TimerEvent::Queue(QueueTimer::RestoreDeadLetters));
+        }
+        limited_streams
     }
 
     /// Creates the configured streams, corrects the settings of all logs, and measures the memory.
@@ -171,6 +200,7 @@ impl BrokerState {
         for declaration in configured {
             self.configure_stream(&cx, declaration)?;
         }
+
         let mut ops = Vec::new();
         for stream in self.catalog.streams() {
             reconcile_log_policies(
@@ -184,6 +214,7 @@ impl BrokerState {
         for ops in ops.chunks(SCAN_PAGE_ROWS) {
             write_at_start(&*shared.engine, ops.to_vec())?;
         }
+
         self.measure_memory();
         while self.sessions.sweep() {}
         self.admission().account_memory(&cx);
@@ -200,6 +231,7 @@ impl BrokerState {
             .map(|queue| queue.declaration.name.clone())
             .filter(|name| is_deleted_when_unused(name) && !self.groups.has_durable(name))
             .collect();
+
         let mut sink = NullSink;
         let mut cx = RequestContext::new(now, &mut sink, shared, 0);
         for name in unused {
@@ -234,6 +266,7 @@ impl BrokerState {
             name: String::from_utf8_lossy(&declaration.name).into_owned(),
             reason,
         };
+
         let engine = &*cx.shared.engine;
         let key = Bytes::from([CONFIGURED_OPTIONS_PREFIX, &declaration.name[..]].concat());
         let previous: Option<StreamOptions> =
@@ -243,21 +276,8 @@ impl BrokerState {
         let mut is_applied = true;
         let mut ops = Vec::new();
         if let Some(stream) = self.catalog.stream(&declaration.name).cloned() {
-            let differs = !declaration.filters.is_empty() && stream.filters != declaration.filters;
-            // A client that updates a stream must not be able to prevent the next start.
-            if differs && *stream.options != declaration.options {
-                tracing::warn!(
-                    "a client has changed the subjects of stream {:?}, so its configured filters \
-                     are ignored; update them in the configuration",
-                    String::from_utf8_lossy(&stream.name)
-                );
-            } else if differs {
-                return Err(OpenError::DifferentFilters {
-                    name: String::from_utf8_lossy(&declaration.name).into_owned(),
-                    stored: stream.filters.iter().map(ToString::to_string).collect(),
-                    configured: declaration.filters.iter().map(ToString::to_string).collect(),
-                });
-            }
+            check_filters(&stream, declaration)?;
+
             complete_retention(&self.coordinators, &mut declaration.retention.clone())
                 .map_err(|reason| fail(reason.to_string()))?;
             check_durability(&stream, declaration.durability)?;
@@ -272,6 +292,7 @@ impl BrokerState {
             write_at_start(engine, ops)?;
         }
 
+        // The row lets the next start see whether the configured options have changed.
         if has_new_options && is_applied {
             let value = catalog::row::encode(&declaration.options);
             write_at_start(engine, vec![Op::Put { table: table::NODE, key, value }])?;
@@ -336,6 +357,7 @@ impl BrokerState {
         let only_policy =
             StreamOptions { consumption: options.consumption, ..(*old.options).clone() };
 
+        // If the stream rejects the options as a whole, the retention policy is tried alone.
         for options in [options, only_policy] {
             if options == *old.options && retention.keep_unread == old.retention.keep_unread {
                 break;
@@ -393,12 +415,14 @@ impl BrokerState {
         let Self { sessions, queues, deadlines, scheduler, timers, exclusive, groups, .. } = self;
         sessions.restore_rows(engine, orphans)?;
         sessions.restore_claims(cx)?;
+
         let mut rows = Vec::new();
         sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;
         scheduler.restore(cx, timers);
         // If a write fails, the delay of these wills starts again after the next crash.
         rows.chunks(SCAN_PAGE_ROWS)
             .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));
+
         sessions.restore_subscriptions(engine, router, exclusive, groups, orphans)?;
         sessions.restore_cursors(engine, orphans);
         let sent = sessions.restore_session_state(engine, &shared.protocols.0, orphans)?;
@@ -478,6 +502,29 @@ fn can_change_policy(old: &Stream, wanted: &Stream) -> bool {
     }
 }
 
+/// Checks that an existing stream has the configured filters, unless a client has updated it.
+fn check_filters(stream: &Stream, declaration: &StreamDeclaration) -> Result<(), OpenError> {
+    if declaration.filters.is_empty() || stream.filters == declaration.filters {
+        return Ok(());
+    }
+
+    // A client that updates a stream must not be able to prevent the next start.
+    if *stream.options != declaration.options {
+        tracing::warn!(
+            "a client has changed the subjects of stream {:?}, so its configured filters \
+             are ignored; update them in the configuration",
+            String::from_utf8_lossy(&stream.name)
+        );
+        return Ok(());
+    }
+
+    Err(OpenError::DifferentFilters {
+        name: String::from_utf8_lossy(&declaration.name).into_owned(),
+        stored: stream.filters.iter().map(ToString::to_string).collect(),
+        configured: declaration.filters.iter().map(ToString::to_string).collect(),
+    })
+}
+
 /// Checks that an existing stream has the configured durability, which cannot change.
 fn check_durability(stream: &Stream, wanted: Durability) -> Result<(), OpenError> {
     if stream.durability == wanted {
@@ -509,6 +556,7 @@ pub(super) fn audit_log(
     let name = model::system_subjects::AUDIT_STREAM.as_bytes();
     let retention = options.audit.retention();
     if let Some(&Stream { durability, .. }) = catalog.stream(name) {
+        // The stream exists, so the generator and the number of partitions are not used.
         system_stream(
             engine,
             catalog,
@@ -516,6 +564,7 @@ pub(super) fn audit_log(
             SystemStream { name, partitions: 0, retention, durability },
         )?;
     }
+
     let audit = AuditLog::open(&**engine, options.audit, &options.budget)?;
     audit.find_stream(catalog);
     Ok(audit)
@@ -533,23 +582,26 @@ pub(super) fn default_stream(
 ) -> Result<Stream, OpenError> {
     let partitions = configured.partitions_in(catalog);
     let wanted = configured.retention(partitions);
-    let limits =
-        [wanted.max_age_ms, wanted.max_bytes].map(|limit| limit.unwrap_or(u64::MAX).to_be_bytes());
-    let before = engine.get(table::NODE, DEFAULT_LIMITS_KEY).unwrap_or_default();
     let stored = catalog.stream(DEFAULT_STREAM).map(|stream| stream.retention.clone());
     let mut retention = stored.unwrap_or_else(|| wanted.clone());
-    let [max_age, max_bytes] = &limits;
-    if !before.starts_with(max_age) {
+
+    // The row has the age limit followed by the size limit. `u64::MAX` stands for no limit.
+    let old_row = engine.get(table::NODE, DEFAULT_LIMITS_KEY).unwrap_or_default();
+    let max_age = wanted.max_age_ms.unwrap_or(u64::MAX).to_be_bytes();
+    let max_bytes = wanted.max_bytes.unwrap_or(u64::MAX).to_be_bytes();
+    if !old_row.starts_with(&max_age) {
         retention.max_age_ms = wanted.max_age_ms;
     }
-    if !before.ends_with(max_bytes) {
+    if !old_row.ends_with(&max_bytes) {
         retention.max_bytes = wanted.max_bytes;
     }
+
     let durability = configured.durability;
-    let wanted = SystemStream { name: DEFAULT_STREAM, partitions, retention, durability };
-    let stream = system_stream(engine, catalog, random, wanted)?;
-    let value = Bytes::from(limits.concat());
-    if before != value {
+    let settings = SystemStream { name: DEFAULT_STREAM, partitions, retention, durability };
+    let stream = system_stream(engine, catalog, random, settings)?;
+
+    let value = Bytes::from([max_age, max_bytes].concat());
+    if old_row != value {
         let key = Bytes::from_static(DEFAULT_LIMITS_KEY);
         write_at_start(&**engine, vec![Op::Put { table: table::NODE, key, value }])?;
     }
@@ -595,34 +647,35 @@ pub(super) fn system_stream(
     let mut ops = Vec::new();
     let mut changes = Vec::new();
     let known = catalog.stream(wanted.name).cloned();
-    let mut stream = known.clone().unwrap_or_else(|| {
-        let logs = (0..wanted.partitions)
-            .map(|_| {
-                let (log, change) = catalog.allocate_log_id();
-                changes.push(change);
-                let mode = durability_of(wanted.durability);
-                ops.push(Op::CreateLog { log: LogId(log), mode, first: 0 });
-                log
-            })
-            .collect();
-        let mut id = [0; 16];
-        id[..8].copy_from_slice(&next_random(random).to_be_bytes());
-        id[8..].copy_from_slice(&next_random(random).to_be_bytes());
+    let mut stream = if let Some(known) = &known {
+        known.clone()
+    } else {
+        let mode = durability_of(wanted.durability);
+        let mut logs = Vec::with_capacity(wanted.partitions as usize);
+        for _ in 0..wanted.partitions {
+            let (log, change) = catalog.allocate_log_id();
+            changes.push(change);
+            ops.push(Op::CreateLog { log: LogId(log), mode, first: 0 });
+            logs.push(log);
+        }
+
         Stream {
             name: Bytes::from_static(wanted.name),
-            id,
+            id: random_id(random),
             logs,
             internal: true,
             durability: wanted.durability,
             ..Stream::default()
         }
-    });
+    };
+
     check_durability(&stream, wanted.durability)?;
     stream.retention = wanted.retention;
     if known.as_ref() != Some(&stream) {
         catalog.add_stream(stream.clone(), &mut changes);
         ops.extend(catalog_ops(changes));
     }
+
     reconcile_log_policies(&**engine, &stream, |_| true, &mut ops);
     if !ops.is_empty() {
         write_at_start(&**engine, ops)?;

@@ -61,45 +61,66 @@ pub(crate) struct AcquisitionRead {
 }
 
 impl Acquisition {
+    /// Reads the batches of the redeliveries, and then new ones, until the byte limit is reached.
     pub(crate) fn read(&self, storage: Storage<'_>) -> Result<AcquisitionRead, ReadError> {
         let bounds = storage.engine.bounds(self.log).ok_or(ReadError::NoLog)?;
         let end = readable_end(&bounds, self.isolation);
-        let read = |from: u64, max_bytes| {
-            let read =
-                |from| storage.engine.read_isolated(self.log, from, max_bytes, self.isolation);
-            match read(from.min(end)) {
-                Err(ReadError::OutOfRange { first, .. }) if first > from => read(first),
-                read => read,
-            }
-        };
-        let mut found = AcquisitionRead { first: bounds.first, ..AcquisitionRead::default() };
+        let mut output = AcquisitionRead { first: bounds.first, ..AcquisitionRead::default() };
         let mut budget = self.request.max_bytes.clamp(1, 2 * READ_BYTES);
-        let mut covered = 0;
+
+        // One batch can contain several redeliveries, and new records after them.
+        let mut batches_end = 0;
         for &offset in &self.redeliveries {
             if is_withheld(offset, &bounds, self.isolation) {
                 continue;
             }
-            if offset >= covered {
-                if budget == 0 || found.batches.len() >= READS_MAX {
-                    return Ok(found);
+            if offset >= batches_end {
+                if budget == 0 || output.batches.len() >= READS_MAX {
+                    return Ok(output);
                 }
-                let batch = read(offset, 1)?.into_iter().next();
-                if let Some(batch) = batch.filter(|batch| batch.base <= offset) {
-                    (covered, budget) = (batch.last + 1, budget.saturating_sub(batch.bytes.len()));
-                    found.batches.push(batch);
+                // A limit of one byte returns a single batch.
+                let batch = self.read_batches(storage, offset, end, 1)?.into_iter().next();
+                if let Some(batch) = batch
+                    && batch.base <= offset
+                {
+                    batches_end = batch.last + 1;
+                    budget = budget.saturating_sub(batch.bytes.len());
+                    output.batches.push(batch);
                 }
             }
-            found.removed.extend((offset >= covered || offset < bounds.first).then_some(offset));
+            if offset >= batches_end || offset < bounds.first {
+                output.removed.push(offset);
+            }
         }
-        let from = self.next.max(covered);
+
+        let from = self.next.max(batches_end);
         if self.new_records > 0 && budget > 0 && from < end {
-            let average =
+            let average_bytes =
                 usize::try_from(bounds.bytes / bounds.records.max(1) + 1).unwrap_or(budget);
-            let new = read(from, budget.min(average.saturating_mul(self.new_records)))?;
-            found.skips_to = if new.is_empty() { end } else { 0 };
-            found.batches.extend(new);
+            let max_bytes = budget.min(average_bytes.saturating_mul(self.new_records));
+            let new_batches = self.read_batches(storage, from, end, max_bytes)?;
+            if new_batches.is_empty() {
+                output.skips_to = end;
+            }
+            output.batches.extend(new_batches);
         }
-        Ok(found)
+        Ok(output)
+    }
+
+    /// Reads at `from`, or at the nearest offset between the start of the log and `end`.
+    fn read_batches(
+        &self,
+        storage: Storage<'_>,
+        from: u64,
+        end: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let read_at =
+            |offset| storage.engine.read_isolated(self.log, offset, max_bytes, self.isolation);
+        match read_at(from.min(end)) {
+            Err(ReadError::OutOfRange { first, .. }) if first > from => read_at(first),
+            result => result,
+        }
     }
 }
 
@@ -107,6 +128,17 @@ impl Acquisition {
 /// records, and that now waits for the end of a transaction.
 fn is_withheld(offset: u64, bounds: &Bounds, isolation: Isolation) -> bool {
     (readable_end(bounds, isolation)..bounds.end + bounds.unstable).contains(&offset)
+}
+
+/// Adds a record to the last range if it continues that range, and otherwise starts a new one.
+#[inline]
+fn add_to_ranges(ranges: &mut Vec<AcquiredRange>, offset: u64, deliveries: u32) {
+    match ranges.last_mut() {
+        Some(range) if range.last + 1 == offset && range.deliveries == deliveries => {
+            range.last = offset
+        }
+        Some(_) | None => ranges.push(AcquiredRange { first: offset, last: offset, deliveries }),
+    }
 }
 
 impl Consumer {
@@ -119,8 +151,10 @@ impl Consumer {
     fn throttled_records(&self, delivery: u32) -> Option<usize> {
         let limit = self.config.max_deliveries?;
         let halvings = delivery.checked_sub(limit.div_ceil(2).max(2)).filter(|count| *count > 0)?;
-        let records = self.acquired_together.checked_shr(halvings).filter(|_| delivery < limit);
-        Some(records.unwrap_or(0).max(1) as usize)
+        if delivery >= limit {
+            return Some(1);
+        }
+        Some(self.acquired_together.checked_shr(halvings).unwrap_or(0).max(1) as usize)
     }
 
     /// Returns `false` while the consumer is paused, or while a round can change its position.
@@ -134,42 +168,42 @@ impl Consumer {
         let request = plan.request;
         let holder = Holder::of(plan.reply_to.conn, plan.request.member);
         let clock_ms = cx.engine().clock_ms();
-        let mut room = self.pending_room(cx);
+        let earlier_deliveries = self.first_deliveries;
+
         let mut acquired = Acquired::default();
         let mut count = 0;
-        let wanted = request.records as usize;
+        let mut room = self.pending_room(cx);
         let mut next = self.position.next.max(read.first);
-        let mut is_complete = true;
-        let mut throttle = None;
-        let earlier_deliveries = self.first_deliveries;
+        // The lowest value of `throttled_records` among the records that were taken.
+        let mut throttle: Option<usize> = None;
+        let mut is_full = false;
         for batch in read.batches {
-            let before = count;
+            let count_before_batch = count;
             for offset in batch.base..=batch.last {
                 let is_new = offset >= next;
                 if !is_new && !self.acks.is_ready(offset) {
                     continue;
                 }
-                let limit =
-                    if request.completes_batch && count > before { ACQUIRED_MAX } else { wanted };
-                let deliveries = match is_new {
-                    true => 1,
-                    false => self
-                        .acks
-                        .get(offset)
-                        .map_or(1, |record| record.deliveries.saturating_add(1)),
-                };
-                let own_throttle = self.throttled_records(deliveries);
-                let fits = match (throttle, own_throttle) {
+
+                // Throttled records never share an acquisition with other records.
+                let deliveries = if is_new { 1 } else { self.acks.next_delivery(offset) };
+                let record_throttle = self.throttled_records(deliveries);
+                let fits_throttle = match (throttle, record_throttle) {
                     (None, None) => true,
                     (None, Some(_)) => count == 0 && !request.has_others,
                     (Some(_), None) => false,
-                    (Some(most), Some(own)) => count < own.min(most),
+                    (Some(lowest), Some(record_max)) => count < record_max.min(lowest),
                 };
-                if !fits || count >= limit.min(ACQUIRED_MAX) || (is_new && room == 0) {
-                    is_complete = false;
+                let completes_batch = request.completes_batch && count > count_before_batch;
+                let is_wanted = count < request.records as usize || completes_batch;
+                if !fits_throttle || !is_wanted || count >= ACQUIRED_MAX || (is_new && room == 0) {
+                    is_full = true;
                     break;
                 }
-                throttle = throttle.into_iter().chain(own_throttle).min();
+
+                if let Some(record_max) = record_throttle {
+                    throttle = Some(throttle.unwrap_or(record_max).min(record_max));
+                }
                 if is_new {
                     next = offset + 1;
                     room -= 1;
@@ -179,31 +213,31 @@ impl Consumer {
                 self.sequence += 1;
                 let deadline_ms = self.ack_deadline(clock_ms, deliveries);
                 self.acks.deliver(offset, self.sequence, deadline_ms, holder);
-                match acquired.ranges.last_mut() {
-                    Some(range) if range.last + 1 == offset && range.deliveries == deliveries => {
-                        range.last = offset
-                    }
-                    Some(_) | None => acquired.ranges.push(AcquiredRange {
-                        first: offset,
-                        last: offset,
-                        deliveries,
-                    }),
-                }
+                add_to_ranges(&mut acquired.ranges, offset, deliveries);
             }
-            acquired.batches.extend((count > before).then_some(batch.bytes));
-            if !is_complete {
+
+            if count > count_before_batch {
+                acquired.batches.push(batch.bytes);
+            }
+            if is_full {
                 break;
             }
         }
         acquired.is_alone = throttle.is_some();
-        if let Ok(new @ 1..) = u32::try_from(self.first_deliveries - earlier_deliveries) {
-            self.acquired_together = new;
+
+        if !is_full {
+            next = next.max(read.skips_to);
         }
-        self.position =
-            ReadPosition::new(if is_complete { next.max(read.skips_to) } else { next }, 0);
-        self.ack_floor.offset = self.acks.first().map_or(self.position.next, |(first, _)| first);
+        debug_assert!(next >= self.position.next, "an acquisition never moves the position back");
+        self.position = ReadPosition::new(next, 0);
+        self.ack_floor.offset = self.acks.first().map_or(next, |(first, _)| first);
+
+        if let Ok(new_records @ 1..) = u32::try_from(self.first_deliveries - earlier_deliveries) {
+            self.acquired_together = new_records;
+        }
         if count > 0 {
-            (self.active_ms, self.delivered_ms) = (clock_ms, Some(cx.now().unix_ms));
+            self.active_ms = clock_ms;
+            self.delivered_ms = Some(cx.now().unix_ms);
             add(&cx.counters().deliveries, count);
         }
         acquired
@@ -211,7 +245,8 @@ impl Consumer {
 }
 
 impl SharedConsumers {
-    /// Plans an acquisition.
+    /// Plans an acquisition. Because no record is decoded, it needs a pull consumer that takes
+    /// every record in offset order and has explicit acknowledgements.
     pub(crate) fn plan_acquisition(
         &self,
         cx: &impl Context,
@@ -228,6 +263,7 @@ impl SharedConsumers {
         {
             return Err(ConsumerError::WrongSelection.into());
         }
+
         let records =
             if consumer.can_acquire(cx) { ACQUIRED_MAX.min(request.records as usize) } else { 0 };
         let redeliveries: Vec<u64> = consumer.acks.ready().take(records).collect();
@@ -252,13 +288,15 @@ impl SharedConsumers {
         plan: &Acquisition,
         read: AcquisitionRead,
     ) -> Acquired {
-        let consumer = self.map.get_mut(&plan.id);
-        let is_current = |consumer: &&mut Box<Consumer>| {
-            consumer.can_acquire(cx)
-                && Arc::ptr_eq(&consumer.selection.filters, &plan.filters)
-                && isolation_of(&consumer.config) == plan.isolation
-        };
-        let Some(consumer) = consumer.filter(is_current) else { return Acquired::default() };
+        // The consumer can have been deleted, paused, reset or reconfigured during the read.
+        let Some(consumer) = self.map.get_mut(&plan.id) else { return Acquired::default() };
+        let is_plan_current = consumer.can_acquire(cx)
+            && Arc::ptr_eq(&consumer.selection.filters, &plan.filters)
+            && isolation_of(&consumer.config) == plan.isolation;
+        if !is_plan_current {
+            return Acquired::default();
+        }
+
         let mut effects = Effects::default();
         let before = consumer.position.next;
         read.removed.iter().for_each(|offset| consumer.settle(*offset, &mut effects));
@@ -269,6 +307,8 @@ impl SharedConsumers {
     }
 
     /// Settles the records whose deliveries are current, and replies when that is durable.
+    ///
+    /// If a delivery has expired or was repeated, the request fails, but the others are settled.
     pub(crate) fn settle_ranges(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
@@ -283,21 +323,23 @@ impl SharedConsumers {
         if lengths.fold(0, u64::saturating_add) > SETTLED_MAX {
             return Err(RequestError::Limit(Limit::RecordsPerSettlement));
         }
+
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
         let clock_ms = cx.engine().clock_ms();
         let log = consumer.log();
         let mut effects = Effects { is_changed: true, ..Effects::default() };
-        let mut is_current = true;
+        let mut are_all_current = true;
         let mut needs_round = !consumer.waiters.is_empty() || consumer.has_demand();
         for RangeOutcome { range, outcome } in outcomes {
             for offset in range.first..=range.last {
-                let record = consumer.acks.get(offset);
-                if record.is_none_or(|record| {
-                    record.deliveries != range.deliveries || record.deadline_ms <= clock_ms
-                }) {
-                    is_current = false;
+                let is_current = consumer.acks.get(offset).is_some_and(|record| {
+                    record.deliveries == range.deliveries && record.deadline_ms > clock_ms
+                });
+                if !is_current {
+                    are_all_current = false;
                     continue;
                 }
+
                 match outcome {
                     AckOutcome::Processed | AckOutcome::Terminated(_) => {
                         consumer.settle(offset, &mut effects)
@@ -313,12 +355,15 @@ impl SharedConsumers {
                 }
             }
         }
-        (consumer.active_ms, consumer.ack_floor.active_ms) = (clock_ms, Some(cx.now().unix_ms));
+
+        consumer.active_ms = clock_ms;
+        consumer.ack_floor.active_ms = Some(cx.now().unix_ms);
         if needs_round {
             self.wake(cx, id);
         }
         self.apply(cx, timers, id, effects);
-        if !is_current {
+
+        if !are_all_current {
             return Err(RequestError::OutOfRange);
         }
         self.confirm_when_written(cx, log, reply_to);
@@ -334,6 +379,8 @@ impl SharedConsumers {
         wait_ms: u64,
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
+
+        // A connection has at most one waiting request, so this one ends the earlier one.
         for (earlier, _) in
             consumer.waiters.extract_if(.., |(waiter, _)| waiter.conn == reply_to.conn)
         {
@@ -342,6 +389,7 @@ impl SharedConsumers {
         if consumer.waiters.len() >= WAITERS_MAX {
             return Err(ConsumerError::TooManyWaiting.into());
         }
+
         consumer.waiters.push((reply_to, add_ms(cx.engine().clock_ms(), wait_ms.min(WAIT_MAX_MS))));
         // The round sets the timer, and registers the consumer for new records.
         self.wake(cx, id);
@@ -357,8 +405,14 @@ impl SharedConsumers {
         if self.map.get(&id).is_none_or(|consumer| consumer.waiters.is_empty()) {
             return;
         }
+
+        // The registration precedes the check, so no record can be missed.
         self.set_awaits_records(cx, id, true);
-        let Some(consumer) = self.map.get_mut(&id) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else {
+            debug_assert!(false, "a registration removes no consumer");
+            return;
+        };
+
         let bounds = cx.engine().bounds(consumer.log());
         let isolation = isolation_of(&consumer.config);
         let has_new =
@@ -368,6 +422,7 @@ impl SharedConsumers {
         });
         let is_available = consumer.pause_ms(cx.now().unix_ms) == 0
             && (has_ready || (has_new && consumer.pending_room(cx) > 0));
+
         let clock_ms = cx.engine().clock_ms();
         let is_over = |(_, until_ms): &mut (ReplyTo, i64)| is_available || *until_ms <= clock_ms;
         for (reply_to, _) in consumer.waiters.extract_if(.., is_over) {

@@ -28,6 +28,9 @@ use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::{TimerId, add_ms};
 
+/// The value of [`Consumer::checked_removals`] that forces the next comparison with the log.
+pub(super) const REMOVALS_UNCHECKED: u64 = u64::MAX;
+
 /// The results of an operation that concern more than its consumer.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
@@ -160,7 +163,7 @@ impl Consumer {
             acquired_together: 0,
             delivered_ms: None,
             ack_floor: ConsumerProgress::default(),
-            checked_removals: u64::MAX,
+            checked_removals: REMOVALS_UNCHECKED,
             pulls: PullQueue::default(),
             requesters: Requesters::default(),
             waiters: Vec::new(),
@@ -247,20 +250,27 @@ impl Consumer {
     pub(super) fn inactive_at(&self, clock_ms: i64, unix_ms: i64) -> i64 {
         /// The interval at which the inboxes of waiting requests are checked, at least.
         const CHECK_MIN_MS: u64 = 1_000;
-        let Some(limit) = self.config.inactive_ms.filter(|_| self.binding.is_none()) else {
+
+        let Some(limit) = self.config.inactive_ms else { return NEVER };
+        if self.binding.is_some() {
             return NEVER;
-        };
+        }
         if !self.pulls.is_empty() {
             return add_ms(self.active_ms, limit.max(CHECK_MIN_MS));
         }
-        let resumed = self
-            .config
-            .paused_until_ms
-            .map_or(i64::MIN, |until| clock_ms.saturating_add(until.saturating_sub(unix_ms)));
+
+        let mut idle_from_ms = self.active_ms;
+        if let Some(until_ms) = self.config.paused_until_ms {
+            let resume_ms = clock_ms.saturating_add(until_ms.saturating_sub(unix_ms));
+            idle_from_ms = idle_from_ms.max(resume_ms);
+        }
         // A client that pulls can process its records for the whole acknowledgement wait.
-        let deadlines = self.acks.deadlines().filter(|_| self.push_config().is_none());
-        let processed = deadlines.map_or(i64::MIN, |(_, latest)| latest);
-        add_ms(self.active_ms.max(resumed).max(processed), limit)
+        if let Some((_, latest_ms)) = self.acks.deadlines()
+            && self.push_config().is_none()
+        {
+            idle_from_ms = idle_from_ms.max(latest_ms);
+        }
+        add_ms(idle_from_ms, limit)
     }
 
     /// Returns the engine time at which the consumer next needs a round.
@@ -280,27 +290,38 @@ impl Consumer {
 
     /// Checks that an update changes only the settings that can change.
     pub(super) fn check_update(&self, new: &ConsumerConfig) -> Result<(), RequestError> {
+        use DeliveryMode::{Pull, Push};
+
         let old = &self.config;
-        let of_mode = match (&old.mode, &new.mode) {
-            (DeliveryMode::Pull(old), DeliveryMode::Pull(new)) => {
-                (old.max_waiting != new.max_waiting).then_some(FixedSetting::MaxWaiting)
-            }
-            (DeliveryMode::Push(old), DeliveryMode::Push(new)) => {
-                if old.to != new.to && self.binding.is_some() {
-                    return Err(RequestError::InUse);
+        if let (Push(old), Push(new)) = (&old.mode, &new.mode)
+            && old.to != new.to
+            && self.binding.is_some()
+        {
+            return Err(RequestError::InUse);
+        }
+
+        let changed = if old.start != new.start {
+            FixedSetting::Start
+        } else if old.is_stored != new.is_stored {
+            FixedSetting::Storage
+        } else if old.ack_policy != new.ack_policy {
+            FixedSetting::AckPolicy
+        } else {
+            match (&old.mode, &new.mode) {
+                (Pull(old), Pull(new)) if old.max_waiting != new.max_waiting => {
+                    FixedSetting::MaxWaiting
                 }
-                let heartbeat = old.heartbeat_ms != new.heartbeat_ms;
-                let flow_control = old.flow_control != new.flow_control;
-                (heartbeat.then_some(FixedSetting::Heartbeat))
-                    .or(flow_control.then_some(FixedSetting::FlowControl))
+                (Push(old), Push(new)) if old.heartbeat_ms != new.heartbeat_ms => {
+                    FixedSetting::Heartbeat
+                }
+                (Push(old), Push(new)) if old.flow_control != new.flow_control => {
+                    FixedSetting::FlowControl
+                }
+                (Pull(_), Push(_)) | (Push(_), Pull(_)) => FixedSetting::Mode,
+                (Pull(_), Pull(_)) | (Push(_), Push(_)) => return Ok(()),
             }
-            (DeliveryMode::Pull(_) | DeliveryMode::Push(_), _) => Some(FixedSetting::Mode),
         };
-        let changed = ((old.start != new.start).then_some(FixedSetting::Start))
-            .or((old.is_stored != new.is_stored).then_some(FixedSetting::Storage))
-            .or((old.ack_policy != new.ack_policy).then_some(FixedSetting::AckPolicy))
-            .or(of_mode);
-        changed.map_or(Ok(()), |setting| Err(ConsumerError::Immutable(setting).into()))
+        Err(ConsumerError::Immutable(changed).into())
     }
 
     /// Replaces the configuration and returns the old one. New filters apply from the position on.
@@ -315,6 +336,7 @@ impl Consumer {
             // The next round binds the subscriber again, which restarts the heartbeats.
             self.binding = None;
         }
+
         let old = Arc::unwrap_or_clone(std::mem::replace(&mut self.config, Arc::new(config)));
         if !matches!(self.pull_selection(), PullSelection::Pinned(_)) {
             self.pin = None;
@@ -326,6 +348,8 @@ impl Consumer {
     /// subject (ADR 38), or while the subject is another user's inbox and no grant allows it.
     pub(super) fn subscribers(&mut self, lookup: &ReceiverLookup<'_>) -> Option<Receivers> {
         let DeliveryMode::Push(push) = &self.config.mode else { return None };
+
+        // The result of this check is cached until the policy changes.
         let epoch = lookup.authorizer.epoch();
         self.creator_check.take_if(|(checked, _)| *checked != epoch);
         let (_, is_denied) = *self.creator_check.get_or_insert_with(|| {
@@ -333,18 +357,21 @@ impl Consumer {
             let to = address_of(&push.to);
             (epoch, denies::check_address(&permissions, Action::Publish, &to).is_err())
         });
+        if is_denied {
+            return Some(Receivers::denied());
+        }
+
         // The owner of an inbox can change without a change of the policy.
         let authorizer = lookup.authorizer;
         let creator = self.creator.as_deref();
-        let is_denied = is_denied
-            || (authorizer.is_foreign_inbox_address(creator, &address_of(&push.to)) && {
-                let permissions = authorizer.permissions_of(&self.creator);
-                check_inbox(authorizer, creator, &permissions, &push.to).is_err()
-            });
-        Some(match is_denied {
-            true => Receivers::denied(),
-            false => lookup.find(self, &push.to, Some(push)),
-        })
+        if authorizer.is_foreign_inbox_address(creator, &address_of(&push.to)) {
+            let permissions = authorizer.permissions_of(&self.creator);
+            if check_inbox(authorizer, creator, &permissions, &push.to).is_err() {
+                return Some(Receivers::denied());
+            }
+        }
+
+        Some(lookup.find(self, &push.to, Some(push)))
     }
 
     /// Adds a pull request.
@@ -357,27 +384,33 @@ impl Consumer {
     ) -> Result<(), ConsumerError> {
         /// The number of requests whose inboxes are checked when the queue is full.
         const CHECKED_MAX: usize = 16;
+
         let DeliveryMode::Pull(config) = &self.config.mode else {
             return Err(ConsumerError::NotPull);
         };
         check_pull(config, &request)?;
         let selection = config.selection;
         let max_waiting = config.max_waiting as usize;
-        if let (PullSelection::Pinned(ms), Some(pin), Some(id)) =
-            (selection, &mut self.pin, request.pin)
+
+        // A request of the pinned client renews its pin.
+        if let PullSelection::Pinned(timeout_ms) = selection
+            && let Some(pin) = &mut self.pin
+            && let Some(requested_pin) = request.pin
         {
-            if pin.id != id {
+            if pin.id != requested_pin {
                 return Err(ConsumerError::PinMismatch);
             }
-            pin.until_ms = add_ms(clock_ms, ms);
+            pin.until_ms = add_ms(clock_ms, timeout_ms);
         }
         self.active_ms = clock_ms;
+
         if self.pulls.len() >= max_waiting {
             self.drop_abandoned_pulls(lookup, CHECKED_MAX);
         }
         if self.pulls.len() >= max_waiting {
             return Err(ConsumerError::TooManyWaiting);
         }
+
         if selection != PullSelection::Prioritized {
             request.priority = 0;
         }
@@ -396,7 +429,7 @@ impl Consumer {
         }
     }
 
-    /// Settles a record. Returns `true` if that can allow a delivery.
+    /// Settles a record or moves its deadline. Returns `true` if that can allow a delivery.
     pub(super) fn acknowledge(
         &mut self,
         cx: &impl Context,
@@ -409,39 +442,46 @@ impl Consumer {
             return Err(RequestError::OutOfRange);
         }
         self.active_ms = clock_ms;
+
         let record = self.acks.get(offset);
-        let deadline_ms = match ack.outcome {
-            AckOutcome::Retry(delay_ms) => add_ms(clock_ms, delay_ms),
+        let advisory_kind = match ack.outcome {
+            AckOutcome::Retry(delay_ms) => {
+                let deadline_ms = add_ms(clock_ms, delay_ms);
+                self.acks.set_deadline(offset, deadline_ms);
+                effects.is_changed |= record.is_some();
+                return Ok(deadline_ms <= clock_ms);
+            }
             AckOutcome::InProgress => {
-                self.ack_deadline(clock_ms, record.map_or(1, |record| record.deliveries))
+                let deliveries = record.map_or(1, |record| record.deliveries);
+                let deadline_ms = self.ack_deadline(clock_ms, deliveries);
+                self.acks.set_deadline(offset, deadline_ms);
+                effects.is_changed |= record.is_some();
+                return Ok(deadline_ms <= clock_ms);
             }
-            AckOutcome::Processed | AckOutcome::Terminated(_) => {
-                if let Some(record) = record {
-                    let kind = match ack.outcome {
-                        AckOutcome::Terminated(reason) => Some(AdvisoryKind::Terminated(reason)),
-                        AckOutcome::Processed | AckOutcome::Retry(_) | AckOutcome::InProgress => {
-                            self.sample(record, clock_ms)
-                        }
-                    };
-                    effects.advisories.extend(kind.map(|kind| self.advisory(offset, record, kind)));
-                }
-                if self.config.ack_policy == AckPolicy::All {
-                    let earlier: Vec<u64> = self.acks.held(0..offset).collect();
-                    earlier.into_iter().for_each(|offset| self.settle(offset, effects));
-                }
-                self.settle(offset, effects);
-                self.ack_floor.active_ms = Some(cx.now().unix_ms);
-                return Ok(self.config.is_ordered_by_key);
-            }
+            AckOutcome::Processed => record.and_then(|record| self.sample(record, clock_ms)),
+            AckOutcome::Terminated(reason) => Some(AdvisoryKind::Terminated(reason)),
         };
-        self.acks.set_deadline(offset, deadline_ms);
-        effects.is_changed |= record.is_some();
-        Ok(deadline_ms <= clock_ms)
+        if let Some(record) = record
+            && let Some(kind) = advisory_kind
+        {
+            effects.advisories.push(self.advisory(offset, record, kind));
+        }
+
+        if self.config.ack_policy == AckPolicy::All {
+            let earlier: Vec<u64> = self.acks.held(0..offset).collect();
+            earlier.into_iter().for_each(|offset| self.settle(offset, effects));
+        }
+        self.settle(offset, effects);
+        self.ack_floor.active_ms = Some(cx.now().unix_ms);
+
+        // In key order, the next record with the same key can now be delivered.
+        Ok(self.config.is_ordered_by_key)
     }
 
     /// Returns the event for an acknowledgement that belongs to the sample.
     fn sample(&self, record: UnackedRecord, clock_ms: i64) -> Option<AdvisoryKind> {
         let percent = u64::from(self.config.sample_percent);
+        // This selects `percent` of every 100 sequence numbers, evenly spaced.
         if record.sequence % 100 * percent % 100 >= percent {
             return None;
         }
@@ -469,20 +509,23 @@ impl Consumer {
         effects: &mut Effects,
     ) -> Result<(), RequestError> {
         let current = self.acks.first().map_or(self.position.next, |(first, _)| first);
-        let lowest = match self.config.start {
+        let lowest_allowed = match self.config.start {
             ConsumerStart::First => 0,
             ConsumerStart::Offset(start) => start,
             // The offset that the time stood for is not kept.
             ConsumerStart::Time(_) => current,
+            // A consumer with such a start cannot be reset to a chosen offset.
             ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject => u64::MAX,
         };
-        if offset.is_some_and(|offset| offset < lowest) {
+        if offset.is_some_and(|offset| offset < lowest_allowed) {
             return Err(RequestError::OutOfRange);
         }
+
         let next = offset.unwrap_or(current);
         for held in self.acks.held(0..u64::MAX).collect::<Vec<_>>() {
             self.acks.remove(held);
         }
+
         // A new selection makes the result of a running read obsolete.
         self.selection = Selection::new(self.log(), &self.config.filters);
         self.position = ReadPosition::new(next, self.position.snapshot_end);
@@ -505,11 +548,18 @@ impl Consumer {
     /// Moves the acknowledgement floor after the record at `offset` has stopped being pending.
     pub(super) fn raise_floor(&mut self, offset: u64, effects: &mut Effects) {
         effects.is_changed = true;
-        (self.ack_floor.sequence, self.ack_floor.offset) = match self.acks.first() {
-            None => (self.sequence, self.position.next),
-            Some((first, record)) if first > offset => (record.sequence - 1, first),
-            Some(_) => return,
-        };
+        match self.acks.first() {
+            None => {
+                self.ack_floor.sequence = self.sequence;
+                self.ack_floor.offset = self.position.next;
+            }
+            Some((first, record)) if first > offset => {
+                self.ack_floor.sequence = record.sequence - 1;
+                self.ack_floor.offset = first;
+            }
+            // An earlier record is still pending.
+            Some(_) => {}
+        }
     }
 
     /// Returns the unsettled records that may have been removed since they were last checked.
@@ -572,6 +622,7 @@ impl Consumer {
 pub(crate) fn consumer_memory(name: &ConsumerName, config: &ConsumerConfig) -> usize {
     /// The entry of a timer, and the share of the partition's state.
     const SHARED: usize = 512;
+
     let of_filter = |filter: &Filter| {
         2 * size_of::<Filter>()
             + filter.memory()
@@ -586,6 +637,7 @@ pub(crate) fn consumer_memory(name: &ConsumerName, config: &ConsumerConfig) -> u
             SHARED / 2 + heap_bytes(push.to.subject.as_bytes().len()) + group
         }
     };
+
     heap_bytes(size_of::<Consumer>())
         + heap_bytes(size_of::<ConsumerConfig>())
         + slot_bytes::<(ConsumerName, ConsumerId)>()

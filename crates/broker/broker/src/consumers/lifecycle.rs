@@ -53,7 +53,9 @@ impl PendingPut {
                 return Err(RequestError::Limit(Limit::WaitingPullRequestsPerConsumer));
             }
             DeliveryMode::Pull(pull) => {
-                self.creator.take_if(|_| !keeps_creator);
+                if !keeps_creator {
+                    self.creator = None;
+                }
                 &mut pull.groups[..]
             }
             DeliveryMode::Push(push) => {
@@ -61,6 +63,7 @@ impl PendingPut {
                 push.group.as_mut_slice()
             }
         };
+
         let is_valid = |name: &Bytes| (1..=NAME_BYTES_MAX).contains(&name.len());
         if !is_valid(&name.name) || !groups.iter().all(is_valid) {
             return Err(RequestError::InvalidName);
@@ -76,6 +79,7 @@ impl PendingPut {
         if config.max_pending == Some(0) || config.max_deliveries == Some(0) {
             return Err(RequestError::InvalidNumber);
         }
+
         let fields = [&mut name.stream, &mut name.name, &mut config.metadata];
         fields.into_iter().chain(groups).for_each(|bytes| *bytes = Bytes::copy_from_slice(bytes));
         config.filters = config.filters.iter().map(model::filter::Filter::detached).collect();
@@ -90,14 +94,31 @@ pub(crate) struct Description {
     pub(crate) reply_to: ReplyTo,
     /// The number of consumers on all pages of a listing, or `None` for a single consumer.
     total: Option<usize>,
-    /// Each consumer, with the number of its first deliveries when the plan was made.
-    plans: Vec<(ConsumerId, u64, ReadPlan)>,
+    plans: Vec<PlannedCount>,
+}
+
+/// The read that counts the backlog of one consumer.
+#[derive(Debug)]
+struct PlannedCount {
+    id: ConsumerId,
+    /// The number of the consumer's first deliveries when the plan was made.
+    first_deliveries: u64,
+    plan: ReadPlan,
+}
+
+/// The treatment of the records that a consumer has kept, when it is taken out of the indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HeldRecords {
+    /// They stay, because the consumer continues with the same filters.
+    Keep,
+    /// Interest retention examines them again.
+    Release,
 }
 
 impl Description {
     /// Returns the log of the described consumers, if there are any.
     pub(crate) fn log(&self) -> Option<LogId> {
-        self.plans.first().map(|(.., plan)| plan.selection.log)
+        self.plans.first().map(|count| count.plan.selection.log)
     }
 
     pub(crate) fn count(&self, storage: Storage<'_>) -> Result<Vec<ReadOutput>, ReadError> {
@@ -106,7 +127,7 @@ impl Description {
         if self.plans.len() > INLINE_PLANS_MAX {
             storage.admit(u64::MAX)?;
         }
-        self.plans.iter().map(|(.., plan)| plan.run(storage)).collect()
+        self.plans.iter().map(|count| count.plan.run(storage)).collect()
     }
 }
 
@@ -121,7 +142,10 @@ impl SharedConsumers {
         let existing = self.by_name.get(&put.name).and_then(|id| self.map.get(id));
         match (existing, put.mode) {
             (Some(old), mode) => {
+                // A put neither pauses nor resumes an existing consumer.
                 put.config.paused_until_ms = old.config.paused_until_ms;
+
+                // Repeating a creation succeeds if nothing but `needs_single_partition` differs.
                 let needs_single_partition = old.config.needs_single_partition;
                 if mode == PutMode::Create
                     && *old.config
@@ -133,32 +157,38 @@ impl SharedConsumers {
             }
             (None, PutMode::Update) => return Err(ConsumerError::NotFound.into()),
             (None, PutMode::Create | PutMode::CreateOrUpdate) => {
-                let limits = stream.options.max_consumers.map(u64::from).into_iter();
-                if limits.chain(server_limit).any(|limit| self.count(put.log) as u64 >= limit) {
+                let count = self.count(put.log) as u64;
+                let stream_limit = stream.options.max_consumers.map(u64::from);
+                if stream_limit.is_some_and(|max| count >= max)
+                    || server_limit.is_some_and(|max| count >= max)
+                {
                     return Err(ConsumerError::TooMany.into());
                 }
             }
         }
-        if stream.options.consumption != Consumption::WorkQueue {
-            return Ok(());
+
+        if stream.options.consumption == Consumption::WorkQueue {
+            self.check_work_queue(put)?;
         }
-        let filters = &put.config.filters;
-        let overlaps = |(_, name, other): (ConsumerId, &ConsumerName, &ConsumerConfig)| {
-            let shares = |own: &_| other.filters.iter().any(|filter| filter.overlaps(own));
-            *name != put.name
-                && (filters.is_empty() || other.filters.is_empty() || filters.iter().any(shares))
-        };
-        if put.config.ack_policy != AckPolicy::Explicit
-            && !put.config.acknowledges_by_flow_control()
-        {
-            Err(ConsumerError::WorkQueueAckPolicy.into())
-        } else if put.config.start != ConsumerStart::First {
-            Err(ConsumerError::WorkQueueStart.into())
-        } else if self.of_partition(&put.name).any(overlaps) {
-            Err(ConsumerError::WorkQueueOverlap.into())
-        } else {
-            Ok(())
+        Ok(())
+    }
+
+    /// Checks that a consumer of a work queue acknowledges all of its records, and shares none.
+    fn check_work_queue(&self, put: &PendingPut) -> Result<(), ConsumerError> {
+        let config = &put.config;
+        if config.ack_policy != AckPolicy::Explicit && !config.acknowledges_by_flow_control() {
+            return Err(ConsumerError::WorkQueueAckPolicy);
         }
+        if config.start != ConsumerStart::First {
+            return Err(ConsumerError::WorkQueueStart);
+        }
+
+        for other in self.of_partition(&put.name) {
+            if *other.name != put.name && can_share_records(config, other.config) {
+                return Err(ConsumerError::WorkQueueOverlap);
+            }
+        }
+        Ok(())
     }
 
     /// Creates a consumer at the position that a read has found. It starts once it is stored.
@@ -177,13 +207,17 @@ impl SharedConsumers {
             Consumer::new(put.name, put.log, put.config, start.position, created_ms, clock_ms);
         consumer.phase = Phase::Creating;
         consumer.creator = put.creator;
+
         let mut ops = Vec::new();
         if consumer.config.is_stored {
             ops.push(rows::config_op(id, &consumer));
             // A consumer without a position row is restored at offset 0.
             let has_position = consumer.position.next.max(consumer.position.snapshot_end) > 0;
-            ops.extend(has_position.then(|| rows::position_op(id, &consumer)));
+            if has_position {
+                ops.push(rows::position_op(id, &consumer));
+            }
         }
+
         let skipped = 0..consumer.position.next;
         self.insert(id, Box::new(consumer), rules);
         write_config(cx, ops, put.reply_to, id, None);
@@ -220,6 +254,7 @@ impl SharedConsumers {
         write_config(cx, ops, reply_to, id, before);
     }
 
+    /// Returns the replaced configuration, or `None` if the consumer no longer exists.
     fn replace_config(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
@@ -228,21 +263,28 @@ impl SharedConsumers {
     ) -> Option<ConsumerConfig> {
         let consumer = self.map.get(&id)?;
         let has_new_filters = consumer.config.filters != config.filters;
+        let held = if has_new_filters { HeldRecords::Release } else { HeldRecords::Keep };
+
         // Concurrent writes must find the filters while the consumer is not in the index.
         let interested = self.by_log.get(&consumer.log())?.interested.clone();
         let filters = consumer.selection.filters.clone();
         let placeholder = ConsumerId(u64::MAX);
         interested.write().insert(&filters, placeholder);
-        let (mut consumer, rules) = self.take(cx, id, has_new_filters)?;
+
+        let (mut consumer, rules) = self.take(cx, id, held)?;
         let before = consumer.set_config(config);
         consumer.active_ms = cx.engine().clock_ms();
         self.insert(id, consumer, rules);
+
         interested.write().remove(&filters, placeholder);
         self.wake(cx, id);
         Some(before)
     }
 
     /// Handles the result of a configuration write. Returns `true` if the reply needs a description.
+    ///
+    /// `before` is the configuration that an update has replaced, or `None` after a creation. A
+    /// failed write undoes the update or the creation.
     pub(crate) fn on_configured(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
@@ -263,8 +305,11 @@ impl SharedConsumers {
                 cx.reject(reply_to, write_error(&error));
             }
             (None, None) => {
+                // If the consumer was deleted during the write, the description reports that.
                 let Some(consumer) = self.map.get_mut(&id) else { return true };
-                (consumer.phase, consumer.active_ms) = (Phase::Idle, cx.engine().clock_ms());
+                consumer.phase = Phase::Idle;
+                consumer.active_ms = cx.engine().clock_ms();
+
                 // Nothing was delivered yet, so the backlog is the one of the start position.
                 let page = ConsumerPage { total: 1, consumers: vec![consumer.status(cx.shard())] };
                 cx.reply(reply_to, Reply::Consumers(page));
@@ -288,44 +333,48 @@ impl SharedConsumers {
         rules: StreamRules,
     ) {
         self.configs.share(&mut consumer.config);
+
         let partition = self.by_log.entry(consumer.log()).or_default();
         partition.count += 1;
         partition.rules = rules;
         if partition.has_interest_retention() {
             partition.interested.write().insert(&consumer.selection.filters, id);
         }
+
         consumer.partitions = rules.partitions;
         consumer.holds_records = rules.consumption != Consumption::Limits;
         if let Some(push) = consumer.push_config() {
             self.by_subject.insert((push.to.subject.clone(), id));
             self.changed_subjects.insert(push.to.subject.clone());
         }
+
         self.by_name.insert(consumer.name.clone(), id);
         self.map.insert(id, consumer);
         self.account(id);
     }
 
-    /// Removes a consumer from all indexes. With `releases`, interest retention examines the records
-    /// that the consumer has kept.
+    /// Removes a consumer from all indexes, and returns it with the rules of its stream.
     pub(super) fn take(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         id: ConsumerId,
-        releases: bool,
+        held: HeldRecords,
     ) -> Option<(Box<Consumer>, StreamRules)> {
         self.set_awaits_records(cx, id, false);
         let mut consumer = self.map.remove(&id)?;
+        debug_assert!(self.memory >= consumer.accounted, "the total includes every consumer");
         self.memory -= std::mem::take(&mut consumer.accounted);
         self.by_name.remove(&consumer.name);
         if let Some(push) = consumer.push_config() {
             self.by_subject.remove(&(push.to.subject.clone(), id));
             self.changed_subjects.insert(push.to.subject.clone());
         }
+
         let partition = self.by_log.get_mut(&consumer.log())?;
         partition.count -= 1;
         partition.interested.write().remove(&consumer.selection.filters, id);
         let rules = partition.rules;
-        if releases && partition.has_interest_retention() {
+        if held == HeldRecords::Release && partition.has_interest_retention() {
             partition.queue_scan(consumer.floor()..partition.scanned_to);
             self.schedule_scan(cx, consumer.log());
         }
@@ -340,7 +389,8 @@ impl SharedConsumers {
         id: ConsumerId,
         ops: &mut Vec<Op>,
     ) {
-        let Some((consumer, _)) = self.take(cx, id, true) else { return };
+        // A consumer whose creation has failed can have been deleted during the write.
+        let Some((consumer, _)) = self.take(cx, id, HeldRecords::Release) else { return };
         if consumer.config.is_stored {
             rows::remove_ops(id, &consumer, ops);
         }
@@ -356,10 +406,13 @@ impl SharedConsumers {
         consumer: Box<Consumer>,
         reason: PullEnd,
     ) {
-        consumer.timer.into_iter().for_each(|(timer, _)| timers.cancel(timer));
+        if let Some((timer, _)) = consumer.timer {
+            timers.cancel(timer);
+        }
         self.saturated.remove(&id);
         self.denied.remove(&id);
         self.update_partition(consumer.log());
+
         if !consumer.pulls.is_empty() || !consumer.waiters.is_empty() {
             let worker = cx.worker_of(consumer.log());
             cx.post(worker, ConsumerEvent::Deleted(DeletedConsumer(consumer, reason)));
@@ -391,7 +444,7 @@ impl SharedConsumers {
     ) {
         for (partition, log) in (0..).zip(&stream.logs) {
             let name = ConsumerName { stream: stream.name.clone(), partition, name: Bytes::new() };
-            let ids: Vec<ConsumerId> = self.of_partition(&name).map(|(id, ..)| id).collect();
+            let ids: Vec<ConsumerId> = self.of_partition(&name).map(|entry| entry.id).collect();
             ids.into_iter().for_each(|id| self.remove(cx, timers, id, ops));
             self.drop_partition(cx, LogId(*log));
         }
@@ -410,14 +463,16 @@ impl SharedConsumers {
             if !needs_scan && !self.by_log.contains_key(&log) {
                 continue;
             }
+
             let partition = self.by_log.entry(log).or_default();
             let before = std::mem::replace(&mut partition.rules, rules);
             // The first scan covers the whole log, so it completes removals that a crash has lost.
-            if partition.has_interest_retention()
-                && !std::mem::replace(&mut partition.is_scanning, true)
-            {
+            if partition.has_interest_retention() && !partition.is_scanning {
+                partition.is_scanning = true;
                 timers.schedule(cx, cx.now().instant, ConsumerTimer::Scan(log));
             }
+
+            // The empty name stands for all consumers of the partition.
             let name =
                 ConsumerName { stream: stream.name.clone(), partition: number, name: Bytes::new() };
             if before.consumption != rules.consumption || before.keeps_unread != rules.keeps_unread
@@ -437,19 +492,27 @@ impl SharedConsumers {
     /// Applies a change between limits and interest retention to the consumers of a partition. Under
     /// interest retention, the next scan removes the existing records that no consumer needs.
     fn apply_consumption(&mut self, name: &ConsumerName, log: LogId) {
-        let ids: Vec<ConsumerId> = self.of_partition(name).map(|(id, ..)| id).collect();
-        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        let ids: Vec<ConsumerId> = self.of_partition(name).map(|entry| entry.id).collect();
+        let Some(partition) = self.by_log.get_mut(&log) else {
+            debug_assert!(false, "the caller has created the state of the partition");
+            return;
+        };
         let has_interest = partition.has_interest_retention();
+
         // Concurrent writes can still hold the former index, which must stay complete for them.
         partition.interested = Default::default();
         partition.acked_by_sessions = None;
         for id in ids {
-            let Some(consumer) = self.map.get_mut(&id) else { continue };
+            let Some(consumer) = self.map.get_mut(&id) else {
+                debug_assert!(false, "a listed consumer exists");
+                continue;
+            };
             consumer.holds_records = partition.rules.consumption != Consumption::Limits;
             if has_interest {
                 partition.interested.write().insert(&consumer.selection.filters, id);
             }
         }
+
         if has_interest {
             partition.queue_scan(0..partition.scanned_to);
         }
@@ -463,19 +526,24 @@ impl SharedConsumers {
         partition: &ConsumerName,
         partitions: u32,
     ) {
-        let ids: Vec<ConsumerId> = self.of_partition(partition).map(|(id, ..)| id).collect();
+        let ids: Vec<ConsumerId> = self.of_partition(partition).map(|entry| entry.id).collect();
         let mut stopped = 0;
         for id in ids {
-            let Some(consumer) = self.map.get_mut(&id) else { continue };
+            let Some(consumer) = self.map.get_mut(&id) else {
+                debug_assert!(false, "a listed consumer exists");
+                continue;
+            };
             let was_stopped = consumer.is_stopped();
             consumer.partitions = partitions;
             if consumer.is_stopped() && !was_stopped {
                 // The round binds the subscriber again, and sends it the reason.
-                (consumer.binding, consumer.active_ms) = (None, cx.engine().clock_ms());
+                consumer.binding = None;
+                consumer.active_ms = cx.engine().clock_ms();
                 stopped += 1;
                 self.wake(cx, id);
             }
         }
+
         if stopped > 0 {
             add(&cx.counters().consumers_stopped, stopped);
             tracing::warn!(
@@ -498,12 +566,13 @@ impl SharedConsumers {
         let plan = |id: &ConsumerId| {
             let consumer = self.map.get(id)?;
             let suspects = consumer.suspects(&cx.engine().bounds(consumer.log())?);
-            Some((*id, consumer.first_deliveries, consumer.plan(suspects, cx.now().unix_ms)))
+            let plan = consumer.plan(suspects, cx.now().unix_ms);
+            Some(PlannedCount { id: *id, first_deliveries: consumer.first_deliveries, plan })
         };
         Description { reply_to, total, plans: ids.iter().filter_map(plan).collect() }
     }
 
-    /// Applies the results of those reads, and returns the reply.
+    /// Applies the results of the reads of [`Self::begin_description`], and returns the reply.
     pub(crate) fn finish_description(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
@@ -514,21 +583,29 @@ impl SharedConsumers {
     ) -> Reply {
         let mut consumers = Vec::new();
         let checked_pulls = CHECKED_PULLS_MAX.div_ceil(description.plans.len().max(1));
-        for ((id, first_deliveries, plan), output) in description.plans.into_iter().zip(outputs) {
+        for (count, output) in description.plans.into_iter().zip(outputs) {
+            let PlannedCount { id, first_deliveries, plan } = count;
+            // The consumer can have been deleted during the read.
             let Some(consumer) = self.map.get_mut(&id) else { continue };
-            let mut effects = Effects::default();
+
+            // The count includes the records that were delivered since the plan was made, and
+            // omits those in or after an open transaction.
             let delivered = consumer.first_deliveries - first_deliveries;
             let unstable = cx.engine().bounds(consumer.log()).map_or(0, |bounds| {
                 unstable_backlog(&bounds, plan.isolation, consumer.position.next)
             });
             let backlog = output.position.backlog().saturating_sub(delivered) + unstable;
+
+            // The consumer keeps the new count, unless it has moved or a round is about to move it.
             if consumer.is_current(&output)
                 && consumer.position.next == plan.position.next
                 && !matches!(consumer.phase, Phase::Reading { .. })
             {
                 consumer.position = output.position;
             }
+            let mut effects = Effects::default();
             output.removed.iter().for_each(|offset| consumer.settle(*offset, &mut effects));
+
             consumer.drop_abandoned_pulls(lookup, checked_pulls);
             let is_bound = consumer.subscribers(lookup).is_some_and(|found| found.has_interest());
             consumers.push(broker_api::ConsumerStatus {
@@ -536,11 +613,13 @@ impl SharedConsumers {
                 is_bound,
                 ..consumer.status(cx.shard())
             });
+
             self.apply(cx, timers, id, effects);
             if !output.removed.is_empty() {
                 self.wake(cx, id);
             }
         }
+
         match description.total {
             None if consumers.is_empty() => Reply::Error(ConsumerError::NotFound.into()),
             total => Reply::Consumers(ConsumerPage { total: total.unwrap_or(1), consumers }),
@@ -552,6 +631,14 @@ impl SharedConsumers {
         let consumers = ids.iter().filter_map(|id| Some(self.map.get(id)?.status(shard))).collect();
         Reply::Consumers(ConsumerPage { total, consumers })
     }
+}
+
+/// Returns `true` if a subject can match both consumers. One without filters matches all subjects.
+fn can_share_records(config: &ConsumerConfig, other: &ConsumerConfig) -> bool {
+    if config.filters.is_empty() || other.filters.is_empty() {
+        return true;
+    }
+    config.filters.iter().any(|ours| other.filters.iter().any(|theirs| theirs.overlaps(ours)))
 }
 
 /// Writes the rows of a configuration, if there are any, and reports the result.

@@ -53,18 +53,26 @@ impl Requesters {
         acks: Option<&PendingAcks>,
         peers: &Peers,
     ) -> Vec<Member> {
-        let requesters = self.0.iter().map(|one| (one.conn, one.token, Some(one.records)));
-        let all = requesters.chain(subscribers.into_iter().map(|conn| (conn, 0, None)));
-        let held = acks.and_then(PendingAcks::count_by_holder);
-        let member = |(conn, token, prefetch): (ConnId, u32, Option<u64>)| Member {
-            conn: Some(conn),
-            token,
-            prefetch,
-            unacked: held
-                .as_ref()
-                .map(|held| held.get(&Holder::of(conn, token)).copied().unwrap_or(0)),
-            ..Member::default()
-        };
-        all.filter(|(conn, ..)| peers.contains(*conn)).map(member).collect()
+        let unacked_by_holder = acks.and_then(PendingAcks::count_by_holder);
+        let pulling = self.0.iter().map(|client| (client.conn, client.token, Some(client.records)));
+        let subscribed = subscribers.into_iter().map(|conn| (conn, 0, None));
+
+        let mut members = Vec::new();
+        for (conn, token, prefetch) in pulling.chain(subscribed) {
+            if peers.contains(conn) {
+                let holder = Holder::of(conn, token);
+                let unacked = unacked_by_holder
+                    .as_ref()
+                    .map(|counts| counts.get(&holder).copied().unwrap_or(0));
+                members.push(Member {
+                    conn: Some(conn),
+                    token,
+                    prefetch,
+                    unacked,
+                    ..Member::default()
+                });
+            }
+        }
+        members
     }
 }

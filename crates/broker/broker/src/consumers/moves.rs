@@ -7,6 +7,7 @@ use bytes::Bytes;
 use catalog::Catalog;
 use storage::{LogId, Op, WriteMode};
 
+use super::lifecycle::HeldRecords;
 use super::{ConsumerEvent, ConsumerTimer, SharedConsumers, rows};
 use crate::context::EventContext;
 use crate::context::ids::ConsumerId;
@@ -26,14 +27,22 @@ impl SharedConsumers {
         timers: &mut Timers<impl From<ConsumerTimer>>,
         log: LogId,
     ) {
+        // A partition without consumers usually has no state.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
+
+        // This is the last write here, so it waits neither for a scan nor for the write in flight.
         partition.confirmations.append(&mut partition.during_scan);
         partition.confirmations.append(&mut partition.before_scan);
         self.repeat_write(log);
         self.write(cx, log);
+
         let mut ops = Vec::new();
         for id in self.ids_of(log) {
-            let Some((consumer, _)) = self.take(cx, id, false) else { continue };
+            let Some((consumer, _)) = self.take(cx, id, HeldRecords::Keep) else {
+                debug_assert!(false, "a listed consumer and its partition exist");
+                continue;
+            };
+            // A consumer in memory gets rows too, because only rows reach the new shard.
             if !consumer.config.is_stored {
                 ops.extend([rows::config_op(id, &consumer), rows::position_op(id, &consumer)]);
                 let pages = consumer.acks.stored_pages().into_iter();
@@ -42,6 +51,7 @@ impl SharedConsumers {
             self.dismiss(cx, timers, id, consumer, PullEnd::Moved);
         }
         cx.submit_detached(ops, WriteMode::Durable);
+
         self.by_log.remove(&log);
         self.update_partition(log);
     }
@@ -67,6 +77,7 @@ impl SharedConsumers {
                 tracing::error!(%error, "failed to start the consumers of a moved partition")
             }
         }
+
         self.ids_of(log).into_iter().for_each(|id| self.wake(cx, id));
     }
 
@@ -74,18 +85,21 @@ impl SharedConsumers {
     /// row is malformed.
     pub(crate) fn renumber(&mut self, ops: &mut [Op]) -> Option<()> {
         let mut ids = BTreeMap::new();
-        let mut own_id = |id: ConsumerId| {
+        let mut local_id = |id: ConsumerId| {
             *ids.entry(id).or_insert_with(|| {
                 self.last_id += 1;
                 ConsumerId(self.last_id)
             })
         };
+
         for op in ops {
             if let Op::Put { table: table::CONSUMERS, key, value } = op {
                 let (id, consumer) = rows::read_consumer(key, value.clone(), 0).ok()?;
-                *op = rows::config_op(own_id(id), &consumer);
+                *op = rows::config_op(local_id(id), &consumer);
             } else if let Op::Put { table: table::CONSUMER_STATE, key, .. } = op {
-                let id = own_id(rows::parse_state_key(key)?.0).0.to_be_bytes();
+                let (old_id, _) = rows::parse_state_key(key)?;
+                let id = local_id(old_id).0.to_be_bytes();
+                // The key is `[log][id]` or `[log][id][page]`, with 8 bytes for each part.
                 *key = Bytes::from([&key[..8], &id[..], &key[16..]].concat());
             }
         }

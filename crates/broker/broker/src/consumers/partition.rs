@@ -167,6 +167,8 @@ impl PartitionConsumers {
         run: Range<u64>,
         subject: &Subject,
     ) {
+        // Find the part of the run that all matching consumers have passed, and the records in it
+        // that they have not settled.
         let mut passed = run;
         let mut held = Vec::new();
         let mut has_durable_reader = false;

@@ -128,6 +128,12 @@ impl PendingAcks {
         self.pending.get(&offset).copied()
     }
 
+    /// Returns the number of a record's next delivery, which is 1 for a new record.
+    #[inline]
+    pub(super) fn next_delivery(&self, offset: u64) -> u32 {
+        self.get(offset).map_or(1, |record| record.deliveries.saturating_add(1))
+    }
+
     /// Returns the offsets of the pending records in a range, followed by those of the exhausted
     /// ones.
     pub(super) fn held(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
@@ -159,7 +165,9 @@ impl PendingAcks {
         let record = self.pending.entry(offset).or_insert(UnackedRecord::new(sequence, 0, NEVER));
         record.holder = holder;
         record.deliveries = record.deliveries.saturating_add(1);
-        self.redelivered += u64::from(record.deliveries == 2);
+        if record.deliveries == 2 {
+            self.redelivered += 1;
+        }
         let before = std::mem::replace(&mut record.deadline_ms, deadline_ms);
         self.move_deadline(offset, before, deadline_ms);
     }
@@ -184,6 +192,7 @@ impl PendingAcks {
 
     /// Sets the time at which a pending record is redelivered.
     pub(super) fn set_deadline(&mut self, offset: u64, deadline_ms: i64) {
+        // A client can ask to retry a record that is already settled.
         let Some(record) = self.pending.get_mut(&offset) else { return };
         let before = std::mem::replace(&mut record.deadline_ms, deadline_ms);
         self.move_deadline(offset, before, deadline_ms);
@@ -213,7 +222,10 @@ impl PendingAcks {
         if !self.deadlines.remove(&(record.deadline_ms, offset)) {
             self.ready.remove(&offset);
         }
-        self.redelivered -= u64::from(record.deliveries > 1);
+        if record.deliveries > 1 {
+            debug_assert!(self.redelivered > 0, "every redelivered record is counted");
+            self.redelivered -= 1;
+        }
         self.touch(offset);
         if let Some(next) = self.keys.as_mut().and_then(|keys| keys.remove(offset)) {
             self.set_deadline(next, 0);
@@ -223,7 +235,10 @@ impl PendingAcks {
 
     /// Stops the redelivery of a record without settling it.
     pub(super) fn exhaust(&mut self, offset: u64) {
-        let Some(record) = self.remove(offset) else { return };
+        let Some(record) = self.remove(offset) else {
+            debug_assert!(false, "only a pending record reaches the delivery limit");
+            return;
+        };
         self.insert(offset, UnackedRecord { deadline_ms: EXHAUSTED, ..record });
     }
 
@@ -241,7 +256,9 @@ impl PendingAcks {
     }
 
     fn insert(&mut self, offset: u64, record: UnackedRecord) {
-        self.redelivered += u64::from(record.deliveries > 1);
+        if record.deliveries > 1 {
+            self.redelivered += 1;
+        }
         if record.deadline_ms == EXHAUSTED {
             self.exhausted.insert(offset, record);
             return;

@@ -40,10 +40,16 @@ impl SharedConsumers {
         log: LogId,
         reply_to: ReplyTo,
     ) {
-        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        let Some(partition) = self.by_log.get_mut(&log) else {
+            debug_assert!(false, "the partition of an existing consumer has a state");
+            return;
+        };
+        // The scan frees the space of the acknowledged records, which must precede the reply.
         if partition.has_limited_interest() && partition.is_scanning {
-            return partition.before_scan.push(reply_to);
+            partition.before_scan.push(reply_to);
+            return;
         }
+
         partition.confirmations.push(reply_to);
         // The acknowledgements that arrive until the event is handled share one write.
         if partition.confirmations.len() == 1 && partition.writing.is_none() {
@@ -53,7 +59,10 @@ impl SharedConsumers {
 
     /// Writes the changes of a log if confirmations have waited for the scan that has just ended.
     pub(super) fn confirm_scanned(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
-        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        let Some(partition) = self.by_log.get_mut(&log) else {
+            debug_assert!(false, "the caller has just updated the state of the partition");
+            return;
+        };
         if !partition.during_scan.is_empty() {
             partition.confirmations.append(&mut partition.during_scan);
             self.write(cx, log);
@@ -63,10 +72,11 @@ impl SharedConsumers {
     /// Deletes the records of a log that consumption has released. This is a write of its own,
     /// because a full disk accepts it and rejects the state.
     pub(super) fn remove_consumed(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
+        // The partition can have been deleted or moved since its write was scheduled.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
-        for ranges in
-            normalized(std::mem::take(&mut partition.removable)).chunks(DELETED_RANGES_MAX)
-        {
+
+        let removable = normalized(std::mem::take(&mut partition.removable));
+        for ranges in removable.chunks(DELETED_RANGES_MAX) {
             let ranges = ranges.to_vec();
             let reason = Op::CountRemovals(storage::RemovalReason::NoInterest);
             let mut ops = vec![reason];
@@ -83,7 +93,9 @@ impl SharedConsumers {
 
     /// Queues the offsets of a failed deletion again. The next flush retries it.
     pub(crate) fn on_removed(&mut self, log: LogId, failed: Vec<std::ops::Range<u64>>) {
-        if let Some(partition) = self.by_log.get_mut(&log).filter(|_| !failed.is_empty()) {
+        if !failed.is_empty()
+            && let Some(partition) = self.by_log.get_mut(&log)
+        {
             partition.removable.extend(failed);
             self.changed_logs.insert(log);
         }
@@ -92,13 +104,16 @@ impl SharedConsumers {
     /// Writes the changes of a log's consumers, unless a write is in flight.
     pub(crate) fn write(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
         self.remove_consumed(cx, log);
+        // The partition can have been deleted or moved since this write was scheduled.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         if partition.writing.is_some() || !partition.has_changes() {
             return;
         }
+
         let mut ops = Vec::new();
         let mut written = Vec::new();
         for id in std::mem::take(&mut partition.changed) {
+            // The consumer can have been deleted since it changed.
             let Some(consumer) = self.map.get_mut(&id) else { continue };
             let pages = consumer.acks.take_changed();
             ops.push(rows::position_op(id, consumer));
@@ -106,6 +121,7 @@ impl SharedConsumers {
             written.push((id, pages));
         }
         partition.writing = Some(written);
+
         let confirmations = std::mem::take(&mut partition.confirmations);
         let mode = if confirmations.is_empty() { WriteMode::Async } else { WriteMode::Durable };
         cx.submit(ops, mode, cx.worker(), move |result| {
@@ -128,11 +144,16 @@ impl SharedConsumers {
         if error.is_some() {
             self.repeat_write(log);
         }
+
+        // The partition can have been deleted or moved during the write.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         partition.writing = None;
         if !partition.confirmations.is_empty() {
-            return self.write(cx, log);
+            // Clients wait for the next write, so it does not wait for a flush.
+            self.write(cx, log);
+            return;
         }
+
         if partition.has_changes() {
             self.changed_logs.insert(log);
             // After other errors the maintenance tick retries, to avoid a busy loop.
@@ -145,6 +166,7 @@ impl SharedConsumers {
 
     /// Marks the contents of a log's write in flight as changed again.
     pub(super) fn repeat_write(&mut self, log: LogId) {
+        // The partition can have been deleted or moved during the write.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         for (id, pages) in partition.writing.take().unwrap_or_default() {
             if let Some(consumer) = self.map.get_mut(&id) {
@@ -202,6 +224,7 @@ impl SharedConsumers {
             let (id, consumer) = rows::read_consumer(&key, row, clock_ms)
                 .map_err(|_| OpenError::Row(table::CONSUMERS))?;
             self.last_id = self.last_id.max(id.0);
+
             let stream = catalog.stream(&consumer.name.stream);
             let Some(stream) = stream.filter(|stream| stream.logs.contains(&consumer.log().0))
             else {
@@ -213,6 +236,7 @@ impl SharedConsumers {
                 self.insert(id, Box::new(consumer), StreamRules::of(stream));
             }
         }
+
         for (key, row) in states {
             let corrupt = || OpenError::Row(table::CONSUMER_STATE);
             let (id, is_page) = rows::parse_state_key(&key).ok_or_else(corrupt)?;
@@ -223,7 +247,9 @@ impl SharedConsumers {
                 rows::read_state(consumer, row, is_page).map_err(|_| corrupt())?;
             }
         }
+
         for id in owners {
+            // The consumers of partitions that this shard does not serve were not inserted.
             let Some(consumer) = self.map.get(&id) else { continue };
             // A consumer in memory has rows only while its partition moves.
             if !consumer.config.is_stored {

@@ -78,11 +78,16 @@ pub(crate) fn pull_memory(request: &PullRequest) -> usize {
 /// Checks a pull request against the limits and the selection rule of its consumer.
 pub(super) fn check_pull(config: &PullConfig, request: &PullRequest) -> Result<(), ConsumerError> {
     let exceeded = |max: Option<u64>, value: Option<u64>| max.filter(|max| value > Some(*max));
-    let limit = exceeded(config.max_records, Some(request.records))
-        .map(ConsumerError::PullRecords)
-        .or_else(|| exceeded(config.max_wait_ms, request.wait_ms).map(ConsumerError::PullWait))
-        .or_else(|| exceeded(config.max_bytes, request.bytes).map(ConsumerError::PullBytes));
-    limit.map_or(Ok(()), Err)?;
+    if let Some(max) = exceeded(config.max_records, Some(request.records)) {
+        return Err(ConsumerError::PullRecords(max));
+    }
+    if let Some(max) = exceeded(config.max_wait_ms, request.wait_ms) {
+        return Err(ConsumerError::PullWait(max));
+    }
+    if let Some(max) = exceeded(config.max_bytes, request.bytes) {
+        return Err(ConsumerError::PullBytes(max));
+    }
+
     let has_threshold = request.min_backlog.is_some() || request.min_pending.is_some();
     if (has_threshold && config.selection != PullSelection::Overflow)
         || (request.pin.is_some() && !matches!(config.selection, PullSelection::Pinned(_)))
@@ -149,15 +154,20 @@ impl PullQueue {
 
     fn insert(&mut self, at: usize, pull: WaitingPull) {
         self.due_ms = self.due_ms.min(pull.expires_ms).min(pull.heartbeat_ms);
-        self.no_wait += usize::from(pull.request.no_wait);
+        if pull.request.no_wait {
+            self.no_wait += 1;
+        }
         self.memory += pull_memory(&pull.request);
         self.waiting.insert(at, pull);
     }
 
     pub(super) fn pop(&mut self) -> Option<WaitingPull> {
         let pull = self.waiting.pop_front()?;
-        self.no_wait -= usize::from(pull.request.no_wait);
+        if pull.request.no_wait {
+            self.no_wait -= 1;
+        }
         self.memory -= pull_memory(&pull.request);
+        debug_assert!(!self.is_empty() || self.memory == 0, "an empty queue counts no memory");
         Some(pull)
     }
 
@@ -189,10 +199,13 @@ impl DeliveryThrottle {
     /// Returns `true` if a record can be delivered now. `replayed_ms` is its timestamp, if the
     /// original interval applies to it.
     pub(super) fn admit(&mut self, replayed_ms: Option<i64>, clock_ms: i64) -> bool {
-        let original = replayed_ms.zip(self.replayed).map(|(timestamp_ms, (last_ms, sent_ms))| {
-            sent_ms.saturating_add(timestamp_ms.saturating_sub(last_ms))
-        });
-        let due_ms = original.unwrap_or(i64::MIN).max(self.rate_us / 1_000);
+        let mut due_ms = self.rate_us / 1_000;
+        if let Some(timestamp_ms) = replayed_ms
+            && let Some((last_timestamp_ms, sent_ms)) = self.replayed
+        {
+            let interval_ms = timestamp_ms.saturating_sub(last_timestamp_ms);
+            due_ms = due_ms.max(sent_ms.saturating_add(interval_ms));
+        }
         self.resume_ms = (due_ms > clock_ms).then_some(due_ms);
         self.resume_ms.is_none()
     }
@@ -207,7 +220,10 @@ impl DeliveryThrottle {
     ) {
         /// The unused time that later deliveries can make up for, because timers are coarse.
         const BURST_MS: i64 = 10;
-        self.replayed = replayed_ms.map(|timestamp_ms| (timestamp_ms, clock_ms)).or(self.replayed);
+
+        if let Some(timestamp_ms) = replayed_ms {
+            self.replayed = Some((timestamp_ms, clock_ms));
+        }
         if let Some(rate) = config.max_rate {
             let start_us =
                 self.rate_us.max(clock_ms.saturating_sub(BURST_MS).saturating_mul(1_000));
@@ -256,6 +272,7 @@ impl FlowWindow {
     /// Handles the answer to a request. Each answer doubles the window, up to its maximum.
     pub(super) fn answer(&mut self, id: u64) {
         if let Some((_, bytes)) = self.request.take_if(|(asked, _)| *asked == id) {
+            debug_assert!(bytes <= self.unconfirmed, "a request covers only bytes that were sent");
             self.unconfirmed -= bytes;
             self.size = (2 * self.size).min(WINDOW_MAX);
         }

@@ -64,9 +64,14 @@ impl Storage<'_> {
             return Ok(Vec::new());
         };
         let visible = self.count_all(log, *first..last + 1)?;
-        if visible == 0 || visible == last + 1 - first {
-            return Ok(if visible == 0 { offsets.to_vec() } else { Vec::new() });
+        if visible == 0 {
+            return Ok(offsets.to_vec());
         }
+        if visible == last + 1 - first {
+            return Ok(Vec::new());
+        }
+
+        // Only some records in the range were removed, so each half is examined on its own.
         self.admit(offsets.len() as u64)?;
         let (low, high) = offsets.split_at(offsets.len() / 2);
         Ok([self.removed_among(log, low)?, self.removed_among(log, high)?].concat())
@@ -135,6 +140,7 @@ impl Selection {
         let mut found = Vec::new();
         let mut from = range.start;
         let mut window = 4 * limit as u64;
+
         // Growing windows keep a filter with few records from searching the whole log each time.
         while from < range.end && found.len() < limit {
             let part = from..from.saturating_add(window).min(range.end);
@@ -147,6 +153,7 @@ impl Selection {
             from = part.end;
             window = window.saturating_mul(8);
         }
+
         found.truncate(limit);
         Ok(found)
     }
@@ -165,11 +172,13 @@ impl Selection {
             let count = |filter| storage.engine.count(self.log, filter, range.clone());
             return self.filters.iter().map(count).sum();
         }
+
+        // A record can match several filters, so the distinct offsets are listed and counted.
         let mut count = 0;
         loop {
             let page = self.offsets(storage, range.clone(), COUNT_PAGE)?;
             let Some(last) = page.last() else { return Ok(count) };
-            count = count + page.len() as u64;
+            count += page.len() as u64;
             range.start = last + 1;
         }
     }
@@ -260,8 +269,12 @@ impl ReadPosition {
     /// `is_exact` is `false` if the read has skipped records.
     pub(super) fn rewind(&mut self, offset: u64, records: usize, is_exact: bool) {
         self.next = offset;
-        self.count = self.count.filter(|_| is_exact);
-        if let Some(count) = self.count.as_mut().filter(|_| offset >= self.snapshot_end) {
+        if !is_exact {
+            self.count = None;
+        }
+        if offset >= self.snapshot_end
+            && let Some(count) = &mut self.count
+        {
             count.matching += records as u64;
             // The count says nothing about the other records in the range that was added.
             count.is_dense &= self.snapshot.is_none() && count.matching == count.end - offset;
@@ -270,7 +283,9 @@ impl ReadPosition {
 
     /// Frees the snapshot once it is delivered.
     pub(super) fn shrink(&mut self) {
-        self.snapshot.take_if(|_| self.next >= self.snapshot_end);
+        if self.next >= self.snapshot_end {
+            self.snapshot = None;
+        }
     }
 
     fn snapshot_rest(&self) -> &[u64] {
@@ -345,36 +360,48 @@ impl ReadPlan {
         };
         let from = position.next;
         position.next = from.max(bounds.first);
+        // The offsets of a snapshot are not stored, so a restored or reset consumer finds them
+        // again.
         if position.next < position.snapshot_end && position.snapshot.is_none() {
             let offsets = self.selection.newest(storage, position.next..position.snapshot_end)?;
             position.snapshot = Some((offsets.into(), removals(&bounds)));
         }
+
         let mut removed = storage.removed_among(log, &self.suspects)?;
         let mut budget = READ_BYTES;
-        let (redeliveries, covered) =
+        let (redeliveries, handled) =
             self.load(storage, &bounds, &self.redeliveries, &mut budget)?;
-        let is_missing = |at: &&u64| redeliveries.binary_search_by_key(*at, |(at, _)| *at).is_err();
-        removed.extend(self.redeliveries[..covered].iter().filter(is_missing));
+        for offset in &self.redeliveries[..handled] {
+            if redeliveries.binary_search_by_key(offset, |(loaded, _)| *loaded).is_err() {
+                removed.push(*offset);
+            }
+        }
 
+        // If the budget ends early, the next read starts at the first offset that is left.
         let (wanted, searched_to) = self.wanted(storage, &bounds, &position)?;
-        let (records, covered) = self.load(storage, &bounds, &wanted, &mut budget)?;
-        position.next = wanted.get(covered).copied().unwrap_or(searched_to);
-        let mut count =
-            || self.update_backlog(storage, &mut position, from, &wanted[..covered], &bounds);
+        let (records, handled) = self.load(storage, &bounds, &wanted, &mut budget)?;
+        position.next = wanted.get(handled).copied().unwrap_or(searched_to);
+        debug_assert!(position.next >= from, "a read never moves the position back");
+
+        // The creation of a consumer waits only briefly for the object store.
+        let mut count_backlog =
+            || self.update_backlog(storage, &mut position, from, &wanted[..handled], &bounds);
         if self.start.is_none() {
-            count()?;
-        } else if let Err(error) = storage::limit_remote_wait(OPTIONAL_READ_WAIT, count) {
+            count_backlog()?;
+        } else if let Err(error) = storage::limit_remote_wait(OPTIONAL_READ_WAIT, count_backlog) {
             let ReadError::Unreadable(_) = error else { return Err(error) };
             // A new consumer reports an upper bound. It covers no offsets, so a round counts again.
             let end = position.next.max(position.snapshot_end);
             let matching = storage.count_all(log, end..bounds.end.max(end))?;
             position.count = Some(BacklogCount { end, matching, is_dense: false, removals: 0 });
         }
+
         let filters = self.selection.filters.clone();
-        let is_exact = records.len() == covered;
+        let is_exact = records.len() == handled;
         Ok(ReadOutput { filters, position, redeliveries, records, removed, is_exact })
     }
 
+    /// Finds the position at which a new consumer starts.
     fn start_position(
         &self,
         storage: Storage<'_>,
@@ -384,6 +411,7 @@ impl ReadPlan {
         let engine = storage.engine;
         let selection = &self.selection;
         let end = readable_end(bounds, self.isolation);
+
         let next = match start {
             ConsumerStart::First => bounds.first,
             ConsumerStart::New => end,
@@ -419,9 +447,11 @@ impl ReadPlan {
     ) -> Result<(Vec<u64>, u64), ReadError> {
         let from = position.next;
         let limit = self.limit;
-        let (wanted, end): (Vec<u64>, u64) = if limit == 0 || from >= bounds.end {
+        if limit == 0 || from >= bounds.end {
             return Ok((Vec::new(), from));
-        } else if from < position.snapshot_end {
+        }
+
+        let (wanted, end): (Vec<u64>, u64) = if from < position.snapshot_end {
             (position.snapshot_rest().iter().take(limit).copied().collect(), position.snapshot_end)
         } else if !self.selection.is_filtered && from >= bounds.contiguous_from {
             ((from..bounds.end).take(limit).collect(), bounds.end)
@@ -431,6 +461,8 @@ impl ReadPlan {
             let from = known.map_or(from, |count| count.end.max(from));
             (self.selection.offsets(storage, from..bounds.end, limit)?, bounds.end)
         };
+
+        // With fewer than `limit` offsets, the search has reached the end of its range.
         let searched_to = wanted.get(limit - 1).map_or(end, |last| last + 1);
         Ok((wanted, searched_to))
     }
@@ -444,22 +476,30 @@ impl ReadPlan {
         offsets: &[u64],
         budget: &mut usize,
     ) -> Result<(OffsetMessages, usize), ReadError> {
-        let average = bounds.bytes / bounds.records.max(1) + 1;
+        let average_bytes = bounds.bytes / bounds.records.max(1) + 1;
         let mut messages = Vec::with_capacity(offsets.len());
         let mut rest = offsets;
-        while let Some(&from) = rest.first().filter(|_| *budget > 0) {
-            let near = rest.windows(2).take_while(|pair| pair[1] - pair[0] <= NEAR_OFFSETS).count();
-            let span = rest[near] + 1 - from;
-            let max_bytes = usize::try_from(span * average).unwrap_or(usize::MAX).min(*budget);
+        while *budget > 0
+            && let Some(&from) = rest.first()
+        {
+            // One read covers the leading offsets that are close to each other.
+            let last_near =
+                rest.windows(2).take_while(|pair| pair[1] - pair[0] <= NEAR_OFFSETS).count();
+            let span = rest[last_near] + 1 - from;
+            let max_bytes =
+                usize::try_from(span * average_bytes).unwrap_or(usize::MAX).min(*budget);
             let limits = ReadLimits { max_bytes, include_pinned: false };
             let batches = match read_available(storage.engine, self.selection.log, from, limits) {
                 // An unsynced end of the log can be lost while the consumer's state survives.
                 Err(ReadError::OutOfRange { end, .. }) if from > end => Vec::new(),
                 read => read?,
             };
+
             let records = usize::try_from(span).unwrap_or(usize::MAX);
             let step =
                 storage.batches.decode(&batches, from, StepLimits { records, bytes: *budget });
+
+            // Each step handles at least one offset, and an empty read handles all that are left.
             let next = step.next.map_or(u64::MAX, |next| next.max(from + 1));
             let (handled, later) = rest.split_at(rest.partition_point(|offset| *offset < next));
             let is_wanted = |(offset, message): &(u64, Arc<Message>)| {
@@ -483,7 +523,7 @@ impl ReadPlan {
         before: &Bounds,
     ) -> Result<(), ReadError> {
         let log = self.selection.log;
-        let mut bounds = storage.bounds(log)?;
+        let bounds = storage.bounds(log)?;
         if let Some((offsets, checked)) = &position.snapshot
             && *checked != removals(&bounds)
         {
@@ -491,10 +531,13 @@ impl ReadPlan {
             let kept = offsets.iter().filter(|offset| removed.binary_search(offset).is_err());
             position.snapshot = Some((kept.copied().collect(), removals(&bounds)));
         }
+
+        // The count covers the records after the snapshot. Reuse the part that is still ahead.
         let counted_from = from.max(position.snapshot_end);
         let start = position.next.max(position.snapshot_end);
         let empty = BacklogCount { end: start, matching: 0, is_dense: true, removals: 0 };
-        let mut count = match position.count.filter(|count| count.end > start) {
+        let known = match position.count.filter(|count| count.end > start) {
+            // No counted record can have been removed.
             Some(count)
                 if count.removals == removals(&bounds)
                     || bounds.contiguous_from <= counted_from
@@ -508,27 +551,45 @@ impl ReadPlan {
             }
             Some(_) | None => empty,
         };
-        // A record that replaces an uncounted one is appended in the same commit. Reading the end
-        // again keeps the backlog from being reported as empty in between.
-        for _ in 0..4 {
+
+        let count = self.count_to_end(storage, known, bounds)?;
+        position.count = Some(BacklogCount { removals: removals(before), ..count });
+        Ok(())
+    }
+
+    /// Extends a count to the end of the log.
+    #[inline]
+    fn count_to_end(
+        &self,
+        storage: Storage<'_>,
+        mut count: BacklogCount,
+        mut bounds: Bounds,
+    ) -> Result<BacklogCount, ReadError> {
+        const ATTEMPTS: usize = 4;
+
+        let log = self.selection.log;
+        for _ in 0..ATTEMPTS {
             let range = count.end..bounds.end.max(count.end);
-            let all = match range.is_empty() || bounds.contiguous_from <= range.start {
+            let records = match range.is_empty() || bounds.contiguous_from <= range.start {
                 true => range.end - range.start,
                 false => storage.count_all(log, range.clone())?,
             };
             let matching = match self.selection.is_filtered {
                 true => self.selection.count(storage, range.clone())?,
-                false => all,
+                false => records,
             };
-            count.is_dense &= matching == all;
-            (count.end, count.matching) = (range.end, count.matching + matching);
+            count.is_dense &= matching == records;
+            count.end = range.end;
+            count.matching += matching;
+
+            // A record that replaces an uncounted one is appended in the same commit. Reading the
+            // end again keeps the backlog from being reported as empty in between.
             bounds = storage.bounds(log)?;
             if count.matching > 0 || bounds.end <= count.end {
                 break;
             }
         }
-        position.count = Some(BacklogCount { removals: removals(before), ..count });
-        Ok(())
+        Ok(count)
     }
 }
 
@@ -554,9 +615,11 @@ impl SubjectScan {
         ConsumerEvent::Scanned(self.log, self.ranges, read)
     }
 
+    /// Reads subjects until a limit on runs, bytes or reads is reached.
     pub(crate) fn run(&self, storage: Storage<'_>) -> Result<ScannedSubjects, ReadError> {
         let bounds = storage.bounds(self.log)?;
         let average = bounds.bytes / bounds.records.max(1) + 1;
+
         let mut scanned = ScannedSubjects::default();
         let mut bytes = 0;
         let mut reads = 0;
@@ -571,6 +634,7 @@ impl SubjectScan {
                 let max_bytes = size.unwrap_or(usize::MAX).min(READ_BYTES);
                 let limits = ReadLimits { max_bytes, include_pinned: false };
                 let batches = read_available(storage.engine, self.log, range.start, limits)?;
+
                 for batch in &batches {
                     bytes += batch.bytes.len();
                     let part = range.start.max(batch.base)..range.end.min(batch.last + 1);
@@ -579,7 +643,10 @@ impl SubjectScan {
                 range.start = batches.last().map_or(range.end, |batch| batch.last + 1);
                 reads += 1;
             }
-            scanned.rest.extend(Some(range).filter(|range| !range.is_empty()));
+
+            if !range.is_empty() {
+                scanned.rest.push(range);
+            }
         }
         Ok(scanned)
     }

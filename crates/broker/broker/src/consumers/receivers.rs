@@ -51,11 +51,12 @@ pub(crate) fn check_consumer(
         let stream = catalog.stream(&consumer.stream);
         stream.is_none_or(|stream| stream.options.consumption == Consumption::Limits)
     };
-    match permissions.decide(group.0, group.1, group.2) {
+    match permissions.decide(action, ResourceKind::Group, &consumer.name[..]) {
         Decision::Allowed => {}
         Decision::NoMatch if is_creator && is_temporary(config) && has_limits_retention() => {}
         Decision::NoMatch | Decision::Denied => return Err(describe_permission(group)),
     }
+
     let stream = broker_api::StreamRef::Name(consumer.stream.clone());
     let permit = gate::authorize(catalog, permissions, &stream, Access::Read(&config.filters));
     permit.map(drop).map_err(|denied| denied.0)
@@ -73,37 +74,38 @@ pub(crate) fn check_inbox(
     let Some((kind, name)) = resource_of(&address) else {
         return Err(format!("deliver to the internal subject {}", inbox.subject));
     };
-    // The users of a NATS account often have inboxes with a prefix of their own.
-    let is_own_prefix =
-        || permissions.is_explicit() && permissions.allows(Action::Consume, kind, name);
     if crate::auth::permissions::is_reserved(kind, name) {
         return Err(describe_permission((Action::Publish, kind, name)));
     }
-    match permissions.decide(Action::Publish, kind, name) {
-        Decision::Allowed => Ok(()),
-        Decision::NoMatch
-            if (is_inbox(&address) || is_own_prefix())
-                && !authorizer.is_foreign_inbox_address(client, &address) =>
-        {
-            Ok(())
-        }
+
+    // The users of a NATS account often have inboxes with a prefix of their own.
+    let is_own_prefix =
+        || permissions.is_explicit() && permissions.allows(Action::Consume, kind, name);
+    let counts_as_inbox = match permissions.decide(Action::Publish, kind, name) {
+        Decision::Allowed => return Ok(()),
+        Decision::NoMatch => is_inbox(&address) || is_own_prefix(),
         // Such a user can receive in its inbox even if it cannot publish to inboxes.
-        Decision::Denied
-            if is_inbox(&address)
-                && is_own_prefix()
-                && !authorizer.is_foreign_inbox_address(client, &address) =>
-        {
-            Ok(())
-        }
-        Decision::NoMatch | Decision::Denied => {
-            Err(describe_permission((Action::Publish, kind, name)))
-        }
+        Decision::Denied => is_inbox(&address) && is_own_prefix(),
+    };
+
+    if counts_as_inbox && !authorizer.is_foreign_inbox_address(client, &address) {
+        Ok(())
+    } else {
+        Err(describe_permission((Action::Publish, kind, name)))
     }
 }
 
 /// Returns the address of an inbox.
 pub(crate) fn address_of(inbox: &Inbox) -> Address {
     Address::Subject(inbox.exchange.clone(), inbox.subject.clone())
+}
+
+/// The content of a message that a consumer sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OutputKind {
+    Record,
+    /// A heartbeat, a flow control request or the end of a pull request.
+    Status,
 }
 
 #[derive(Clone, Debug)]
@@ -118,9 +120,9 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Sends a message. A record is never dropped for a receiver that the consumer can wait for.
-    pub(super) fn send(&self, cx: &mut impl Context, message: Arc<Message>, is_record: bool) {
+    pub(super) fn send(&self, cx: &mut impl Context, message: Arc<Message>, kind: OutputKind) {
         let delivery = Delivery {
-            settled: is_record && self.is_ready,
+            settled: kind == OutputKind::Record && self.is_ready,
             ..Delivery::live(message, self.matched.clone())
         };
         cx.sink().deliver(self.conn, delivery);
@@ -184,10 +186,12 @@ impl ReceiverLookup<'_> {
         push: Option<&PushConfig>,
     ) -> Receivers {
         let mut route = self.router.read().route(&to.exchange, &to.subject);
-        let before = route.live.len() + route.groups.len();
+        let unfiltered = route.live.len() + route.groups.len();
         self.authorizer.filter_route(&to.subject, &mut route);
-        let is_denied = route.live.len() + route.groups.len() < before;
-        let mut found = Receivers { is_denied, ..Receivers::default() };
+        let is_denied = route.live.len() + route.groups.len() < unfiltered;
+        let mut receivers = Receivers { is_denied, ..Receivers::default() };
+
+        // Each plain subscriber is a set of its own, and each subscription group is one set.
         let plain = route.live.into_iter().map(|live| vec![(live.conn, live.matched)]);
         let groups = route.groups.iter().map(|group| {
             group.members.iter().map(|member| (member.conn, Matched::One(member.number))).collect()
@@ -195,36 +199,41 @@ impl ReceiverLookup<'_> {
         for members in plain.chain(groups) {
             let mut set = Vec::new();
             for (conn, matched) in members {
-                let permissions = self.authorizer.permissions(conn);
-                let is_creator = is_temporary(&consumer.config)
-                    && consumer.is_creator(self.authorizer.principal(conn).as_deref());
-                if check_consumer(
-                    self.catalog,
-                    &permissions,
-                    Action::Consume,
-                    &consumer.name,
-                    &consumer.config,
-                    is_creator,
-                )
-                .is_err()
-                {
-                    found.is_denied = true;
+                if !self.can_consume(consumer, conn) {
+                    receivers.is_denied = true;
                     continue;
                 }
+
                 let is_ready = self.connections.is_ready(conn);
                 let is_member = push.is_none_or(|push| self.starts_push(push, conn, &matched));
-                if is_member {
-                    found.is_ready |= is_ready;
-                    found.paused.extend((!is_ready).then_some(conn));
+                if is_member && is_ready {
+                    receivers.is_ready = true;
+                } else if is_member {
+                    receivers.paused.push(conn);
                 }
                 set.push(Receiver { conn, matched, is_ready, is_member });
             }
+
+            // A paused subscriber is chosen only if its whole set is paused.
             if set.iter().any(|member| member.is_ready) {
                 set.retain(|member| member.is_ready);
             }
-            found.sets.extend(Some(set).filter(|set| !set.is_empty()));
+            if !set.is_empty() {
+                receivers.sets.push(set);
+            }
         }
-        found
+        receivers
+    }
+
+    /// Returns `true` if a connection has permission to receive the records of a consumer.
+    #[inline]
+    fn can_consume(&self, consumer: &Consumer, conn: ConnId) -> bool {
+        let Consumer { name, config, .. } = consumer;
+        let permissions = self.authorizer.permissions(conn);
+        let is_creator =
+            is_temporary(config) && consumer.is_creator(self.authorizer.principal(conn).as_deref());
+        check_consumer(self.catalog, &permissions, Action::Consume, name, config, is_creator)
+            .is_ok()
     }
 
     /// Returns `true` if one of these subscriptions names the subject and the group of a push

@@ -14,11 +14,13 @@ const METADATA_BYTES: usize = 64;
 impl SharedConsumers {
     /// Returns the status of a record in each consumer whose filters match it.
     pub(crate) fn record_statuses(&self, lookup: &RecordLookup) -> ConsumerStatuses {
+        // An empty name selects all consumers of the partition.
         let wanted = &lookup.consumer;
         let named = self.by_name.range(wanted..).take_while(|(name, _)| {
             (&name.stream, name.partition) == (&wanted.stream, wanted.partition)
                 && (wanted.name.is_empty() || name.name == wanted.name)
         });
+
         let mut statuses = ConsumerStatuses::default();
         for (examined, consumer) in named.filter_map(|(_, id)| self.map.get(id)).enumerate() {
             if examined == EXAMINED_MAX {
@@ -43,20 +45,26 @@ impl Consumer {
             let is_delivered = record.deliveries > 0;
             let state = if is_delivered { RecordState::Unacked } else { RecordState::Pending };
             return RecordStatus { state, deliveries: Some(record.deliveries) };
-        } else if self.acks.held(offset..offset + 1).next().is_some() {
-            return RecordState::Exhausted.into();
-        } else if offset >= self.position.next {
-            return RecordState::Pending.into();
-        } else if self.acks.is_abandoned(offset) {
+        }
+        // A record that is held without being pending has reached the delivery limit.
+        if self.acks.held(offset..offset + 1).next().is_some() {
             return RecordState::Exhausted.into();
         }
-        // The offset at which the consumer has started is not kept, unless it was configured.
+        if offset >= self.position.next {
+            return RecordState::Pending.into();
+        }
+        if self.acks.is_abandoned(offset) {
+            return RecordState::Exhausted.into();
+        }
+
+        // The record was either consumed or lies before the consumer's start. That offset is not
+        // kept unless it was configured, so it is inferred from the time and the delivery count.
         let is_older = timestamp_ms < self.created_ms;
-        let is_too_far = self.position.next - offset > self.sequence;
+        let has_too_few_deliveries = self.position.next - offset > self.sequence;
         RecordStatus::from(match self.config.start {
             ConsumerStart::Offset(start) if offset < start => RecordState::Skipped,
             ConsumerStart::Time(start_ms) if timestamp_ms < start_ms => RecordState::Skipped,
-            ConsumerStart::New if is_too_far && (is_older || self.sequence == 0) => {
+            ConsumerStart::New if has_too_few_deliveries && (is_older || self.sequence == 0) => {
                 RecordState::Skipped
             }
             ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject

@@ -97,6 +97,7 @@ pub(super) fn read_consumer(
     let creator = Some(row.bytes()?).filter(|creator| !creator.is_empty());
     let creator = creator.map(|row| Principal::decode(row).ok_or(DecodeError)).transpose()?;
     let config: ConsumerConfig = row.value()?;
+
     let mut consumer =
         Consumer::new(name, log, config, ReadPosition::default(), created_ms, clock_ms);
     consumer.creator = creator.map(Into::into);
@@ -113,10 +114,12 @@ pub(super) fn read_state(
     if is_page {
         let is_valid = consumer.acks.restore_page(&row.bytes()?)
             && (row.is_done() || consumer.acks.restore_keys(&row.bytes()?));
-        return is_valid.then_some(()).ok_or(DecodeError);
+        return if is_valid { Ok(()) } else { Err(DecodeError) };
     }
+
     consumer.position = ReadPosition::new(row.number()?, row.number()?);
     consumer.sequence = row.number()?;
-    (consumer.ack_floor.sequence, consumer.ack_floor.offset) = (row.number()?, row.number()?);
+    consumer.ack_floor.sequence = row.number()?;
+    consumer.ack_floor.offset = row.number()?;
     Ok(())
 }

@@ -12,7 +12,7 @@ use model::filter::Filter;
 use storage::{LogId, ReadError};
 
 use super::consumer::round::{Round, RoundStart};
-use super::consumer::{Effects, Phase};
+use super::consumer::{Effects, Phase, REMOVALS_UNCHECKED};
 use super::pending::NEVER;
 use super::reader::{ReadOutput, ReadPlan, ScannedSubjects, SubjectScan, removals};
 use super::receivers::ReceiverLookup;
@@ -40,6 +40,7 @@ fn new_round<'a, C: Context>(
 impl SharedConsumers {
     /// Schedules a round, unless one is scheduled already.
     pub(super) fn wake(&mut self, cx: &impl EventContext<ConsumerEvent>, id: ConsumerId) {
+        // A timer or a set of waiting consumers can still name a deleted consumer.
         let Some(consumer) = self.map.get_mut(&id) else { return };
         match &mut consumer.phase {
             Phase::Creating | Phase::Scheduled => {}
@@ -55,9 +56,10 @@ impl SharedConsumers {
         match timer {
             ConsumerTimer::Wake(id) => {
                 let now = cx.now().instant;
-                self.map
-                    .get_mut(&id)
-                    .map(|consumer| consumer.timer.take_if(|((at, _), _)| *at <= now));
+                // This can be the timer of a retried read, so one that is not due stays armed.
+                if let Some(consumer) = self.map.get_mut(&id) {
+                    consumer.timer.take_if(|((due_at, _), _)| *due_at <= now);
+                }
                 self.wake(cx, id);
             }
             ConsumerTimer::Scan(log) => cx.post(cx.worker_of(log), ConsumerEvent::Scan(log)),
@@ -66,6 +68,7 @@ impl SharedConsumers {
 
     /// Handles new records in a log. It takes no time for consumers that have filters.
     pub(crate) fn on_log_grown(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
+        // The last consumer can have been deleted since the commit.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         let waiting = std::mem::take(&mut partition.waiting);
         let needs_subjects = partition.needs_subjects();
@@ -89,6 +92,7 @@ impl SharedConsumers {
         if self.by_subject.is_empty() {
             return;
         }
+        // A wildcard subscription only observes the output of a push consumer.
         let Some(subject) = filter.as_literal() else { return };
         let range = (subject.clone(), ConsumerId(0))..=(subject, ConsumerId(u64::MAX));
         let ids: Vec<ConsumerId> = self.by_subject.range(range).map(|(_, id)| *id).collect();
@@ -176,27 +180,37 @@ impl SharedConsumers {
         id: ConsumerId,
         acks: Vec<Acknowledgement>,
     ) {
-        let Some(consumer) = self.map.get_mut(&id) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the caller has found the consumer under the same lock");
+            return;
+        };
         let log = consumer.log();
-        let mut effects = Effects::default();
-        let confirm = (consumer.config.is_stored || consumer.holds_records)
-            && acks.iter().any(|ack| ack.confirm);
+        let is_persistent = consumer.config.is_stored || consumer.holds_records;
+        let waits_for_write = is_persistent && acks.iter().any(|ack| ack.confirm);
+
         let clock_ms = cx.engine().clock_ms();
-        let mut is_due = false;
+        let mut effects = Effects::default();
+        let mut needs_round = false;
         let mut failure = None;
         for ack in acks {
             match consumer.acknowledge(cx, ack, clock_ms, &mut effects) {
-                Ok(allows_delivery) => is_due |= allows_delivery,
+                Ok(allows_delivery) => needs_round |= allows_delivery,
                 Err(error) => failure = Some(error),
             }
         }
-        if is_due || (!self.saturated.is_empty() && self.saturated.remove(&id)) {
+
+        // A consumer that was at its pending limit can have room now.
+        if !needs_round && !self.saturated.is_empty() {
+            needs_round = self.saturated.remove(&id);
+        }
+        if needs_round {
             self.wake(cx, id);
         }
         self.apply(cx, timers, id, effects);
+
         match failure {
             Some(error) => cx.reject(reply_to, error),
-            None if confirm => self.confirm_when_written(cx, log, reply_to),
+            None if waits_for_write => self.confirm_when_written(cx, log, reply_to),
             None => cx.reply(reply_to, Reply::Done),
         }
     }
@@ -215,10 +229,12 @@ impl SharedConsumers {
         let floor = consumer.floor();
         let mut effects = Effects::default();
         consumer.reset(offset, &mut effects)?;
+
         // A work queue keeps the skipped records, because they were not acknowledged.
         if self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention()) {
             effects.release(floor..consumer.position.next);
         }
+
         self.apply(cx, timers, id, effects);
         self.confirm_when_written(cx, log, reply_to);
         self.wake(cx, id);
@@ -267,14 +283,17 @@ impl SharedConsumers {
         let mut round = new_round(cx, lookup, secrets);
         let start = consumer.begin_round(&mut round);
         let effects = round.effects;
+
         let is_reading = matches!(start, RoundStart::Read(_));
         consumer.phase = if is_reading { Phase::Reading { again: false } } else { Phase::Idle };
         consumer.pulls.shrink();
         self.saturated.remove(&id);
         self.apply(cx, timers, id, effects);
+
         // The registration precedes the read, so no record can be missed.
         self.set_awaits_records(cx, id, is_reading);
         self.answer_waiters(cx, id);
+
         match start {
             RoundStart::Read(plan) => return Some(plan),
             RoundStart::Expired => self.expire(cx, timers, id),
@@ -293,14 +312,17 @@ impl SharedConsumers {
         id: ConsumerId,
         read: Result<ReadOutput, ReadError>,
     ) {
+        // The consumer can have been deleted or moved during the read.
         let Some(consumer) = self.map.get_mut(&id) else { return };
         let was_woken = consumer.phase == Phase::Reading { again: true };
         let Ok(output) = read else {
             consumer.phase = Phase::Idle;
-            consumer.checked_removals = u64::MAX;
+            consumer.checked_removals = REMOVALS_UNCHECKED;
             timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer::Wake(id));
-            return self.arm_timer(cx, timers, id);
+            self.arm_timer(cx, timers, id);
+            return;
         };
+
         let mut round = new_round(cx, lookup, secrets);
         let has_more = consumer.finish_round(&mut round, output);
         consumer.phase = Phase::Idle;
@@ -309,20 +331,25 @@ impl SharedConsumers {
         let log = consumer.log();
         consumer.pulls.shrink();
         consumer.acks.shrink();
+
         let has_demand = consumer.has_demand() || !consumer.waiters.is_empty();
         if has_demand && consumer.pending_room(cx) == 0 {
             self.saturated.insert(id);
         }
-        match last_worker.filter(|worker| *worker != cx.worker()) {
-            // The detour lets the receiver's worker pause the connection before more is sent.
-            Some(worker) if has_more => {
-                consumer.phase = Phase::Scheduled;
-                cx.sink().flush();
-                cx.post(worker, ConsumerEvent::Delivered(id, log));
-            }
-            Some(_) | None if has_more || was_woken => self.wake(cx, id),
-            Some(_) | None => {}
+
+        if has_more
+            && let Some(worker) = last_worker
+            && worker != cx.worker()
+        {
+            // The next round starts through the receiver's worker, which can then pause the
+            // connection before more is sent.
+            consumer.phase = Phase::Scheduled;
+            cx.sink().flush();
+            cx.post(worker, ConsumerEvent::Delivered(id, log));
+        } else if has_more || was_woken {
+            self.wake(cx, id);
         }
+
         if !has_demand {
             self.set_awaits_records(cx, id, false);
         }
@@ -342,13 +369,19 @@ impl SharedConsumers {
 
     /// Registers a consumer to be woken by the next matching record, or removes the registration.
     pub(super) fn set_awaits_records(&mut self, cx: &impl Context, id: ConsumerId, awaits: bool) {
+        // The removal after a failed creation can name a consumer that is already deleted.
         let Some(consumer) = self.map.get_mut(&id) else { return };
         let log = consumer.log();
         let filters = &consumer.config.filters;
-        let Some(partition) = self.by_log.get_mut(&log) else { return };
-        if std::mem::replace(&mut consumer.awaits_records, awaits) == awaits {
+        let Some(partition) = self.by_log.get_mut(&log) else {
+            debug_assert!(false, "the partition of an existing consumer has a state");
+            return;
+        };
+        if consumer.awaits_records == awaits {
             return;
         }
+        consumer.awaits_records = awaits;
+
         let needed_subjects = partition.needs_subjects();
         match (awaits, consumer.selection.is_filtered()) {
             (true, true) => partition.waiting_filtered.insert(filters, id),
@@ -356,6 +389,8 @@ impl SharedConsumers {
             (true, false) => drop(partition.waiting.insert(id)),
             (false, false) => drop(partition.waiting.remove(&id)),
         }
+
+        // Scans start at the end of the log, because the consumer's own read covers the rest.
         if !needed_subjects && partition.needs_subjects() {
             partition.scanned_to = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
         }
@@ -363,7 +398,10 @@ impl SharedConsumers {
     }
 
     pub(super) fn schedule_scan(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
-        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        let Some(partition) = self.by_log.get_mut(&log) else {
+            debug_assert!(false, "the caller has just updated the state of the partition");
+            return;
+        };
         if !std::mem::replace(&mut partition.is_scanning, true) {
             cx.post(cx.worker_of(log), ConsumerEvent::Scan(log));
         }
@@ -386,6 +424,7 @@ impl SharedConsumers {
         ranges: Vec<Range<u64>>,
         scanned: Result<ScannedSubjects, ReadError>,
     ) {
+        // The partition can have been deleted or moved during the scan.
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         let ScannedSubjects { runs, rest } = match scanned {
             Ok(scanned) => scanned,
@@ -393,9 +432,12 @@ impl SharedConsumers {
             Err(_) => {
                 ranges.into_iter().for_each(|range| partition.queue_scan(range));
                 timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer::Scan(log));
-                return self.confirm_scanned(cx, log);
+                // Confirmations do not wait for the retry.
+                self.confirm_scanned(cx, log);
+                return;
             }
         };
+
         // The first session can have subscribed since the last sweep. Further ones start at the end.
         if partition.rules.keeps_unread && partition.acked_by_sessions.is_none() {
             partition.set_acked_by_sessions(cx.engine().acked_offsets(log));
@@ -403,10 +445,14 @@ impl SharedConsumers {
 
         let mut woken = Vec::new();
         for (run, subject) in runs {
-            let known = woken.len();
+            // A match leaves the index at once, so that later runs do not find it again.
+            let woken_before = woken.len();
             partition.waiting_filtered.matches(&subject, |id| woken.push(id));
-            for id in &woken[known..] {
-                let Some(consumer) = self.map.get_mut(id) else { continue };
+            for id in &woken[woken_before..] {
+                let Some(consumer) = self.map.get_mut(id) else {
+                    debug_assert!(false, "a deleted consumer has left the index");
+                    continue;
+                };
                 partition.waiting_filtered.remove(&consumer.config.filters, *id);
                 consumer.awaits_records = false;
             }
@@ -414,6 +460,7 @@ impl SharedConsumers {
                 partition.release_unneeded(&self.map, router, run, &subject);
             }
         }
+
         rest.into_iter().for_each(|range| partition.queue_scan(range));
         partition.is_scanning = false;
         let has_grown =
@@ -421,6 +468,7 @@ impl SharedConsumers {
         if partition.needs_subjects() && (has_grown || partition.has_unscanned()) {
             self.schedule_scan(cx, log);
         }
+
         self.remove_consumed(cx, log);
         self.confirm_scanned(cx, log);
         self.update_partition(log);
@@ -435,14 +483,25 @@ impl SharedConsumers {
         id: ConsumerId,
         effects: Effects,
     ) {
-        let Some(consumer) = self.map.get_mut(&id) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the caller has just changed the consumer");
+            return;
+        };
         let log = consumer.log();
         let is_stored = consumer.config.is_stored;
         if effects.is_changed {
             consumer.acks.shrink();
         }
-        let Some(partition) = self.by_log.get_mut(&log) else { return };
-        let mut must_write = effects.is_changed && is_stored && partition.changed.insert(id);
+        let Some(partition) = self.by_log.get_mut(&log) else {
+            debug_assert!(false, "the partition of an existing consumer has a state");
+            return;
+        };
+
+        // Only the first change since the last write has to schedule a flush.
+        let mut must_write = false;
+        if effects.is_changed && is_stored {
+            must_write = partition.changed.insert(id);
+        }
         match partition.rules.consumption {
             _ if effects.released.is_empty() => {}
             Consumption::Limits => {}
@@ -451,6 +510,7 @@ impl SharedConsumers {
                 partition.removable.extend(effects.released);
             }
             Consumption::Interest => {
+                // Other consumers can still need these records, which the scan finds out.
                 effects.released.into_iter().for_each(|range| partition.queue_scan(range));
                 self.schedule_scan(cx, log);
             }
@@ -459,18 +519,27 @@ impl SharedConsumers {
             self.changed_logs.insert(log);
             timers.flush_soon(cx);
         }
+
         self.advisories.extend(effects.advisories);
         self.paused.extend(effects.paused.into_iter().map(|conn| (conn, id)));
-        self.denied.extend(effects.is_denied.then_some(id));
+        if effects.is_denied {
+            self.denied.insert(id);
+        }
         self.account(id);
         self.arm_timer(cx, timers, id);
     }
 
     /// Updates the total memory after a change of a consumer.
     pub(super) fn account(&mut self, id: ConsumerId) {
-        let Some(consumer) = self.map.get_mut(&id) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the caller has just changed the consumer");
+            return;
+        };
+        debug_assert!(self.memory >= consumer.accounted, "the total includes every consumer");
+
         let memory = consumer.memory();
-        self.memory = self.memory + memory - std::mem::replace(&mut consumer.accounted, memory);
+        self.memory = self.memory + memory - consumer.accounted;
+        consumer.accounted = memory;
     }
 
     /// Sets a consumer's timer, unless it is already set for an earlier time.
@@ -480,12 +549,16 @@ impl SharedConsumers {
         timers: &mut Timers<impl From<ConsumerTimer>>,
         id: ConsumerId,
     ) {
-        let Some(consumer) = self.map.get_mut(&id) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the caller has just changed the consumer");
+            return;
+        };
         let clock_ms = cx.engine().clock_ms();
         let due_ms = consumer.due_ms(clock_ms, cx.now().unix_ms);
         if due_ms == NEVER || consumer.timer.is_some_and(|(_, armed_ms)| armed_ms <= due_ms) {
             return;
         }
+
         if let Some((armed, _)) = consumer.timer {
             timers.cancel(armed);
         }

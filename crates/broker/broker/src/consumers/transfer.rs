@@ -45,10 +45,11 @@ impl SharedConsumers {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
         let log = consumer.log();
         let floor = consumer.floor();
-        let mut effects = Effects::default();
         let bounds = cx.engine().bounds(log).ok_or(RequestError::NotFound)?;
         let end = readable_end(&bounds, isolation_of(&consumer.config));
         let next = state.next.min(end.max(consumer.position.next));
+
+        let mut effects = Effects::default();
         consumer.reset(None, &mut effects)?;
         consumer.position = ReadPosition::new(next, state.snapshot_end.min(end));
         consumer.sequence = state.sequence.min(SEQUENCE_MAX);
@@ -59,11 +60,14 @@ impl SharedConsumers {
         };
         let delivered = state.unsettled.iter().filter(|record| record.offset < next.min(end));
         delivered.for_each(|record| consumer.acks.import(record));
+
+        // A work queue keeps the skipped records, because they were not acknowledged.
         let has_interest =
             self.by_log.get(&log).is_some_and(|partition| partition.has_interest_retention());
         if has_interest && floor < next {
             effects.release(floor..next);
         }
+
         self.apply(cx, timers, id, effects);
         self.confirm_when_written(cx, log, reply_to);
         self.wake(cx, id);

@@ -69,37 +69,43 @@ impl BatchCache {
     /// Decodes the messages with offsets from `from` on. Undecodable records are skipped.
     pub(crate) fn decode(&self, batches: &[StoredBatch], from: u64, limits: StepLimits) -> Decoded {
         let mut step = Decoded::default();
-        let mut opened = 0;
-        let mut built = 0;
+        let mut opened_bytes = 0;
+        let mut message_bytes = 0;
         let is_full = |count, bytes| count >= limits.records || bytes >= limits.bytes;
+
         'batches: for stored in batches {
-            if step.next > Some(from) && is_full(step.messages.len(), built.max(opened)) {
+            // The limits apply only after some progress, so that every step moves forward.
+            let has_advanced = step.next.is_some_and(|next| next > from);
+            if has_advanced && is_full(step.messages.len(), message_bytes.max(opened_bytes)) {
                 break;
             }
-            if let Some(records) = self.open(&stored.bytes, &mut opened) {
+
+            if let Some(records) = self.open(&stored.bytes, &mut opened_bytes) {
                 let trusted = batch::is_broker_built(&stored.bytes);
                 // A narrowed batch has further records, which are not part of the read.
                 let views = records.starting_at(from).map(|(_, view)| view);
                 for view in views.take_while(|view| view.offset <= stored.last) {
-                    if built > 0 && is_full(step.messages.len(), built) {
+                    if message_bytes > 0 && is_full(step.messages.len(), message_bytes) {
                         step.next = Some(view.offset);
                         break 'batches;
                     }
                     let Some(message) = message_of(stored, &view, trusted) else { continue };
-                    built += MESSAGE_BYTES + message.record.size();
+                    message_bytes += MESSAGE_BYTES + message.record.size();
                     step.messages.push((view.offset, message));
                 }
             }
             step.next = Some(stored.last + 1);
         }
-        let read: usize = batches.iter().map(|stored| stored.bytes.len()).sum();
-        step.bytes = read.max(opened).max(built);
+
+        let read_bytes: usize = batches.iter().map(|stored| stored.bytes.len()).sum();
+        step.bytes = read_bytes.max(opened_bytes).max(message_bytes);
         step
     }
 
     /// Removes a batch that its reader has finished.
     pub(crate) fn release(&self, stored: &Bytes) {
         let mut entries = self.lock();
+        // `find` moves the entry to the back.
         if find(&mut entries, stored).is_some()
             && let Some(entry) = entries.pop_back()
         {
@@ -119,22 +125,26 @@ impl BatchCache {
 
     /// Returns the records of a batch. If they are not cached, their size is added to `opened`.
     fn open(&self, stored: &Bytes, opened: &mut usize) -> Option<Arc<IndexedRecords>> {
+        // Only large batches are cached, and a compressed one can be large when it is opened.
         let is_compressed = batch::is_compressed(stored);
         if (is_compressed || stored.len() >= LARGE_BYTES)
             && let Some(records) = find(&mut self.lock(), stored)
         {
             return Some(records);
         }
+
         let records = Arc::new(IndexedRecords::new(stored).ok()?);
         *opened += records.memory();
         if records.memory() < LARGE_BYTES {
             return Some(records);
         }
+
         let mut entries = self.lock();
         // Another worker may have added the batch meanwhile.
         if let Some(records) = find(&mut entries, stored) {
             return Some(records);
         }
+
         let memory = records.memory() + if is_compressed { stored.len() } else { 0 };
         let capacity = self.budget.share(QUOTA_PERCENT, BYTES_MAX);
         let mut total = memory + entries.iter().map(|entry| entry.memory).sum::<usize>();
@@ -144,6 +154,7 @@ impl BatchCache {
             total -= oldest.memory;
             self.budget.adjust(MemoryClass::Cursors, oldest.memory as u64, 0);
         }
+
         self.budget.adjust(MemoryClass::Cursors, 0, memory as u64);
         let entry =
             Entry { stored: stored.clone(), records: records.clone(), memory, is_used: true };

@@ -150,6 +150,7 @@ impl DurableTimers {
         if self.removing || armed.is_some_and(|(armed, _)| armed <= at) {
             return;
         }
+
         if let Some(armed) = armed {
             timers.cancel(armed);
         }
@@ -168,20 +169,24 @@ impl DurableTimers {
         if self.removing {
             return None;
         }
+
         let clock = cx.engine().clock_ms();
         let mut due = DueDeadlines::default();
         for (key, _) in cx.engine().scan(table::DEADLINES, &[], PAGE) {
-            let deadline = Deadline::read(&key);
-            if let Some(deadline) = deadline.filter(|deadline| deadline.at_ms > clock) {
-                if due.removals.is_empty() {
-                    self.arm_timer(cx, timers, deadline.at_ms);
+            // A row with a malformed key is removed without firing.
+            if let Some(deadline) = Deadline::read(&key) {
+                if deadline.at_ms > clock {
+                    if due.removals.is_empty() {
+                        self.arm_timer(cx, timers, deadline.at_ms);
+                    }
+                    break;
                 }
-                break;
+                due.deadlines.push(deadline);
             }
-            due.deadlines.extend(deadline);
             due.removals.push(Op::Remove { table: table::DEADLINES, key });
         }
-        (!due.removals.is_empty()).then_some(due)
+
+        if due.removals.is_empty() { None } else { Some(due) }
     }
 
     /// Removes the rows of fired deadlines. No further page is read until the write completes.

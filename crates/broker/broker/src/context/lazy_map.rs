@@ -29,8 +29,11 @@ impl<K, V> LazyMap<K, V> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        let (one, many) = self.parts();
-        many.map_or(usize::from(one.is_some()), BTreeMap::len)
+        match &self.0 {
+            Entries::None => 0,
+            Entries::One(_) => 1,
+            Entries::Many(many) => many.len(),
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

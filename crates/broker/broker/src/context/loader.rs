@@ -23,7 +23,7 @@ use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryClass};
 use model::subject::Subject;
 use storage::batch::BatchHeader;
-use storage::{Engine, LogId, ReadError, ReadLimits};
+use storage::{Engine, Isolation, LogId, ReadError, ReadLimits, StoredBatch};
 
 use super::batch_cache::BatchCache;
 
@@ -101,35 +101,33 @@ impl Lookup {
     }
 
     fn run(&self, engine: &dyn Engine, log: LogId) -> Result<Answer, ReadError> {
+        // The version is the engine time for `OlderThan`, and the end offset for `NewestBatch`.
         let version = self.version(engine, log);
-        let header_at = |offset| -> Result<_, ReadError> {
-            // The newest batch can be the marker of a transaction.
-            let batches = match self {
-                Self::NewestBatch => engine.read_isolated(
-                    log,
-                    offset,
-                    1,
-                    storage::Isolation::CommittedWithMarkers,
-                )?,
-                Self::OlderThan(_) | Self::SubjectEnd(_) | Self::TimestampAt(_) => {
-                    engine.read(log, offset, ReadLimits { max_bytes: 1, include_pinned: false })?
-                }
-            };
-            Ok(batches.first().and_then(|batch| BatchHeader::decode(&batch.bytes).ok()))
-        };
         let value = match self {
             Self::OlderThan(age_ms) => {
                 let oldest = version.cast_signed().saturating_sub_unsigned(*age_ms);
                 Some(engine.appended_since(log, oldest)?)
             }
-            Self::NewestBatch => header_at(version.saturating_sub(1))?.map(|header| header.base),
+            Self::NewestBatch => {
+                // The newest batch can be the marker of a transaction.
+                let last = version.saturating_sub(1);
+                let batches =
+                    engine.read_isolated(log, last, 1, Isolation::CommittedWithMarkers)?;
+                first_header(&batches).map(|header| header.base)
+            }
             Self::TimestampAt(offset) => {
-                header_at(*offset)?.map(|header| header.base_timestamp_ms.cast_unsigned())
+                let one_batch = ReadLimits { max_bytes: 1, include_pinned: false };
+                let batches = engine.read(log, *offset, one_batch)?;
+                first_header(&batches).map(|header| header.base_timestamp_ms.cast_unsigned())
             }
             Self::SubjectEnd(subject) => engine.subject(log, subject)?.map(|span| span.last + 1),
         };
         Ok(Answer { value, version, is_current: true })
     }
+}
+
+fn first_header(batches: &[StoredBatch]) -> Option<BatchHeader> {
+    BatchHeader::decode(&batches.first()?.bytes).ok()
 }
 
 /// The answer to a [`Lookup`].
@@ -172,8 +170,13 @@ impl Loader {
         batches: Arc<BatchCache>,
         budget: Arc<MemoryAccount>,
     ) -> Arc<Self> {
-        let (loads, lookups) = Default::default();
-        Arc::new(Self { engine, batches, budget, loads, lookups })
+        Arc::new(Self {
+            engine,
+            batches,
+            budget,
+            loads: Mutex::default(),
+            lookups: Mutex::default(),
+        })
     }
 
     pub(crate) fn engine(&self) -> &dyn Engine {
@@ -230,6 +233,7 @@ impl Loader {
     fn release(self: &Arc<Self>, has_slot: &AtomicBool, bytes: usize) {
         if has_slot.swap(false, Ordering::AcqRel) {
             let mut loads = lock(&self.loads);
+            debug_assert!(loads.running_bytes >= bytes, "a load with a slot is counted");
             loads.running -= 1;
             loads.running_bytes -= bytes;
             drop(loads);
@@ -244,7 +248,10 @@ impl Loader {
             if !self.admit(&mut loads, bytes) {
                 return;
             }
-            let Some((_, read)) = loads.waiting.pop_front() else { return };
+            let Some((_, read)) = loads.waiting.pop_front() else {
+                debug_assert!(false, "the admitted load is still at the front");
+                return;
+            };
             drop(loads);
             self.start(bytes, read);
         }
@@ -270,6 +277,7 @@ impl Loader {
                 return Answer { is_current: true, ..Answer::default() };
             }
         }
+
         let version = lookup.version(self.engine(), log);
         let key = (log, lookup);
         if self.queue_lookup(&key, version) {
@@ -289,6 +297,7 @@ impl Loader {
         if stored.is_waiting || stored.at(version).is_current || waiting.len() >= LOOKUPS_MAX {
             return false;
         }
+
         stored.is_waiting = true;
         waiting.push_back(key.clone());
         !std::mem::replace(is_loading, true)
@@ -300,8 +309,10 @@ impl Loader {
             let next = lookups.waiting.pop_front();
             lookups.is_loading = next.is_some();
             drop(lookups);
+
             let Some(key) = next else { return };
-            let answer = key.1.run(self.engine(), key.0);
+            let (log, lookup) = &key;
+            let answer = lookup.run(self.engine(), *log);
             if let Some(stored) = lock(&self.lookups).answers.get_mut(&key) {
                 stored.is_waiting = false;
                 stored.answer = answer.unwrap_or(stored.answer);

@@ -56,7 +56,9 @@ pub(crate) fn read(
 ) -> Result<Vec<RecordView>, ReadError> {
     let mut from = offsets.start;
     let mut records = Vec::new();
+
     while records.is_empty() && from < offsets.end {
+        // A limit of one byte returns a single batch.
         match engine.read(log, from, ReadLimits { max_bytes: 1, include_pinned: false }) {
             Err(ReadError::OutOfRange { first, .. }) if first > from => from = first,
             Err(error) => return Err(error),

@@ -197,6 +197,7 @@ impl Iterator for TableScanner<'_> {
     }
 }
 
+/// Passes each row of a table to `take`, which returns `false` for a malformed row.
 pub(crate) fn each_row(
     engine: &dyn Engine,
     table: storage::Table,
@@ -241,7 +242,7 @@ pub(crate) fn start_write(engine: &dyn Engine, ops: Vec<Op>) -> StartedWrite {
     engine.submit(
         WriteBatch { ops, mode: WriteMode::Durable },
         Box::new(move |result| {
-            // The send cannot fail, because the caller waits for the result.
+            // The send fails only if the caller has dropped its `StartedWrite` without waiting.
             let _ = sender.send(result.map(drop));
         }),
     );

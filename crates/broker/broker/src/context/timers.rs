@@ -79,7 +79,10 @@ impl<T> Timers<T> {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.due.first_key_value().map(|((at, _), _)| *at).filter(|_| !self.is_paused)
+        if self.is_paused {
+            return None;
+        }
+        self.due.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Stops or continues the firing of timers.
@@ -89,8 +92,12 @@ impl<T> Timers<T> {
 
     /// Removes and returns the next timer that has expired at `now`.
     pub(crate) fn take(&mut self, now: Instant) -> Option<T> {
-        let entry = self.due.first_entry().filter(|_| !self.is_paused)?;
-        (entry.key().0 <= now).then(|| entry.remove())
+        if self.is_paused {
+            return None;
+        }
+        let entry = self.due.first_entry()?;
+        let (due_at, _) = *entry.key();
+        (due_at <= now).then(|| entry.remove())
     }
 }
 

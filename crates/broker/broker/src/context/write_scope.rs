@@ -57,32 +57,10 @@ pub(crate) enum CrossScopeWrite {
 impl CrossScopeWrite {
     /// Returns `true` if a write of this kind can consist of these operations.
     fn allows(self, ops: &[Op], is_partition: impl Fn(LogId) -> bool) -> bool {
-        let is_of_publish = |op: &Op| {
-            let is_spool_copy = matches!(op, Op::Append(append) if !is_partition(append.log));
-            let table = if let Op::Put { table, .. } | Op::Remove { table, .. } = op {
-                Some(table)
-            } else {
-                None
-            };
-            is_spool_copy
-                || log_of(op) == Some(DELAYED)
-                || table.is_some_and(|table| PUBLISH_TABLES.contains(table))
-        };
+        let is_of_publish = |op: &Op| can_accompany_publish(op, &is_partition);
         // Each shard has this log for the checkpoints of its own partitions.
         let is_checkpoint_value = |op: &Op| log_of(op) == Some(CHECKPOINT_VALUES);
-        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. });
-        let changes_records = |op: &Op| {
-            matches!(
-                op,
-                Op::Append(_)
-                    | Op::Advance { .. }
-                    | Op::Trim { .. }
-                    | Op::Delete { .. }
-                    | Op::Unpin { .. }
-                    | Op::SetSizes { .. }
-                    | Op::CountSubjects { .. }
-            )
-        };
+
         match (self, ops) {
             (Self::Catalog, _) => {
                 ops.iter().all(|op| !changes_records(op) || is_checkpoint_value(op))
@@ -99,11 +77,12 @@ impl CrossScopeWrite {
             (Self::QueueReferences, [Op::Append(_)]) => true,
             (Self::QueueReferences, [Op::Append(_), Op::Append(copy)]) => !is_partition(copy.log),
             (Self::Publish, [Op::Append(append), rest @ ..]) => {
-                let is_own = |op: &Op| matches!(op, Op::Delete { log, .. } if *log == append.log);
-                rest.iter().all(|op| is_of_publish(op) || is_own(op))
+                let deletes_in_log =
+                    |op: &Op| matches!(op, Op::Delete { log, .. } if *log == append.log);
+                rest.iter().all(|op| is_of_publish(op) || deletes_in_log(op))
             }
             (Self::DeadLetter, [Op::Append(_), rest @ ..]) => {
-                rest.iter().all(|op| is_settlement(op) || is_of_publish(op))
+                rest.iter().all(|op| matches!(op, Op::Settle { .. }) || is_of_publish(op))
             }
             (Self::Records, [Op::Advance { log, .. }, rest @ ..]) => rest
                 .iter()
@@ -119,6 +98,29 @@ impl CrossScopeWrite {
             ) => false,
         }
     }
+}
+
+/// Returns `true` for a spool copy, and for a change of the delayed messages or [`PUBLISH_TABLES`].
+fn can_accompany_publish(op: &Op, is_partition: impl Fn(LogId) -> bool) -> bool {
+    let is_spool_copy = matches!(op, Op::Append(append) if !is_partition(append.log));
+    let is_publish_row = matches!(
+        op,
+        Op::Put { table, .. } | Op::Remove { table, .. } if PUBLISH_TABLES.contains(table)
+    );
+    is_spool_copy || is_publish_row || log_of(op) == Some(DELAYED)
+}
+
+fn changes_records(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Append(_)
+            | Op::Advance { .. }
+            | Op::Trim { .. }
+            | Op::Delete { .. }
+            | Op::Unpin { .. }
+            | Op::SetSizes { .. }
+            | Op::CountSubjects { .. }
+    )
 }
 
 /// Checks the scopes of a tenant's writes. It does nothing in a release build.
@@ -152,23 +154,28 @@ pub(super) fn assert_scope(
     kind: Option<CrossScopeWrite>,
     is_partition: impl Fn(LogId) -> bool,
 ) {
-    let has_one_scope = || {
-        let mut scopes = ops
-            .iter()
-            .filter(|op| !matches!(op, Op::UseReserve | Op::CountRemovals(_)))
-            .flat_map(|op| {
-                let partition = log_of(op).filter(|log| is_partition(*log));
-                let has_references = matches!(op, Op::Append(append) if !append.targets.is_empty());
-                let own = partition.map_or(WriteScope::Tenant, WriteScope::Partition);
-                std::iter::once(own).chain(has_references.then_some(WriteScope::Tenant))
-            });
-        scopes.next().is_none_or(|first| scopes.all(|scope| scope == first))
-    };
     debug_assert!(
-        has_one_scope() || kind.is_some_and(|kind| kind.allows(ops, &is_partition)),
+        has_one_scope(ops, &is_partition)
+            || kind.is_some_and(|kind| kind.allows(ops, &is_partition)),
         "a write of kind {kind:?} covers several scopes; split it, or see ADR 47: {:?}",
         &ops[..ops.len().min(16)]
     );
+}
+
+fn has_one_scope(ops: &[Op], is_partition: impl Fn(LogId) -> bool) -> bool {
+    let mut first_scope = None;
+    for op in ops.iter().filter(|op| !matches!(op, Op::UseReserve | Op::CountRemovals(_))) {
+        let partition = log_of(op).filter(|log| is_partition(*log));
+        let scope = partition.map_or(WriteScope::Tenant, WriteScope::Partition);
+        let expected = *first_scope.get_or_insert(scope);
+
+        // The queue references of an append belong to the tenant.
+        let has_references = matches!(op, Op::Append(append) if !append.targets.is_empty());
+        if scope != expected || (has_references && scope != WriteScope::Tenant) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Divides independent operations into lists that each have one scope, and keeps their order.
@@ -202,8 +209,10 @@ pub(crate) fn log_of(op: &Op) -> Option<LogId> {
         Op::Cursor { name, log, .. } => (name.len() != size_of::<u64>()).then_some(*log),
         Op::Settle { .. } | Op::UpdateRefs { .. } | Op::UseReserve | Op::CountRemovals(_) => None,
         Op::Put { table, key, .. } | Op::Remove { table, key } => {
-            let id = key.first_chunk().filter(|_| PARTITION_TABLES.contains(table))?;
-            Some(LogId(u64::from_be_bytes(*id)))
+            if !PARTITION_TABLES.contains(table) {
+                return None;
+            }
+            Some(LogId(u64::from_be_bytes(*key.first_chunk()?)))
         }
     }
 }

@@ -117,17 +117,23 @@ impl Rewrite {
     ) -> Result<Self, ReadError> {
         let mut rewrite = Self::default();
         let mut done = 0;
-        while let Some(first) = ids.get(done).filter(|_| rewrite.old.len() < STEP_PAGES) {
+        while rewrite.old.len() < STEP_PAGES
+            && let Some(first) = ids.get(done)
+        {
+            // Without a page, all remaining ids go into a new last page.
             let page = Page::of(engine, &first.id);
             let stored = page.as_ref().map_or(Ok(Vec::new()), |page| page.read(engine))?;
             let end = ids.partition_point(|idle| {
                 page.as_ref().is_none_or(|page| key_of(&idle.id) <= page.key)
             });
+
+            // An added id replaces its stored copy.
             let mut merged = BTreeMap::new();
             merged.extend(stored.iter().chain(&ids[done..end]).map(|idle| (&idle.id, idle)));
             rewrite.replace(page, merged.into_values().cloned().collect(), expired_until_ms);
             done = end;
         }
+
         ids.truncate(done);
         Ok(Self { added: ids, ..rewrite })
     }
@@ -152,23 +158,28 @@ impl Rewrite {
     fn replace(&mut self, old: Option<Page>, mut ids: Vec<IdleId>, expired_until_ms: i64) {
         ids.retain(|idle| idle.updated_ms > expired_until_ms);
         let size = |idle: &IdleId| idle.id.len() + idle.row.len();
-        let total: usize = ids.iter().map(size).sum();
-        let target = total.div_ceil(total.div_ceil(PAGE_BYTES).max(1));
+        let total_bytes: usize = ids.iter().map(size).sum();
+        let page_count = total_bytes.div_ceil(PAGE_BYTES).max(1);
+        let bytes_per_page = total_bytes.div_ceil(page_count);
+
         let mut first = 0;
         let mut bytes = 0;
-        for (at, idle) in ids.iter().enumerate() {
+        for (index, idle) in ids.iter().enumerate() {
             bytes += size(idle);
-            if at + 1 == ids.len() {
+            if index + 1 == ids.len() {
                 let key =
                     old.as_ref().map_or(Bytes::from_static(LAST_PAGE_KEY), |old| old.key.clone());
                 self.new.push((key, encode(&ids[first..])));
-            } else if bytes >= target {
-                self.new.push((key_of(&idle.id), encode(&ids[first..=at])));
-                first = at + 1;
+            } else if bytes >= bytes_per_page {
+                self.new.push((key_of(&idle.id), encode(&ids[first..=index])));
+                first = index + 1;
                 bytes = 0;
             }
         }
-        self.old.extend(old);
+
+        if let Some(old) = old {
+            self.old.push(old);
+        }
     }
 
     /// Returns the operations that store the change, which must be one write.

@@ -20,6 +20,8 @@ const OVERHEAD: usize = 128;
 /// A blocked publish.
 #[derive(Debug)]
 pub(crate) struct BlockedPublish {
+    /// The position in arrival order.
+    pub(crate) sequence: u64,
     pub(crate) request_id: Option<RequestId>,
     pub(crate) publish: Publish,
     bytes: usize,
@@ -63,34 +65,41 @@ impl BlockedPublishes {
         limit: usize,
     ) -> bool {
         let bytes = publish.record.memory() + publish.to.memory() + OVERHEAD;
-        let conn_bytes = self.map.get(&conn).map_or(0, |all| all.values().map(|w| w.bytes).sum());
+        let conn_bytes = self
+            .map
+            .get(&conn)
+            .map_or(0, |publishes| publishes.values().map(|blocked| blocked.bytes).sum());
         if conn_bytes + bytes > CONN_BYTES_MAX || self.bytes + bytes > limit {
             return false;
         }
+
         self.bytes += bytes;
         self.count += 1;
         self.map
             .entry(conn)
             .or_default()
-            .insert(sequence, BlockedPublish { request_id, publish, bytes });
+            .insert(sequence, BlockedPublish { sequence, request_id, publish, bytes });
         true
     }
 
     /// Takes the oldest publish of the first connection of this worker that has any.
-    pub(crate) fn take(&mut self, worker: u16) -> Option<(ConnId, u64, BlockedPublish)> {
+    pub(crate) fn take(&mut self, worker: u16) -> Option<(ConnId, BlockedPublish)> {
         let first = ConnId { worker, slot: 0, generation: 0 };
         let conn = *self.map.range(first..).next()?.0;
         if conn.worker != worker {
             return None;
         }
-        let all = self.map.get_mut(&conn)?;
-        let (sequence, waiting) = all.pop_first()?;
-        if all.is_empty() {
+
+        let publishes = self.map.get_mut(&conn)?;
+        let (_, waiting) = publishes.pop_first()?;
+        if publishes.is_empty() {
             self.map.remove(&conn);
         }
+
         self.bytes -= waiting.bytes;
         self.count -= 1;
-        Some((conn, sequence, waiting))
+        debug_assert!(self.count > 0 || self.bytes == 0, "only blocked publishes count bytes");
+        Some((conn, waiting))
     }
 
     /// Drops the unacknowledged publishes of a closed connection and returns their number.
@@ -129,14 +138,14 @@ mod tests {
         assert!(blocked.push(conn(2), 5, None, publish(20_000), usize::MAX));
         assert!(!blocked.push(conn(3), 6, None, publish(1), blocked.bytes()));
         assert_eq!(blocked.remove_connection(conn(2)), 1);
-        let (_, first, waiting) = blocked.take(0).expect("three are blocked");
-        let (_, second, other) = blocked.take(0).expect("two are blocked");
+        let (_, first) = blocked.take(0).expect("three are blocked");
+        let (_, second) = blocked.take(0).expect("two are blocked");
         // Block them again in reverse order.
-        for (sequence, publish) in [(second, other.publish), (first, waiting.publish)] {
+        for BlockedPublish { sequence, publish, .. } in [second, first] {
             assert!(blocked.push(conn(1), sequence, None, publish, usize::MAX));
         }
         let sequences: Vec<u64> =
-            std::iter::from_fn(|| blocked.take(0)).map(|(_, sequence, _)| sequence).collect();
+            std::iter::from_fn(|| blocked.take(0)).map(|(_, waiting)| waiting.sequence).collect();
         assert!(sequences.is_sorted(), "{sequences:?}");
         assert_eq!((blocked.bytes(), blocked.len()), (0, 0));
     }

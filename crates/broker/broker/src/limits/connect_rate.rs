@@ -45,8 +45,9 @@ mod tests {
         let mut limiter = ConnectRateLimiter::default();
         let now = Instant::now();
         let [a, b] = [Bytes::from_static(b"a"), Bytes::from_static(b"b")];
-        let taken = (0..10).filter(|_| limiter.try_connect(&a, 3, now)).count();
-        assert_eq!(taken, 3);
+        let admitted: Vec<bool> = (0..10).map(|_| limiter.try_connect(&a, 3, now)).collect();
+        assert_eq!(admitted[..3], [true; 3]);
+        assert_eq!(admitted[3..], [false; 7]);
         assert!(limiter.try_connect(&b, 3, now), "other clients are not affected");
         assert!(!limiter.try_connect(&a, 3, now + WINDOW / 4));
         assert!(limiter.try_connect(&a, 3, now + WINDOW / 3));

@@ -46,9 +46,11 @@ fn headroom(account: &MemoryAccount, priority: Priority) -> (u64, u64) {
     let (long_lived, total) = priority.shares();
     let free = |limit: u64, percent: u64, used: u64| (limit / 100 * percent).saturating_sub(used);
     let below_total = |limit, used| total.map_or(u64::MAX, |percent| free(limit, percent, used));
+
     let quota = account.quota();
     let own = account.long_lived_usage();
     let of_tenant = free(quota, long_lived, own).min(below_total(quota, account.usage()));
+
     let limit = account.limit();
     let all = account.long_lived_used();
     let reserve =

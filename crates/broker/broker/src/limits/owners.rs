@@ -58,7 +58,8 @@ impl ResourceOwners {
                 Some(_) | None => return false,
             };
             let Ok(user) = std::str::from_utf8(&user) else { return false };
-            owners.add(kind, Bytes::copy_from_slice(&key), user.into(), true);
+            let stored = true;
+            owners.add(kind, Bytes::copy_from_slice(&key), user.into(), stored);
             true
         })?;
         Ok(owners)
@@ -77,28 +78,32 @@ impl ResourceOwners {
         requester: Option<ConnId>,
         kind: OwnedKind,
     ) -> Result<(), RequestError> {
+        // Quotas apply neither to the server itself nor to anonymous clients.
         let Some(conn) = requester else { return Ok(()) };
         let Some(user) = authorizer.user(conn) else { return Ok(()) };
         let quota = authorizer.quota(conn);
+
         // The new stream would capture subjects and then reject other users' messages to them.
         if kind == OwnedKind::Stream && self.over_quota.contains(&user) {
             return Err(RequestError::OverQuota);
         }
-        let of_tenant = authorizer.tenant_quota();
-        let (own, all, [of_user, of_all]) = match kind {
-            OwnedKind::Stream => {
-                (quota.streams, of_tenant.streams, [Limit::StreamsPerUser, Limit::StreamsPerTenant])
-            }
-            OwnedKind::Queue => {
-                (quota.queues, of_tenant.queues, [Limit::QueuesPerUser, Limit::QueuesPerTenant])
-            }
+
+        let tenant_quota = authorizer.tenant_quota();
+        let (user_max, user_limit) = match kind {
+            OwnedKind::Stream => (quota.streams, Limit::StreamsPerUser),
+            OwnedKind::Queue => (quota.queues, Limit::QueuesPerUser),
         };
         let count = self.counts.get(&(kind, user)).copied().unwrap_or_default();
-        if own.is_some_and(|limit| count >= limit) {
-            return Err(RequestError::Limit(of_user));
+        if user_max.is_some_and(|max| count >= max) {
+            return Err(RequestError::Limit(user_limit));
         }
-        if all.is_some_and(|limit| self.all[kind as usize] >= limit) {
-            return Err(RequestError::Limit(of_all));
+
+        let (tenant_max, tenant_limit) = match kind {
+            OwnedKind::Stream => (tenant_quota.streams, Limit::StreamsPerTenant),
+            OwnedKind::Queue => (tenant_quota.queues, Limit::QueuesPerTenant),
+        };
+        if tenant_max.is_some_and(|max| self.all[kind as usize] >= max) {
+            return Err(RequestError::Limit(tenant_limit));
         }
         Ok(())
     }
@@ -112,20 +117,23 @@ impl ResourceOwners {
         catalog: &Catalog,
     ) -> bool {
         let of_streams = self.counts.keys().filter(|(kind, _)| *kind == OwnedKind::Stream);
-        let mut left = authorizer.stored_bytes(of_streams.map(|(_, user)| user));
-        if left.is_empty() && self.over_quota.is_empty() {
+        let mut free_bytes = authorizer.stored_bytes(of_streams.map(|(_, user)| user));
+        if free_bytes.is_empty() && self.over_quota.is_empty() {
             return false;
         }
+
+        // Each user starts with the whole quota. The keys of streams start with `s`.
         for (key, (user, _)) in &self.by_key {
-            if let Some(left) = left.get_mut(user)
+            if let Some(free) = free_bytes.get_mut(user)
                 && let Some(name) = key.strip_prefix(b"s")
                 && let Some(stream) = catalog.stream(name)
             {
-                *left = left.saturating_sub(stored_bytes(cx, stream));
+                *free = free.saturating_sub(stored_bytes(cx, stream));
             }
         }
+
         let over_quota =
-            left.into_iter().filter(|(_, left)| *left == 0).map(|(user, _)| user).collect();
+            free_bytes.into_iter().filter(|(_, free)| *free == 0).map(|(user, _)| user).collect();
         let before = std::mem::replace(&mut self.over_quota, over_quota);
         for user in self.over_quota.difference(&before) {
             tracing::warn!(
@@ -185,6 +193,7 @@ impl ResourceOwners {
         stored: bool,
         ops: &mut Vec<Op>,
     ) {
+        // The resources of the server and of anonymous clients have no owner.
         let Some(user) = requester.and_then(|conn| authorizer.user(conn)) else { return };
         let key = kind.key(name);
         if stored {
@@ -202,6 +211,7 @@ impl ResourceOwners {
     /// Removes the entry of a deleted resource.
     pub(crate) fn remove(&mut self, kind: OwnedKind, name: &[u8], ops: &mut Vec<Op>) {
         let key = kind.key(name);
+        // The resources of the server and of anonymous clients have no entry.
         let Some((user, stored)) = self.by_key.remove(&key) else { return };
         self.all[kind as usize] -= 1;
         let count_key = (kind, user);
@@ -211,6 +221,9 @@ impl ResourceOwners {
                 self.counts.remove(&count_key);
             }
         }
-        ops.extend(stored.then_some(Op::Remove { table: table::OWNERS, key }));
+
+        if stored {
+            ops.push(Op::Remove { table: table::OWNERS, key });
+        }
     }
 }

@@ -179,11 +179,15 @@ impl ResourceMonitor {
             self.reported_full.store(true, Ordering::Relaxed);
             self.health.fetch_max(reported, Ordering::Relaxed);
         } else if self.health.load(Ordering::Relaxed) == HEALTH_FULL {
+            // An engine that has reported a full disk is trusted as soon as it reports recovery. If
+            // only a write has failed, several healthy checks must pass.
             let checks = self.healthy_checks.fetch_add(1, Ordering::Relaxed).saturating_add(1);
             if checks >= HEALTHY_CHECKS || self.reported_full.swap(false, Ordering::Relaxed) {
                 self.health.store(HEALTH_GOOD, Ordering::Relaxed);
             }
         }
+
+        // Between the two levels the flag keeps its value, so that it does not change constantly.
         let level = self.budget.pressure();
         if level >= PressureLevel::RejectPublishes {
             self.low_memory.store(true, Ordering::Relaxed);
@@ -202,11 +206,14 @@ impl ResourceMonitor {
         let index = engine.index_memory(0);
         account.set_long_lived(MemoryClass::State, index.rows + index.subjects);
         account.set_usage(MemoryClass::State, index.other + index.volatile);
+
         let streams_full = index.volatile > account.quota() / 100 * MEMORY_STREAMS_SHARE;
         self.memory_streams_full.store(streams_full, Ordering::Relaxed);
+
         let subjects_full = index.subjects > account.quota() / 100 * SUBJECTS_SHARE
             && account.long_lived_usage() > account.quota() / 2;
         self.subjects_full.store(subjects_full, Ordering::Relaxed);
+
         let session_state_full = available(account, Priority::Essential) == 0;
         self.session_state_full.store(session_state_full, Ordering::Relaxed);
     }

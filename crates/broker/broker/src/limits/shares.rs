@@ -35,7 +35,8 @@ mod tests {
         let take = |_| {
             let before = capacity.used;
             while capacity.free > 0 && !capacity.is_exhausted_for(capacity.used - before) {
-                (capacity.used, capacity.free) = (capacity.used + 1, capacity.free - 1);
+                capacity.used += 1;
+                capacity.free -= 1;
             }
             capacity.used - before
         };

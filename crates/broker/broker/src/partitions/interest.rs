@@ -37,6 +37,7 @@ impl ConsumerIndex {
     }
 
     pub(crate) fn remove(&mut self, filters: &[Filter], id: ConsumerId) {
+        // An empty index is not allocated.
         let Some(index) = &mut self.0 else { return };
         for filter in filters {
             index.remove(filter, &id);
@@ -73,13 +74,15 @@ impl SharedIndex {
             index.matches(subject, |_| is_found = true);
             is_found
         };
-        let singles = |records: &[StoredRecord]| {
+        let unwanted_positions = |records: &[StoredRecord]| {
             let unwanted = (0..).zip(records).filter(|(_, record)| !is_wanted(&record.subject));
             ranges::of(unwanted.map(|(position, _)| position))
         };
+
         let unwanted = match &append.body {
-            Body::Record(record) => singles(std::slice::from_ref(record)),
-            Body::Records(records) => singles(records),
+            Body::Record(record) => unwanted_positions(std::slice::from_ref(record)),
+            Body::Records(records) => unwanted_positions(records),
+            // A batch has one subject, so all of its records are wanted or none.
             Body::Batch { subject, .. } if is_wanted(subject) => Vec::new(),
             Body::Batch { bytes, .. } => {
                 Vec::from_iter(BatchHeader::decode(bytes).map(|header| 0..u64::from(header.count)))

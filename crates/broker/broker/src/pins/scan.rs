@@ -84,9 +84,9 @@ impl UnpinScanner {
         match self.results.get(&log) {
             // The log has not been scanned, so any of its pinned records may be unneeded.
             None => limit.pinned_bytes > limit.scan_bytes || limit.scan_below > 0,
-            Some(found) => {
-                let (since, worth) = found.since(limit);
-                since > worth || limit.scan_below > found.upto
+            Some(result) => {
+                let (expired_bytes, threshold) = result.since(limit);
+                expired_bytes > threshold || limit.scan_below > result.upto
             }
         }
     }
@@ -104,13 +104,16 @@ impl UnpinScanner {
         next.map(|(log, limit)| (*log, limit))
     }
 
-    fn end(&mut self, log: LogId, found: Option<ScanResult>) {
+    /// Ends the active scan. Without a result, the log counts as not scanned.
+    fn end(&mut self, log: LogId, result: Option<ScanResult>) {
         self.running = None;
         self.scan = None;
         self.in_flight.clear();
         self.last = Some(log);
         self.forget(log);
-        self.results.extend(found.map(|found| (log, found)));
+        if let Some(result) = result {
+            self.results.insert(log, result);
+        }
     }
 
     /// Iterates over the largest backlogs of each log.
@@ -223,6 +226,55 @@ pub(crate) struct UnpinScan {
 }
 
 impl UnpinScan {
+    /// Prepares a scan up to `upper`. Returns `None` if no session's ack floor is below it.
+    fn new(
+        log: LogId,
+        upper: u64,
+        limit: PinLimit,
+        commits: &CommitOffsets,
+        sessions: &Sessions,
+        began_ms: i64,
+    ) -> Option<Self> {
+        let processed = commits.get(log);
+        let mut positions = HashMap::new();
+        let mut open = BTreeSet::new();
+        sessions.for_each_cursor(|id, cursor_log, cursor| {
+            if cursor_log != log {
+                return;
+            }
+            let floor = cursor.floor(processed);
+            if floor < upper {
+                let (begun, ahead) = cursor.needed_ranges(processed);
+                positions.insert(id, SessionPosition { floor, ahead });
+                let unacked = begun.into_iter().flatten().chain(cursor.open());
+                open.extend(unacked.filter(|offset| *offset < upper).map(|offset| (offset, id)));
+            }
+        });
+
+        let start = positions.values().map(|position| position.floor).min()?;
+        let is_far_behind = limit.pinned_bytes / 4 > limit.scan_bytes;
+        Some(Self {
+            log,
+            at: start,
+            upper,
+            began_ms,
+            max_bytes: limit.max_bytes,
+            interval: if is_far_behind { SHORT_STEP_INTERVAL } else { STEP_INTERVAL },
+            positions,
+            open,
+            matching: HashMap::new(),
+            inverse_transform: None,
+            remembered: 0,
+            looked_at: 0,
+            expired: 0,
+            needed_bytes: 0,
+            needed: HashMap::new(),
+            marks: HashMap::new(),
+            part: start..start + (upper - start).div_ceil(BACKLOG_PARTS),
+            largest: Vec::new(),
+        })
+    }
+
     /// Examines the next records and returns the offset ranges that no session needs. A step that
     /// fails can be repeated.
     fn step(
@@ -238,8 +290,10 @@ impl UnpinScan {
         self.looked_at = 0;
         self.expired = 0;
         self.at = step.next.unwrap_or(self.upper).min(self.upper);
+
         let mut needed = Vec::new();
         for (offset, message) in step.messages {
+            // A step that has looked up too many sessions leaves its other records to the next.
             if offset >= self.at || self.looked_at > STEP_SESSIONS {
                 self.at = offset.min(self.at);
                 break;
@@ -247,16 +301,18 @@ impl UnpinScan {
             if offset >= self.part.end {
                 self.end_part(offset);
             }
-            let published = self.inverse_transform.as_ref().and_then(|_| as_published(&message));
+
+            // With a subject transform, a session can match the published or the stored subject.
+            let published =
+                if self.inverse_transform.is_some() { as_published(&message) } else { None };
             let bytes = record_bytes(&batches, offset);
-            if published
-                .iter()
-                .chain([&message])
-                .any(|it| self.is_needed(router, offset, bytes, it))
-            {
+            let is_needed_as_published =
+                published.is_some_and(|original| self.is_needed(router, offset, bytes, &original));
+            if is_needed_as_published || self.is_needed(router, offset, bytes, &message) {
                 needed.push(offset);
             }
         }
+
         if self.at == self.upper {
             self.end_part(self.upper);
             self.largest = self.needed.drain().collect();
@@ -265,6 +321,7 @@ impl UnpinScan {
         Ok(ranges::gaps(&(from..self.at), &ranges::of(needed)))
     }
 
+    /// Returns `true` if a session needs a record, and adds the record to the totals in that case.
     fn is_needed(
         &mut self,
         router: &SharedRouter,
@@ -272,6 +329,7 @@ impl UnpinScan {
         bytes: u64,
         message: &Message,
     ) -> bool {
+        // A session needs a record that it has not acknowledged, or that it has yet to read.
         let mut is_needed = false;
         let owners = self.open.range((offset, SessionId(0))..=(offset, SessionId(u64::MAX)));
         let count = owners.clone().count();
@@ -279,6 +337,7 @@ impl UnpinScan {
             self.needed.entry(*session).or_default().add(bytes, count);
             is_needed = true;
         }
+
         // Sessions skip at-most-once messages and expired messages whose delivery has not started.
         // For exactly-once messages only the protocol session knows whether it has started.
         let record = &message.record;
@@ -291,14 +350,20 @@ impl UnpinScan {
             if !self.matching.contains_key(&key) {
                 self.cache_matching_sessions(router, &key);
             }
-            let matching = self.matching.get_mut(&key);
-            if !is_expired {
-                is_needed |= matching.is_some_and(|matching| matching.add_record(offset, bytes));
-            } else if let Some(matching) = matching.filter(|_| !is_needed) {
-                self.expired += matching.sessions.partition_point(|one| one.from <= offset);
+            if let Some(matching) = self.matching.get_mut(&key) {
+                if !is_expired {
+                    is_needed |= matching.add_record(offset, bytes);
+                } else if !is_needed {
+                    // Each matching session that has not read the record loses it.
+                    self.expired +=
+                        matching.sessions.partition_point(|session| session.from <= offset);
+                }
             }
         }
-        self.needed_bytes += if is_needed { bytes } else { 0 };
+
+        if is_needed {
+            self.needed_bytes += bytes;
+        }
         is_needed
     }
 
@@ -452,57 +517,22 @@ impl PinLimiter {
             return;
         }
         self.apply_session_limits(cx, timers, commits, sessions);
+
         let Some((log, &limit)) = self.scanner.next(&self.unscanned) else { return };
         self.unscanned.remove(&log);
+
         // A subscription created during the scan needs only records from this offset on.
         let upper = limit.first.min(commits.handled(cx.engine(), log));
-        let processed = commits.get(log);
-        let mut positions = HashMap::new();
-        let mut open = BTreeSet::new();
-        sessions.for_each_cursor(|id, own, cursor| {
-            if own != log {
-                return;
-            }
-            let floor = cursor.floor(processed);
-            if floor < upper {
-                let (begun, ahead) = cursor.needed_ranges(processed);
-                positions.insert(id, SessionPosition { floor, ahead });
-                let begun = begun.into_iter().flatten().chain(cursor.open());
-                open.extend(begun.filter(|offset| *offset < upper).map(|offset| (offset, id)));
-            }
-        });
-        let scanner = &mut self.scanner;
-        let Some(at) = positions.values().map(|position| position.floor).min() else {
+        let Some(scan) = UnpinScan::new(log, upper, limit, commits, sessions, cx.now().unix_ms)
+        else {
             // Only queues pin records of this log.
             let result = ScanResult { upto: upper, needed_bytes: 0, largest: Vec::new() };
-            return scanner.end(log, Some(result));
+            self.scanner.end(log, Some(result));
+            return;
         };
-        let scan = UnpinScan {
-            log,
-            at,
-            upper,
-            began_ms: cx.now().unix_ms,
-            max_bytes: limit.max_bytes,
-            interval: if limit.pinned_bytes / 4 > limit.scan_bytes {
-                SHORT_STEP_INTERVAL
-            } else {
-                STEP_INTERVAL
-            },
-            positions,
-            open,
-            matching: HashMap::new(),
-            inverse_transform: None,
-            remembered: 0,
-            looked_at: 0,
-            expired: 0,
-            needed_bytes: 0,
-            needed: HashMap::new(),
-            marks: HashMap::new(),
-            part: at..at + (upper - at).div_ceil(BACKLOG_PARTS),
-            largest: Vec::new(),
-        };
-        scanner.running = Some((log, upper));
-        scanner.scan = Some(Box::new(scan));
+
+        self.scanner.running = Some((log, upper));
+        self.scanner.scan = Some(Box::new(scan));
         let pause = Duration::from_millis(sessions.len() as u64 / SESSIONS_PER_PAUSE_MS);
         timers.schedule(cx, cx.now().instant + pause, PinTimer);
     }
@@ -519,12 +549,16 @@ impl PinLimiter {
         match scanner.scan.take_if(|scan| scan.at >= scan.upper) {
             Some(scan) => self.finish_scan(cx, timers, commits, sessions, &scan),
             None => {
-                let Some(rest) = scanner.scan.as_ref().map(|scan| scan.interval) else { return };
-                timers.schedule(cx, cx.now().instant + rest, PinTimer);
+                let Some(scan) = &scanner.scan else {
+                    debug_assert!(false, "a step returns the scan before it continues");
+                    return;
+                };
+                timers.schedule(cx, cx.now().instant + scan.interval, PinTimer);
             }
         }
     }
 
+    /// Drops the records of the sessions that exceed the stream's limit, and starts the next scan.
     fn finish_scan(
         &mut self,
         cx: &impl Context,
@@ -535,27 +569,33 @@ impl PinLimiter {
     ) {
         let log = scan.log;
         let upper = scan.upper;
-        let limit = scan.max_bytes;
-        let most = limit.saturating_mul(TOTAL_LIMIT_FACTOR);
-        let is_too_much = scan.needed_bytes > most;
-        let over = |(_, needed): &&(SessionId, RecordTotals)| is_too_much || needed.bytes > limit;
-        let mut left = Vec::new();
-        for (session, needed) in scan.largest.iter().take_while(over) {
-            // The session may have advanced since the scan started.
-            let Some(floor) =
-                session_floor(sessions, commits, *session, log).filter(|floor| *floor < upper)
-            else {
-                continue;
-            };
-            let before = scan.positions.get(session).map_or(floor, |position| position.floor);
-            left.push((*session, needed.scaled(upper - floor, upper - before)));
+        let session_max = scan.max_bytes;
+        let total_max = session_max.saturating_mul(TOTAL_LIMIT_FACTOR);
+
+        // If the total is too large, any session can lose its records.
+        let mut candidates = Vec::new();
+        for (session, needed) in &scan.largest {
+            if needed.bytes <= session_max && scan.needed_bytes <= total_max {
+                break;
+            }
+            // The session may have advanced since the scan started, so its totals are scaled down.
+            if let Some(floor) = session_floor(sessions, commits, *session, log)
+                && floor < upper
+            {
+                let old_floor =
+                    scan.positions.get(session).map_or(floor, |position| position.floor);
+                candidates.push((*session, needed.scaled(upper - floor, upper - old_floor)));
+            }
         }
-        left.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
-        let together: u64 = left.iter().map(|(_, needed)| needed.share).sum();
-        let mut excess = together.saturating_sub(most.saturating_mul(PARTS));
-        let mut found = Some(scan.result());
-        for (session, needed) in left {
-            if needed.bytes <= limit && excess == 0 {
+        candidates.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
+
+        // The largest sessions lose their records until both limits hold. The sum of the shares
+        // counts a record once, however many sessions need it.
+        let total_share: u64 = candidates.iter().map(|(_, needed)| needed.share).sum();
+        let mut excess = total_share.saturating_sub(total_max.saturating_mul(PARTS));
+        let mut has_dropped = false;
+        for (session, needed) in candidates {
+            if needed.bytes <= session_max && excess == 0 {
                 break;
             }
             excess = excess.saturating_sub(needed.share);
@@ -563,14 +603,17 @@ impl PinLimiter {
                 self.unpin_for_session(cx, commits, sessions, session, log, upper)
             {
                 self.count_dropped(cx, name, lost.min(needed.records), STREAM_LIMIT_EXCEEDED);
-                // Another scan must unpin the records that only this session needed.
-                found = None;
+                has_dropped = true;
             }
         }
-        if found.is_none() {
+
+        if has_dropped {
+            // Another scan must unpin the records that only those sessions needed.
             timers.flush_soon(cx);
+            self.scanner.end(log, None);
+        } else {
+            self.scanner.end(log, Some(scan.result()));
         }
-        self.scanner.end(log, found);
         self.start_scan(cx, timers, commits, sessions);
     }
 
@@ -605,15 +648,20 @@ impl PinLimiter {
         let log = scan.log;
         let Ok(unmatched) = step.unmatched else {
             // The log is gone, or is scanned again after the same amount of records has expired.
-            return scanner.end(log, cx.engine().bounds(log).map(|_| scan.result()));
+            let result = if cx.engine().bounds(log).is_some() { Some(scan.result()) } else { None };
+            scanner.end(log, result);
+            return;
         };
+
         let in_flight = ranges::of(scanner.in_flight.range(step.from..scan.at).copied());
         let unpinned = ranges::subtract(&unmatched, &in_flight);
         let site = DropSite::OfflineSessions(log);
         count_drops(cx, DropKind::SessionExpired, scan.expired, site, "it has expired");
         scanner.scan = Some(scan);
+
         if unpinned.is_empty() {
-            return self.continue_scan(cx, timers, commits, sessions);
+            self.continue_scan(cx, timers, commits, sessions);
+            return;
         }
         let ops = vec![Op::Unpin { log, ranges: unpinned }];
         cx.submit(ops, WriteMode::Async, cx.worker(), move |result| PinEvent::Unpinned {

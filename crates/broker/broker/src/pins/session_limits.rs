@@ -44,6 +44,11 @@ pub(super) struct SessionLimits {
 }
 
 impl SessionLimits {
+    /// Returns the lowest limit that is set.
+    pub(super) fn lowest(&self) -> Option<u64> {
+        self.max_bytes.into_iter().chain(self.offline_max_bytes).min()
+    }
+
     /// Returns the offsets below which an offline shared subscription loses its messages. `refs` are
     /// the oldest references of its queue, from which its size is estimated.
     pub(super) fn group_floors(
@@ -53,15 +58,16 @@ impl SessionLimits {
         limits: &BTreeMap<LogId, PinLimit>,
     ) -> BTreeMap<LogId, u64> {
         let mut floors = BTreeMap::new();
-        let Some(max) = self.offline_max_bytes.filter(|_| is_offline_group(queue)) else {
+        let Some(max) = self.offline_max_bytes else { return floors };
+        if !is_offline_group(queue) {
             return floors;
+        }
+
+        let pinned_size = |reference: &Reference| {
+            let limit = limits.get(&reference.log)?;
+            (reference.offset < limit.first).then_some(limit.record_bytes)
         };
-        let pinned_size = |it: &Reference| {
-            limits
-                .get(&it.log)
-                .filter(|limit| it.offset < limit.first)
-                .map(|limit| limit.record_bytes)
-        };
+        // The references after `refs` are assumed to be like the last one.
         let unseen = queue.len().saturating_sub(refs.len()) as u64;
         let mut bytes: u64 = refs.iter().filter_map(pinned_size).sum();
         bytes += unseen * refs.last().and_then(pinned_size).unwrap_or(0);
@@ -69,11 +75,21 @@ impl SessionLimits {
         if !queue.lacks_sizes {
             bytes = bytes.min(queue.ready_bytes() + queue.len() as u64 * RECORD_OVERHEAD);
         }
-        if bytes <= max || !*self.groups.entry(queue.declaration.name.clone()).or_default() {
+        if bytes <= max {
             return floors;
         }
+
+        // The entry makes the alarm name the subscription, which loses nothing until then.
+        let is_announced = *self.groups.entry(queue.declaration.name.clone()).or_default();
+        if !is_announced {
+            return floors;
+        }
+
+        // Half of the limit is left as room for new messages.
         for reference in refs {
-            if let Some(size) = pinned_size(reference).filter(|_| bytes > max / 2) {
+            if bytes > max / 2
+                && let Some(size) = pinned_size(reference)
+            {
                 bytes = bytes.saturating_sub(size);
                 floors.insert(reference.log, reference.offset + 1);
             }
@@ -142,15 +158,17 @@ impl PinLimiter {
         let oversized = self.oversized(commits, sessions, max_bytes);
         let SessionLimits { offline_max_bytes, announced, groups, .. } = &mut self.session_limits;
         *offline_max_bytes = max_bytes;
+
         announced.extend(oversized.into_keys());
         announced.retain(|id| {
             let is_affected = max_bytes.is_some() && sessions.owner(*id).is_none();
-            sessions
-                .name_of(*id)
-                .filter(|_| is_affected)
-                .inspect(|name| announce("session", name))
-                .is_some()
+            let Some(name) = sessions.name_of(*id) else { return false };
+            if is_affected {
+                announce("session", name);
+            }
+            is_affected
         });
+
         groups.retain(|name, _| {
             max_bytes.is_some()
                 && queues.id(name).and_then(|id| queues.get(id)).is_some_and(is_offline_group)
@@ -170,6 +188,7 @@ impl PinLimiter {
     ) -> BTreeMap<SessionId, Vec<LogBacklog>> {
         let mut found: BTreeMap<SessionId, Vec<LogBacklog>> = BTreeMap::new();
         let Some(max_bytes) = max_bytes else { return found };
+
         let totals = self.scanner.largest_sessions();
         for (log, measured) in self.scanner.backlogs() {
             // The session may have advanced since the scan.
@@ -186,6 +205,7 @@ impl PinLimiter {
                 });
             }
         }
+
         found.retain(|_, logs| total_bytes(logs) > max_bytes);
         found
     }
@@ -199,7 +219,7 @@ impl PinLimiter {
         sessions: &mut Sessions,
     ) {
         let SessionLimits { max_bytes, offline_max_bytes, .. } = self.session_limits;
-        let lowest = max_bytes.into_iter().chain(offline_max_bytes).min();
+        let lowest = self.session_limits.lowest();
         for (id, mut logs) in self.oversized(commits, sessions, lowest) {
             let bytes = total_bytes(&logs);
             let is_announced =
@@ -208,15 +228,21 @@ impl PinLimiter {
                 // The other half is the room for new records until the next scan has ended.
                 Some(max) if is_announced && bytes > max => (bytes - max / 2, DISK_NEARLY_FULL),
                 Some(_) | None => {
-                    (bytes.saturating_sub(max_bytes.unwrap_or(bytes)), SETTING_EXCEEDED)
+                    (max_bytes.map_or(0, |max| bytes.saturating_sub(max)), SETTING_EXCEEDED)
                 }
             };
+
             logs.sort_unstable_by_key(|log| Reverse(log.bytes));
             for LogBacklog { log, floor, bytes, measured } in logs {
+                if excess == 0 || bytes == 0 {
+                    break;
+                }
+
+                // Advance to the first mark that removes the excess, or all of this log's backlog.
                 let kept = bytes.saturating_sub(excess);
                 let mut offsets = measured.marks.iter().map(|(offset, _)| *offset);
                 let upto = offsets.find(|offset| measured.bytes_from(*offset) <= kept);
-                let Some(upto) = upto.filter(|_| kept < bytes) else { break };
+                let Some(upto) = upto else { break };
                 excess = excess.saturating_sub(bytes - measured.bytes_from(upto));
                 if let Some((name, lost)) =
                     self.unpin_for_session(cx, commits, sessions, id, log, upto)
@@ -224,6 +250,7 @@ impl PinLimiter {
                     let records = measured.records_below(upto) - measured.records_below(floor);
                     self.count_dropped(cx, name, lost.min(records), reason);
                 }
+
                 // Another scan must unpin the records that only this session needed.
                 self.scanner.forget(log);
                 timers.flush_soon(cx);

@@ -48,11 +48,15 @@ impl PendingBatch {
 
     /// Gives each publish the offsets of its record and of its queue references.
     pub(crate) fn assign_offsets(&mut self) {
+        // There are no offsets if the write has failed, or has no record.
         let Ok(Committed { appended }) = &self.result else { return };
-        let Some((own, queued)) = appended.first().zip(appended.last()) else { return };
+        let Some(stored) = appended.first() else { return };
+        // The queues refer to the spool copy, if there is one.
+        let queued = appended.last().unwrap_or(stored);
+
         let mut queue_offsets = queued.queue_offsets.iter();
         for (publish, index) in self.publishes.iter_mut().zip(0..) {
-            publish.record.commit(own.base + index);
+            publish.record.commit(stored.base + index);
             let Some(queues) = &mut publish.queues else { continue };
             queues.copy.commit(queued.base + index);
             for (target, offset) in queues.durable.iter_mut().zip(&mut queue_offsets) {
@@ -77,7 +81,8 @@ pub(crate) struct PublishBatch {
     /// The subject of the newest record in dotted form.
     dotted: BytesMut,
     /// The length and the bytes of the previous batch, which size the allocations of this one.
-    previous: (usize, usize),
+    previous_len: usize,
+    previous_bytes: usize,
 }
 
 impl PublishBatch {
@@ -96,20 +101,23 @@ impl PublishBatch {
     pub(crate) fn push(&mut self, publish: PendingPublish) {
         debug_assert!(self.last().is_none_or(|last| last.record == publish.record));
         if self.publishes.is_empty() {
-            self.publishes.reserve_exact(self.previous.0.next_power_of_two());
-            self.records.reserve_exact(self.previous.0.next_power_of_two());
+            self.publishes.reserve_exact(self.previous_len.next_power_of_two());
+            self.records.reserve_exact(self.previous_len.next_power_of_two());
         }
+
         let Message { address, record, .. } = &*publish.message;
         let subject = publish.message.subject().cloned().unwrap_or_default();
         if self.records.last().is_none_or(|last| last.subject != subject) {
             self.dotted.clear();
             render::dotted::write(&subject, &mut self.dotted);
         }
+
         let is_answered = publish.ack == AckKind::Position && publish.route.answers_requests();
         let record = &stored_record(record, is_answered);
-        let block_bytes = self.previous.1.max(self.bytes).min(BYTES_MAX);
+        let block_bytes = self.previous_bytes.max(self.bytes).min(BYTES_MAX);
         let tail =
             storage::record::encode_in(&mut self.block, block_bytes, &self.dotted, address, record);
+
         self.bytes += tail.len();
         self.records.push(StoredRecord { subject, timestamp_ms: record.timestamp_ms, tail });
         self.publishes.push(publish);
@@ -117,8 +125,12 @@ impl PublishBatch {
 
     /// Takes the collected publishes, of which there must be at least one, and their records.
     pub(crate) fn take(&mut self) -> (PendingBatch, Vec<StoredRecord>) {
-        let previous = (self.publishes.len(), self.bytes);
-        let next = Self { is_open: self.is_open, previous, ..Self::default() };
+        let next = Self {
+            is_open: self.is_open,
+            previous_len: self.publishes.len(),
+            previous_bytes: self.bytes,
+            ..Self::default()
+        };
         let Self { publishes, tickets, records, .. } = std::mem::replace(self, next);
         (PendingBatch { tickets, ..PendingBatch::new(publishes) }, records)
     }

@@ -74,6 +74,16 @@ pub(crate) struct Batch {
     has_started: bool,
 }
 
+/// The part of a batch's delivery that is done in one step.
+#[derive(Debug)]
+pub(crate) struct Slice<'a> {
+    /// The subscribers that get the messages in this step.
+    pub(crate) route: Route,
+    pub(crate) messages: &'a [QueuedMessage],
+    /// No further slice follows for these messages.
+    pub(crate) is_last: bool,
+}
+
 /// The queue of one worker.
 #[derive(Debug, Default)]
 pub(crate) struct Broadcasts {
@@ -132,25 +142,30 @@ impl Broadcasts {
         if let Some(conn) = message.publisher {
             *self.publishers.entry(conn).or_default() += 1;
         }
+
+        // A message joins the newest batch if that has the same routes and has not started.
         if let Some(last) = self.batches.back_mut()
             && !last.has_started
             && last.messages.len() < BATCH_MESSAGES
             && last.routes.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr))
         {
-            return last.messages.push(message);
+            last.messages.push(message);
+            return;
         }
+
         for route in &routes {
-            self.large.extend(route.large.is_some().then(|| route.clone()));
-            route.subscribers().for_each(|one| *self.subscribers.entry(one).or_default() += 1);
+            if route.large.is_some() {
+                self.large.push_back(route.clone());
+            }
+            route
+                .subscribers()
+                .for_each(|subscriber| *self.subscribers.entry(subscriber).or_default() += 1);
         }
-        let messages = vec![message];
-        let tickets = Vec::new();
-        let routes = routes.into();
         self.batches.push_back(Batch {
-            messages,
-            tickets,
+            messages: vec![message],
+            tickets: Vec::new(),
             barriers: Vec::new(),
-            routes,
+            routes: routes.into(),
             after: None,
             has_started: false,
         });
@@ -159,8 +174,12 @@ impl Broadcasts {
     /// Keeps a ticket until the queued messages of its publisher were delivered. Returns `false` if
     /// there are none.
     pub(crate) fn keep_ticket(&mut self, ticket: WriteTicket) -> bool {
-        let last = self.batches.back_mut().filter(|_| self.publishers.contains_key(&ticket.conn));
-        last.map(|last| last.tickets.push(ticket)).is_some()
+        let Some(last) = self.batches.back_mut() else { return false };
+        let has_queued = self.publishers.contains_key(&ticket.conn);
+        if has_queued {
+            last.tickets.push(ticket);
+        }
+        has_queued
     }
 
     /// Keeps a barrier until all queued messages were delivered. The queue must not be empty.
@@ -171,25 +190,31 @@ impl Broadcasts {
         }
     }
 
-    /// Returns the next slice of the oldest batch, the messages that the caller must deliver to it,
-    /// and whether it is their last slice.
-    pub(crate) fn next_slice(&mut self) -> Option<(Route, &[QueuedMessage], bool)> {
+    /// Returns the next slice of the oldest batch, which the caller must deliver.
+    pub(crate) fn next_slice(&mut self) -> Option<Slice<'_>> {
         let batch = self.batches.front_mut()?;
         let route = batch.routes.front()?.clone();
         batch.has_started = true;
+
         let slice = if let Some(large) = &route.large {
             let bytes: usize = batch.messages.iter().map(|entry| entry.message.record.size()).sum();
             let size = large.slice_size.0.min(SLICE_BYTES / bytes.max(1));
-            let (slice, last) = large.slice(batch.after, size);
-            batch.after = last;
-            self.large.pop_front_if(|_| last.is_none());
+            let (slice, resume_after) = large.slice(batch.after, size);
+            batch.after = resume_after;
+            if resume_after.is_none() {
+                self.large.pop_front();
+            }
             Route { epoch: route.epoch().into(), ..slice }
         } else {
             route.subscribers().for_each(|one| decrement(&mut self.subscribers, one));
             route.to_subscribers()
         };
-        batch.routes.pop_front_if(|_| batch.after.is_none());
-        Some((slice, &batch.messages, batch.routes.is_empty()))
+
+        let is_route_finished = batch.after.is_none();
+        if is_route_finished {
+            batch.routes.pop_front();
+        }
+        Some(Slice { route: slice, messages: &batch.messages, is_last: batch.routes.is_empty() })
     }
 
     /// Takes the oldest batch if all of its slices were delivered.
@@ -200,7 +225,10 @@ impl Broadcasts {
             decrement(&mut self.publishers, conn);
         }
         if self.is_empty() {
-            (self.batches, self.subscribers, self.publishers) = Default::default();
+            // Free the capacity of the empty collections.
+            self.batches = VecDeque::new();
+            self.subscribers = HashMap::new();
+            self.publishers = HashMap::new();
         }
         Some(batch)
     }
@@ -208,7 +236,8 @@ impl Broadcasts {
 
 fn decrement<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: K) {
     let Some(count) = counts.get_mut(&key) else {
-        return debug_assert!(false, "each decrement follows an increment");
+        debug_assert!(false, "each decrement follows an increment");
+        return;
     };
     *count -= 1;
     if *count == 0 {

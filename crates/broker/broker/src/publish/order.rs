@@ -100,10 +100,17 @@ impl<T> PublishOrder<T> {
 
     /// Records that the message of a write was delivered, or that the write has failed.
     pub(crate) fn end_write(&mut self, ticket: WriteTicket) {
-        let Some(publisher) = self.publishers.get_mut(&ticket.conn) else { return };
+        let Some(publisher) = self.publishers.get_mut(&ticket.conn) else {
+            debug_assert!(false, "a publisher keeps its entry while it has a write in flight");
+            return;
+        };
+        debug_assert!(publisher.writes > 0, "each ticket ends once");
+
         self.bytes -= ticket.bytes;
         publisher.writes -= 1;
-        publisher.ordered_writes -= u32::from(ticket.is_ordered);
+        if ticket.is_ordered {
+            publisher.ordered_writes -= 1;
+        }
     }
 
     /// Takes the publisher's oldest held message, unless it still follows a write.

@@ -352,6 +352,7 @@ impl PublishOptions {
             extra_addresses: self.extras.extra_addresses.iter().map(detached_address).collect(),
             ..PublishExtras::default()
         };
+
         Publish {
             ack_level: self.ack_level,
             block_when_full: self.block_when_full,

@@ -44,14 +44,13 @@ pub(crate) struct PendingCounts {
 
 impl PendingAtomic {
     pub(crate) fn new(reply_to: ReplyTo) -> Self {
-        let (deliveries, counts) = Default::default();
         Self {
             reply_to,
-            deliveries,
+            deliveries: Vec::new(),
             first_due_ms: None,
             reply: None,
             retry: None,
-            counts,
+            counts: PendingCounts::default(),
             charge: None,
         }
     }

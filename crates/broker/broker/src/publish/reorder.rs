@@ -71,7 +71,8 @@ impl<T> ReorderBuffers<T> {
             buffer.slots.get_mut(usize::try_from(id.sequence - buffer.first).ok()?)
         });
         let Some(slot @ ReorderSlot::InFlight) = slot else {
-            return debug_assert!(false, "a slot is completed once");
+            debug_assert!(false, "a slot is completed once");
+            return;
         };
         self.ready_bytes += bytes;
         *slot = ReorderSlot::Ready(messages, bytes);

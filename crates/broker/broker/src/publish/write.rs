@@ -53,19 +53,24 @@ impl PendingWrite {
         let appended = match result {
             Ok(committed) => committed.appended,
             Err(error) => {
-                let results = self.records.iter_mut().filter_map(|record| record.commit.result());
-                results.for_each(|result| *result = Err(error.clone()));
+                for outcome in self.records.iter_mut().filter_map(|record| record.commit.result()) {
+                    *outcome = Err(error.clone());
+                }
                 self.result = Err(error);
                 return;
             }
         };
         self.result = Ok(appended.last().map(|appended| appended.last));
-        // Appends to the reserved logs come last, and belong to no record.
+
+        // A single record takes the whole list, which saves an allocation.
         if let [only] = &mut self.records[..]
             && only.appends == appended.len()
         {
-            return only.add_positions(appended);
+            only.add_positions(appended);
+            return;
         }
+
+        // Appends to the reserved logs come last, and belong to no record.
         let mut appended = appended.into_iter();
         for record in &mut self.records {
             record.add_positions(appended.by_ref().take(record.appends).collect());
@@ -78,8 +83,8 @@ impl PendingRecord {
     fn add_positions(&mut self, appended: Vec<Appended>) {
         debug_assert_eq!(appended.len(), self.appends, "each append belongs to one record");
         match self.commit.result() {
-            Some(Ok(own)) if own.appended.is_empty() => own.appended = appended,
-            Some(Ok(own)) => own.appended.extend(appended),
+            Some(Ok(committed)) if committed.appended.is_empty() => committed.appended = appended,
+            Some(Ok(committed)) => committed.appended.extend(appended),
             Some(Err(_)) | None => {}
         }
     }

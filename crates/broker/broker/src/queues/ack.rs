@@ -11,6 +11,7 @@ use crate::context::ids::QueueId;
 use crate::context::timers::Timers;
 
 impl Queues {
+    /// Applies the outcome of a delivery. The caller must dispatch the queue after a requeue.
     pub(crate) fn settle_one(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -19,34 +20,42 @@ impl Queues {
         outcome: Settlement,
     ) {
         let UnackedDelivery { queue: id, mut entry, .. } = unacked;
-        let acks = usize::from(outcome == Settlement::Ack);
+        let acks = if outcome == Settlement::Ack { 1 } else { 0 };
         if let Some(queue) = self.count(cx, id, MessageEvent::Ack, acks) {
             queue.unacked = queue.unacked.saturating_sub(1);
         }
+
         match outcome {
             Settlement::Ack => {
                 self.acknowledge(id, &entry);
-                return timers.flush_soon(cx);
+                timers.flush_soon(cx);
+                return;
             }
             Settlement::Reject => {
-                return self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
+                self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
+                return;
             }
             Settlement::RequeueUndelivered | Settlement::Unsubscribed => {
+                // This attempt does not count towards the delivery limit.
                 entry.deliveries = entry.deliveries.saturating_sub(1);
                 self.record_state(id, &entry);
             }
             Settlement::Requeue => entry.redelivered = true,
         }
+
         let Some(queue) = self.get_mut(id) else {
-            return self.acknowledge(id, &entry);
+            // The queue was deleted, so the message cannot be requeued.
+            self.acknowledge(id, &entry);
+            return;
         };
         let limit = queue.declaration.options().delivery_limit;
         let was_seen =
             !matches!(outcome, Settlement::RequeueUndelivered | Settlement::Unsubscribed);
         if was_seen && limit.is_some_and(|limit| entry.deliveries > limit) {
-            return self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
+        } else {
+            queue.backlog.put_back(entry);
         }
-        queue.backlog.put_back(entry);
     }
 
     /// Acknowledges or rejects a message that has returned to its queue since its delivery, as all do
@@ -58,12 +67,15 @@ impl Queues {
         tag: broker_api::DeliveryTag,
         outcome: Settlement,
     ) -> bool {
-        let id = QueueId(tag.source);
         let is_final = matches!(outcome, Settlement::Ack | Settlement::Reject);
-        let queue = self.get_mut(id).filter(|_| is_final && tag.is_stable());
-        let Some(entry) = queue.and_then(|queue| queue.backlog.take_redelivered(tag.offset)) else {
+        if !is_final || !tag.is_stable() {
             return false;
-        };
+        }
+
+        let id = QueueId(tag.source);
+        let Some(queue) = self.get_mut(id) else { return false };
+        let Some(entry) = queue.backlog.take_redelivered(tag.offset) else { return false };
+
         if outcome == Settlement::Reject {
             self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
         } else {
@@ -71,6 +83,7 @@ impl Queues {
             self.acknowledge(id, &entry);
             timers.flush_soon(cx);
         }
+
         self.stop_awaiting(cx, timers, id, tag.offset);
         true
     }
@@ -94,13 +107,16 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) -> u64 {
+        // Messages that are only assigned to a consumer are purged too.
         self.withdraw_and_resume(cx, id, &|_, _| true);
+
         let Some(queue) = self.get_mut(id) else { return 0 };
         let count = queue.len() as u64;
         queue.awaited.clear();
         for entry in queue.backlog.take_all() {
             self.acknowledge(id, &entry);
         }
+
         self.drop_unrouted(id);
         if self.settled.contains_key(&id) {
             timers.flush_soon(cx);

@@ -73,9 +73,11 @@ impl Queues {
         let Some(assigned) = assigned.filter(|assigned| assigned.bytes >= limit) else {
             return false;
         };
+
         if let Some(queue) = self.map.get_mut(&id)
-            && !std::mem::replace(&mut queue.is_dispatch_scheduled, true)
+            && !queue.is_dispatch_scheduled
         {
+            queue.is_dispatch_scheduled = true;
             assigned.waiting.push(id);
         }
         true
@@ -92,11 +94,15 @@ impl Queues {
         if let Some(windows) = &assignment.windows {
             self.clients.entry(assignment.conn).occupy(windows);
         }
+
         let worker = assignment.conn.worker;
         if worker == cx.worker() {
+            // The message must not overtake those that other workers have assigned before it.
             self.deliver_assigned(cx, timers);
-            return self.deliver(cx, timers, assignment);
+            self.deliver(cx, timers, assignment);
+            return;
         }
+
         if let Some(queue) = self.get_mut(assignment.queue) {
             queue.assigned += 1;
         }
@@ -106,7 +112,9 @@ impl Queues {
         let assigned = &mut self.assigned[usize::from(worker)];
         assigned.bytes += assignment.bytes();
         assigned.messages.push(assignment);
-        if !std::mem::replace(&mut assigned.is_woken, true) {
+
+        if !assigned.is_woken {
+            assigned.is_woken = true;
             // This worker first finishes its iteration, so that a burst needs one wake-up.
             cx.post(cx.worker(), QueueEvent::WakeWorker(worker));
         }
@@ -118,6 +126,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
     ) {
+        // A worker has no list until another worker has assigned a message to it.
         let Some(assigned) = self.assigned.get_mut(usize::from(cx.worker())) else { return };
         assigned.is_woken = false;
         for id in std::mem::take(&mut assigned.waiting) {
@@ -132,10 +141,12 @@ impl Queues {
         cx: &mut impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
     ) {
+        // A worker has no list until another worker has assigned a message to it.
         let Some(assigned) = self.assigned.get_mut(usize::from(cx.worker())) else { return };
         assigned.bytes = 0;
         for assignment in std::mem::take(&mut assigned.messages) {
             if let Some(queue) = self.get_mut(assignment.queue) {
+                debug_assert!(queue.assigned > 0, "a queue counts each of its assigned messages");
                 queue.assigned -= 1;
             }
             self.deliver(cx, timers, assignment);
@@ -169,7 +180,9 @@ impl Queues {
             if uses_credit && let Some((_, credit)) = self.credit_of(conn, number) {
                 *credit = credit.saturating_add(1);
             }
-            if let Some((client, windows)) = self.clients.get_mut(conn).zip(windows) {
+            if let Some(client) = self.clients.get_mut(conn)
+                && let Some(windows) = windows
+            {
                 client.vacate(&windows);
                 freed.insert(conn);
             }
@@ -180,8 +193,8 @@ impl Queues {
 
     /// Returns all assigned messages to their positions.
     pub(crate) fn withdraw_all_assigned(&mut self) {
-        let all = self.assigned.iter().flat_map(|assigned| &assigned.messages);
-        for id in all.map(|assignment| assignment.queue).collect::<BTreeSet<_>>() {
+        let queues: BTreeSet<_> = self.assignments().map(|assignment| assignment.queue).collect();
+        for id in queues {
             self.withdraw_assigned(id, &|_, _| true);
         }
     }
@@ -196,7 +209,9 @@ impl Queues {
     ) {
         for conn in self.withdraw_assigned(id, selects) {
             let consumers: Vec<_> = self.consumers_of(conn).collect();
-            consumers.into_iter().for_each(|(_, queue)| self.schedule_dispatch(cx, queue));
+            for (_, queue) in consumers {
+                self.schedule_dispatch(cx, queue);
+            }
         }
     }
 
@@ -210,7 +225,10 @@ impl Queues {
         let Some(queue) = self.map.get_mut(&id).filter(|queue| queue.assigned > 0) else {
             return taken;
         };
-        let is_taken = |one: &mut Assignment| one.queue == id && selects(one.conn, one.number);
+
+        let is_taken = |assignment: &mut Assignment| {
+            assignment.queue == id && selects(assignment.conn, assignment.number)
+        };
         for assigned in &mut self.assigned {
             for assignment in assigned.messages.extract_if(.., is_taken) {
                 assigned.bytes -= assignment.bytes();

@@ -109,6 +109,7 @@ impl Backlog {
     pub(super) fn push(&mut self, mut entry: QueueEntry) {
         entry.order = self.next_order;
         self.next_order += 1;
+        // An entry that will be packed is far from the head, so its message is not worth caching.
         if !self.level(entry.priority).ready.is_short() {
             entry.evict();
         }
@@ -122,13 +123,16 @@ impl Backlog {
         self.level(entry.priority).returned.insert(entry.order, entry);
     }
 
+    /// Accounts for a message that becomes ready, and evicts it if the queue has cached enough.
     fn admit(&mut self, entry: &mut QueueEntry) {
         match self.cached.bytes() + entry.cached_bytes() {
             bytes @ ..=RESIDENT_BYTES => self.cached.set(bytes),
             _ => entry.evict(),
         }
         self.count += 1;
-        self.transient += usize::from(entry.queue_offset().is_none());
+        if entry.queue_offset().is_none() {
+            self.transient += 1;
+        }
         self.bytes += entry.bytes();
     }
 
@@ -160,7 +164,8 @@ impl Backlog {
         for (priority, level) in self.raised.iter().rev().chain([(&0, &self.base)]) {
             let order = from.saturating_sub(position(*priority, 0));
             let room = limit.saturating_sub(entries.len());
-            entries.extend(level.returned.range(order..).take(room).map(|(_, it)| it.clone()));
+            entries
+                .extend(level.returned.range(order..).take(room).map(|(_, entry)| entry.clone()));
             entries.extend(level.ready.starting_at(order).take(room));
         }
         entries.sort_by_key(QueueEntry::position);
@@ -199,10 +204,11 @@ impl Backlog {
         } else if !self.base.returned.is_empty() {
             return self.take_of(0);
         }
+
         let heads = self.base.head().zip(high.and_then(PriorityLevel::head));
-        let is_normal = self.turn == HIGH_TURNS
+        let is_normal_next = self.turn == HIGH_TURNS
             && heads.is_some_and(|(normal, high)| normal.order < high.order);
-        let entry = if is_normal { self.take_of(0) } else { self.take() }?;
+        let entry = if is_normal_next { self.take_of(0)? } else { self.take()? };
         self.turn = (self.turn + 1) % (HIGH_TURNS + 1);
         Some(entry)
     }
@@ -243,8 +249,11 @@ impl Backlog {
 
     /// Accounts for a message that is no longer ready.
     fn on_taken(&mut self, entry: &QueueEntry) {
+        debug_assert!(self.bytes >= entry.bytes(), "the total includes every ready message");
         self.count -= 1;
-        self.transient -= usize::from(entry.queue_offset().is_none());
+        if entry.queue_offset().is_none() {
+            self.transient -= 1;
+        }
         self.bytes -= entry.bytes();
         self.is_active = true;
         self.cached.set(match self.count {
@@ -271,14 +280,19 @@ impl Backlog {
             while let Some(entry) = ready.pop() {
                 if matches(&entry) { removed.push(entry) } else { level.ready.push(entry) }
             }
-            let (out, stay) =
-                std::mem::take(&mut level.returned).into_iter().partition(|(_, i)| matches(i));
-            level.returned = stay;
-            let out: BTreeMap<u64, QueueEntry> = out;
-            removed.extend(out.into_values());
+
+            let (matching, remaining): (BTreeMap<_, _>, BTreeMap<_, _>) =
+                std::mem::take(&mut level.returned)
+                    .into_iter()
+                    .partition(|(_, entry)| matches(entry));
+            level.returned = remaining;
+            removed.extend(matching.into_values());
         }
+
         self.raised.retain(|_, level| !level.is_empty());
-        removed.iter().for_each(|entry| self.on_taken(entry));
+        for entry in &removed {
+            self.on_taken(entry);
+        }
         removed
     }
 
@@ -291,8 +305,10 @@ impl Backlog {
             }
             self.bytes += entry.bytes();
         };
+
         for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
             level.returned.values_mut().for_each(&mut update);
+            // Packed entries cannot be changed in place, so the list is rebuilt.
             let mut ready = std::mem::take(&mut level.ready);
             while let Some(mut entry) = ready.pop() {
                 update(&mut entry);
@@ -353,6 +369,7 @@ impl Backlog {
         let mut wanted = vec![first];
         let mut bytes = 0;
         let window = self.window_bytes();
+
         for entry in entries.take(LOAD_ENTRIES_MAX).filter(|entry| entry.stored_at().is_some()) {
             bytes += entry.bytes().max(entry.cost() as u64);
             if bytes > window as u64 {
@@ -396,7 +413,8 @@ impl Backlog {
 
     /// Drops the cached messages if none was taken since the last call, or if they exceed `bytes`.
     pub(super) fn evict_if_idle_or_above(&mut self, bytes: usize) {
-        if !std::mem::take(&mut self.is_active) || self.cached.bytes() > bytes {
+        let was_active = std::mem::take(&mut self.is_active);
+        if !was_active || self.cached.bytes() > bytes {
             self.evict();
         }
     }

@@ -68,6 +68,7 @@ impl CacheShare {
     }
 
     pub(super) fn set(&mut self, bytes: usize) {
+        debug_assert!(self.cache.bytes() >= self.bytes, "the cache includes every share");
         self.cache.bytes.store(self.cache.bytes() - self.bytes + bytes, Relaxed);
         self.bytes = bytes;
     }

@@ -145,7 +145,9 @@ impl Queues {
 
     /// Sets the size of a prefetch window. A size of 0 means no limit.
     pub(crate) fn set_prefetch(&mut self, conn: ConnId, window: u32, size: u32) {
-        self.client_bytes += usize::from(!self.has_prefetch(conn, window)) * WINDOW_BYTES;
+        if !self.has_prefetch(conn, window) {
+            self.client_bytes += WINDOW_BYTES;
+        }
         self.clients.entry(conn).windows.entry(window).or_default().size = size;
     }
 

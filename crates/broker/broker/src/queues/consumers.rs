@@ -37,6 +37,12 @@ pub(super) struct QueueConsumer {
     pub(super) credit: Option<u32>,
 }
 
+impl QueueConsumer {
+    fn is(&self, conn: ConnId, number: u32) -> bool {
+        self.conn == conn && self.number == number
+    }
+}
+
 /// The consumers of one queue.
 #[derive(Debug, Default)]
 pub(super) struct QueueConsumers {
@@ -55,12 +61,12 @@ impl QueueConsumers {
         self.all.len()
     }
 
-    pub(super) fn get(&self, at: usize) -> &QueueConsumer {
-        &self.all[at]
+    pub(super) fn get(&self, index: usize) -> &QueueConsumer {
+        &self.all[index]
     }
 
     pub(super) fn credit_mut(&mut self, conn: ConnId, number: u32) -> Option<&mut u32> {
-        self.all.iter_mut().find(|it| (it.conn, it.number) == (conn, number))?.credit.as_mut()
+        self.all.iter_mut().find(|consumer| consumer.is(conn, number))?.credit.as_mut()
     }
 
     fn add(&mut self, consumer: QueueConsumer, exclusive: bool) {
@@ -83,25 +89,29 @@ impl QueueConsumers {
         let lowest = self.all.last()?.priority;
         let mut higher = self.all.iter().take_while(|consumer| consumer.priority > lowest);
         let best = higher.find(|consumer| in_flight(consumer, connections, clients).is_some());
-        let best = best.map_or(lowest, |consumer| consumer.priority);
-        let of_best = |consumer: &&QueueConsumer| consumer.priority == best;
-        strategy.choose(self.all.len(), self.round_robin, key, |at| {
-            in_flight(self.all.get(at).filter(of_best)?, connections, clients)
+        let best_priority = best.map_or(lowest, |consumer| consumer.priority);
+
+        strategy.choose(self.all.len(), self.round_robin, key, |index| {
+            let consumer =
+                self.all.get(index).filter(|consumer| consumer.priority == best_priority)?;
+            in_flight(consumer, connections, clients)
         })
     }
 
     /// Moves the round-robin index past a consumer that gets a message, and uses its credit.
-    pub(super) fn advance(&mut self, at: usize) {
-        if let Some(credit) = self.all.get_mut(at).and_then(|it| it.credit.as_mut()) {
+    pub(super) fn advance(&mut self, index: usize) {
+        if let Some(credit) = self.all.get_mut(index).and_then(|consumer| consumer.credit.as_mut())
+        {
+            debug_assert!(*credit > 0, "a consumer without credit is not chosen");
             *credit = credit.saturating_sub(1);
         }
-        self.round_robin = (at + 1) % self.all.len().max(1);
+        self.round_robin = (index + 1) % self.all.len().max(1);
     }
 
     /// Returns the index of the single active consumer, or of the one that becomes active next.
     fn active_index(&self) -> usize {
-        let index = |active| self.all.iter().position(|c| (c.conn, c.number) == active);
-        self.active.and_then(index).unwrap_or(0)
+        let Some((conn, number)) = self.active else { return 0 };
+        self.all.iter().position(|consumer| consumer.is(conn, number)).unwrap_or(0)
     }
 
     /// Returns the active consumer if it has capacity. If it has left, the next one becomes active.
@@ -110,14 +120,16 @@ impl QueueConsumers {
         connections: &ConnectionStates,
         clients: &QueueClients,
     ) -> Option<usize> {
-        let at = self.active_index();
-        let consumer = self.all.get(at)?;
+        let index = self.active_index();
+        let consumer = self.all.get(index)?;
         self.active = Some((consumer.conn, consumer.number));
-        in_flight(consumer, connections, clients).map(|_| at)
+        let has_capacity = in_flight(consumer, connections, clients).is_some();
+        has_capacity.then_some(index)
     }
 }
 
 impl Queues {
+    /// Adds a consumer to a queue, replies, and delivers the messages that are ready.
     pub(crate) fn add_consumer(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -127,26 +139,14 @@ impl Queues {
         consume: Consume,
     ) {
         let conn = reply_to.conn;
-        let Some(id) = self.id(&consume.queue) else {
-            return cx.reject(reply_to, RequestError::NotFound);
+        let id = match self.check_new_consumer(conn, &consume) {
+            Ok(id) => id,
+            Err(error) => {
+                cx.reject(reply_to, error);
+                return;
+            }
         };
-        let queue = self.get_mut(id).expect("the name index has only live ids");
-        if queue.owner.is_some_and(|owner| owner != conn) {
-            return cx.reject(reply_to, RequestError::Locked);
-        }
-        let conflicts = queue.consumers.len() > 0 || queue.declaration.options().single_active;
-        if queue.consumers.exclusive || (consume.exclusive && conflicts) {
-            return cx.reject(reply_to, RequestError::InUse);
-        }
-        let own = self.clients.entry(conn).consumers.len();
-        if own >= CONSUMERS_MAX {
-            return cx.reject(reply_to, RequestError::Limit(Limit::ConsumersPerConnection));
-        }
-        let queue = self.get_mut(id).expect("the name index has only live ids");
-        let on_queue = || queue.consumers.all.iter().filter(|other| other.conn == conn).count();
-        if own >= CONSUMERS_PER_QUEUE_MAX && on_queue() >= CONSUMERS_PER_QUEUE_MAX {
-            return cx.reject(reply_to, RequestError::Limit(Limit::ConsumersPerConnectionAndQueue));
-        }
+
         let consumer = QueueConsumer {
             conn,
             number: consume.number,
@@ -155,11 +155,44 @@ impl Queues {
             windows: consume.prefetch_ids.into(),
             credit: consume.needs_credit.then_some(0),
         };
+        let queue = self.get_mut(id).expect("the name index has only live ids");
         queue.consumers.add(consumer, consume.exclusive);
         self.client_bytes += CONSUMER_BYTES;
         self.clients.entry(conn).consumers.insert(consume.number, id);
+
         cx.reply(reply_to, Reply::Subscribed);
         self.dispatch(cx, timers, connections, id);
+    }
+
+    /// Returns the id of the requested queue, if the connection can add this consumer to it.
+    fn check_new_consumer(
+        &mut self,
+        conn: ConnId,
+        consume: &Consume,
+    ) -> Result<QueueId, RequestError> {
+        let id = self.id(&consume.queue).ok_or(RequestError::NotFound)?;
+        let queue = self.map.get(&id).expect("the name index has only live ids");
+        if queue.owner.is_some_and(|owner| owner != conn) {
+            return Err(RequestError::Locked);
+        }
+        let forbids_exclusive =
+            queue.consumers.len() > 0 || queue.declaration.options().single_active;
+        if queue.consumers.exclusive || (consume.exclusive && forbids_exclusive) {
+            return Err(RequestError::InUse);
+        }
+
+        let on_connection = self.clients.entry(conn).consumers.len();
+        if on_connection >= CONSUMERS_MAX {
+            return Err(RequestError::Limit(Limit::ConsumersPerConnection));
+        }
+        // Counting visits all consumers of the queue, so it is done only if the limit is in reach.
+        if on_connection >= CONSUMERS_PER_QUEUE_MAX {
+            let on_queue = queue.consumers.all.iter().filter(|other| other.conn == conn).count();
+            if on_queue >= CONSUMERS_PER_QUEUE_MAX {
+                return Err(RequestError::Limit(Limit::ConsumersPerConnectionAndQueue));
+            }
+        }
+        Ok(id)
     }
 
     /// Returns the consumers of a queue as connection and consumer number.
@@ -187,20 +220,24 @@ impl Queues {
         conn: ConnId,
         session: SessionId,
     ) {
-        for (tag, mut delivery_state) in self.held.remove(&session).unwrap_or_default() {
-            let LoadResult::Found(message) = load_entry(cx, &delivery_state.entry) else {
-                self.settle_one(cx, timers, delivery_state, Settlement::Requeue);
+        for (tag, mut unacked) in self.held.remove(&session).unwrap_or_default() {
+            let LoadResult::Found(message) = load_entry(cx, &unacked.entry) else {
+                // The queue's dispatch loads the record, or drops the entry if the record is lost.
+                self.settle_one(cx, timers, unacked, Settlement::Requeue);
                 continue;
             };
-            delivery_state.entry.evict();
+            unacked.entry.evict();
+
             let client = self.clients.entry(conn);
-            let consumer =
-                client.consumers.iter().find(|(_, queue)| **queue == delivery_state.queue);
-            let no_consumer = || Matched::Many(Box::default());
-            let matched = consumer.map_or_else(no_consumer, |(number, _)| Matched::One(*number));
-            client.occupy(&delivery_state.windows);
-            client.unsettled.insert(tag, delivery_state);
+            let consumer = client.consumers.iter().find(|(_, queue)| **queue == unacked.queue);
+            let matched = match consumer {
+                Some((number, _)) => Matched::One(*number),
+                None => Matched::Many(Box::default()),
+            };
+            client.occupy(&unacked.windows);
+            client.unsettled.insert(tag, unacked);
             client.inherited.push(tag);
+
             let delivery = Delivery {
                 tag: Some(tag),
                 redelivered: true,
@@ -225,6 +262,7 @@ impl Queues {
         queues.extend(unacked.iter().map(|delivery| delivery.queue));
         queues.sort_unstable();
         queues.dedup();
+
         // Messages that exceed their delivery limit are dead-lettered in queue order.
         unacked.sort_unstable_by_key(|delivery| (delivery.queue, delivery.entry.order));
         for delivery in unacked {
@@ -268,7 +306,9 @@ impl Queues {
     /// Messages that were assigned to them become ready again, so the caller must dispatch.
     pub(crate) fn drop_consumers(&mut self, id: QueueId, is_leaving: impl Fn(ConnId, u32) -> bool) {
         self.withdraw_assigned(id, &is_leaving);
+        // A connection can still have deliveries from a queue that was deleted.
         let Some(queue) = self.map.get_mut(&id) else { return };
+
         let before = queue.consumers.len();
         queue.consumers.all.retain(|consumer| !is_leaving(consumer.conn, consumer.number));
         let freed = (before - queue.consumers.len()) * CONSUMER_BYTES;
@@ -288,6 +328,7 @@ impl Queues {
         session: SessionId,
         tags: &[DeliveryTag],
     ) {
+        // A connection that has never used a queue has no state.
         let Some(client) = self.clients.get_mut(conn) else { return };
         let inherited = std::mem::take(&mut client.inherited);
         let tags = tags.iter().chain(&inherited);
@@ -324,7 +365,7 @@ pub struct ConsumedQueue {
 impl Queue {
     /// Describes the queue for one of its consumers.
     pub(crate) fn consumed_by(&self, conn: ConnId, number: u32) -> ConsumedQueue {
-        let is_selected = |it: &QueueConsumer| (it.conn, it.number) == (conn, number);
+        let is_selected = |consumer: &QueueConsumer| consumer.is(conn, number);
         let is_active = !self.declaration.options().single_active
             || self.consumers.all.get(self.consumers.active_index()).is_some_and(is_selected);
         let name = self.declaration.name.clone();
@@ -358,8 +399,8 @@ impl Queue {
         let mut consumers = self.consumers.all.iter();
         self.backlog.ready() > 0
             && !self.declaration.options().is_stream
-            && consumers.any(|it| {
-                (it.conn, it.number) == (conn, number) && used_capacity(it, clients).is_some()
+            && consumers.any(|consumer| {
+                consumer.is(conn, number) && used_capacity(consumer, clients).is_some()
             })
             && self.consumed_by(conn, number).is_active
     }
@@ -376,7 +417,7 @@ fn in_flight(
     connections: &ConnectionStates,
     clients: &QueueClients,
 ) -> Option<u32> {
-    connections.is_ready(consumer.conn).then(|| used_capacity(consumer, clients))?
+    if connections.is_ready(consumer.conn) { used_capacity(consumer, clients) } else { None }
 }
 
 /// Returns the number of a consumer's unacknowledged messages, or `None` if its credit is used up or
@@ -389,6 +430,13 @@ fn used_capacity(consumer: &QueueConsumer, clients: &QueueClients) -> Option<u32
     let Some(client) = clients.get(consumer.conn) else {
         return Some(0);
     };
-    let mut windows = consumer.windows.iter().filter_map(|window| client.windows.get(window));
-    windows.try_fold(0, |limit, window| window.is_open().then_some(window.used.max(limit)))
+
+    let mut most_used = 0;
+    for window in consumer.windows.iter().filter_map(|window| client.windows.get(window)) {
+        if !window.is_open() {
+            return None;
+        }
+        most_used = window.used.max(most_used);
+    }
+    Some(most_used)
 }

@@ -36,8 +36,11 @@ impl Queues {
         change: CreditChange,
     ) {
         let Some((queue, credit)) = self.credit_of(reply_to.conn, number) else {
-            return cx.reply(reply_to, Reply::Done);
+            // The consumer has been cancelled, or it needs no credit.
+            cx.reply(reply_to, Reply::Done);
+            return;
         };
+
         match change {
             CreditChange::Add(amount) => {
                 *credit = credit.saturating_add(amount);
@@ -46,9 +49,11 @@ impl Queues {
             }
             CreditChange::Revoke => {
                 self.revoke_credit(cx, timers, reply_to, number);
+                // A waiting drain of this consumer is complete now that it has no credit.
                 self.finish_drains(cx, queue);
             }
             CreditChange::Drain => {
+                // A drain delivers the available messages, and then revokes the remaining credit.
                 self.dispatch(cx, timers, connections, queue);
                 let drain = Drain { queue, reply_to, number };
                 if self.must_wait(&drain) && self.drains.len() < DRAINS_MAX {
@@ -80,6 +85,7 @@ impl Queues {
         if self.drains.is_empty() {
             return;
         }
+
         let mut drains = std::mem::take(&mut self.drains);
         let complete = drains.extract_if(.., |drain| drain.queue == id && !self.must_wait(drain));
         for Drain { reply_to, number, .. } in complete {
@@ -88,10 +94,10 @@ impl Queues {
         self.drains = drains;
     }
 
+    /// Returns `true` while the draining consumer can still get a ready message.
     fn must_wait(&self, drain: &Drain) -> bool {
-        let queue = self.get(drain.queue);
-        queue
-            .is_some_and(|it| it.has_messages_for(drain.reply_to.conn, drain.number, &self.clients))
+        let Some(queue) = self.get(drain.queue) else { return false };
+        queue.has_messages_for(drain.reply_to.conn, drain.number, &self.clients)
     }
 
     /// Returns the queue and the credit of a consumer that needs credit.

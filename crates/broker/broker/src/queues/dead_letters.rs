@@ -81,9 +81,11 @@ pub(super) struct DeadReference {
 
 impl PendingDeadLetter {
     fn reference(&self) -> DeadReference {
-        let queue = self.queue;
-        let reason = self.reason;
-        DeadReference { queue, queue_offset: self.entry.queue_offset(), reason }
+        DeadReference {
+            queue: self.queue,
+            queue_offset: self.entry.queue_offset(),
+            reason: self.reason,
+        }
     }
 
     /// Returns the operation that settles the original in the same write as the copy.
@@ -108,7 +110,8 @@ impl RetryBackoff {
             self.ticks_to_skip -= 1;
             return false;
         }
-        self.ticks_to_skip = (1 << (self.retries / RETRIES_PER_DOUBLING).min(DOUBLINGS)) - 1;
+        let doublings = (self.retries / RETRIES_PER_DOUBLING).min(DOUBLINGS);
+        self.ticks_to_skip = (1 << doublings) - 1;
         self.retries = self.retries.saturating_add(1);
         true
     }
@@ -156,6 +159,7 @@ impl DeadLetterBuffer {
         let after = self.last_retried.map_or(Bound::Unbounded, Bound::Excluded);
         let id = *due.range((after, Bound::Unbounded)).next().or_else(|| due.first())?;
         self.last_retried = Some(id);
+
         let of_queue = self.unrouted.get_mut(&id)?;
         let dead = of_queue.pop_front()?;
         if of_queue.is_empty() {
@@ -171,6 +175,7 @@ impl DeadLetterBuffer {
         self.count >= WAITING_MAX
     }
 
+    /// Takes a worker's oldest dead letter, unless publishing is paused or too much is in flight.
     fn take(&mut self, worker: u16, now: Instant) -> Option<PendingDeadLetter> {
         let paused = self.loads > 0 || self.paused_until.is_some_and(|until| now < until);
         if paused
@@ -179,6 +184,7 @@ impl DeadLetterBuffer {
         {
             return None;
         }
+
         let (_, dead) = self.of_worker(worker).pop_first()?;
         self.count -= 1;
         // Another worker can delete the queue before the write is submitted.
@@ -213,11 +219,13 @@ impl DeadLetterBuffer {
         }
         self.last += 1;
         dead.number = self.last;
+
         let worker = cx.worker_of(dead.queue.log());
         let waiting = self.put(worker, dead);
         if worker == cx.worker() {
             cx.deferred().dead_letters = true;
         } else if waiting == 1 {
+            // Only the first dead letter wakes the worker, which then continues with the others.
             cx.post(worker, QueueEvent::PublishDeadLetters);
         }
         self.last
@@ -313,39 +321,45 @@ impl Queues {
         entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
-        let is_for_stream = self.get(id).is_some_and(|queue| queue.declaration.options().is_stream);
         let declaration = self.get(id).map(|queue| &queue.declaration);
-        let is_kept = is_for_stream || declaration.is_some_and(|d| d.options().keep_dead_letters);
-        let destination = declaration.and_then(|d| match is_for_stream {
-            true => Some((d.name.clone(), DeadLetter::ByName)),
-            false => Some((d.name.clone(), d.options().dead_letter.clone()?)),
-        });
-        let Some((name, to)) = destination else {
+        let options = declaration.map(|declaration| declaration.options());
+        let is_for_stream = options.is_some_and(|options| options.is_stream);
+        let is_kept = is_for_stream || options.is_some_and(|options| options.keep_dead_letters);
+        let destination = if is_for_stream {
+            Some(DeadLetter::ByName)
+        } else {
+            options.and_then(|options| options.dead_letter.clone())
+        };
+        let (Some(declaration), Some(to)) = (declaration, destination) else {
             count_discarded(cx, self.name_of(id), reason);
             self.acknowledge(id, &entry);
-            return timers.flush_soon(cx);
+            timers.flush_soon(cx);
+            return;
         };
 
         match reason {
+            // The message only moves to its stream, which is not a failure.
             _ if is_for_stream => {}
             DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
             DeadLetterReason::Expired => add(&cx.counters().queue_expired, 1),
             DeadLetterReason::DeliveryLimit => add(&cx.counters().queue_delivery_limited, 1),
         }
+
         let creators = self.get(id).and_then(|queue| queue.creators.clone());
         let dead = PendingDeadLetter {
             queue: id,
-            name,
+            name: declaration.name.clone(),
             to,
             creators,
             entry,
             reason,
             is_kept,
             is_for_stream,
+            // The buffer assigns the number.
             number: 0,
         };
         let number = self.dead_letters.push(cx, dead);
-        if let Some(queue) = self.map.get_mut(&id).filter(|_| !is_for_stream) {
+        if !is_for_stream && let Some(queue) = self.map.get_mut(&id) {
             queue.last_dead_letter = number;
         }
     }
@@ -439,9 +453,14 @@ impl Queues {
         cause: &str,
     ) {
         self.dead_letters.in_flight.remove(&dead.number);
-        let Some(queue) = self.map.get_mut(&dead.queue).filter(|_| dead.is_kept) else {
-            return self.discard_dead_letter(cx, timers, &dead, cause);
+        let queue = match self.map.get_mut(&dead.queue) {
+            Some(queue) if dead.is_kept => queue,
+            Some(_) | None => {
+                self.discard_dead_letter(cx, timers, &dead, cause);
+                return;
+            }
         };
+
         if queue.should_warn(cx.engine().clock_ms()) {
             let name = dead.name.escape_ascii();
             if dead.is_for_stream {
@@ -455,6 +474,7 @@ impl Queues {
                 );
             }
         }
+
         dead.entry.evict();
         self.dead_letters.unrouted_count += 1;
         self.dead_letters.unrouted.entry(dead.queue).or_default().push_back(dead);
@@ -462,8 +482,14 @@ impl Queues {
 
     /// Retries the next unrouted dead letters. It is called once per maintenance tick.
     pub(crate) fn retry_unrouted(&mut self, cx: &mut impl EventContext<QueueEvent>) {
-        let is_due = |id: &QueueId| self.map.get_mut(id).is_none_or(|queue| queue.backoff.tick());
-        let mut due = self.dead_letters.unrouted.keys().copied().filter(is_due).collect();
+        let mut due = BTreeSet::new();
+        for id in self.dead_letters.unrouted.keys() {
+            let is_due = self.map.get_mut(id).is_none_or(|queue| queue.backoff.tick());
+            if is_due {
+                due.insert(*id);
+            }
+        }
+
         let mut count = 0;
         let mut bytes = 0;
         while count < IN_FLIGHT_MAX
@@ -475,6 +501,7 @@ impl Queues {
             bytes += dead.entry.bytes();
             self.dead_letters.put(cx.worker_of(dead.queue.log()), dead);
         }
+
         if count > 0 {
             self.retry_dead_letters(cx);
         }
@@ -546,6 +573,7 @@ impl Queues {
         bytes: usize,
     ) {
         self.dead_letters.in_flight.remove(&dead.number);
+        debug_assert!(self.dead_letters.in_flight_bytes >= bytes, "the write was counted");
         self.dead_letters.in_flight_bytes -= bytes;
         self.retry_dead_letters(cx);
     }
@@ -583,7 +611,9 @@ impl Queues {
         entries.extend(next.map(|dead| &mut dead.entry));
         let wanted: Vec<_> = entries.iter().filter_map(|entry| entry.unloaded()).collect();
         let loaded = LoadedRecords::read_resident(cx, &wanted);
-        entries.into_iter().for_each(|entry| entry.supply_from(&loaded));
+        for entry in entries {
+            entry.supply_from(&loaded);
+        }
     }
 
     /// Stores the result of a load in the waiting dead letters, and continues to publish them.
@@ -594,13 +624,18 @@ impl Queues {
         loaded: &LoadedRecords,
     ) {
         let buffer = &mut self.dead_letters;
+        debug_assert!(buffer.loads > 0, "each load completes once");
         buffer.loads -= 1;
         if loaded.is_empty() {
-            return buffer.pause(cx, timers, FAILURE_RETRY_INTERVAL);
+            // An empty result means that the read has failed.
+            buffer.pause(cx, timers, FAILURE_RETRY_INTERVAL);
+            return;
         }
+
         for waiting in &mut buffer.waiting {
-            let next = waiting.values_mut().take(LOAD_ENTRIES_MAX);
-            next.for_each(|dead| dead.entry.supply_from(loaded));
+            for dead in waiting.values_mut().take(LOAD_ENTRIES_MAX) {
+                dead.entry.supply_from(loaded);
+            }
         }
         self.retry_dead_letters(cx);
     }

@@ -26,6 +26,7 @@ struct PayloadSizes {
 }
 
 impl PayloadSizes {
+    /// Returns the payload size of a record, or 0 if the record cannot be read.
     fn of(&mut self, engine: &dyn Engine, log: LogId, offset: u64) -> usize {
         if self.log != Some(log) || !self.by_offset.contains_key(&offset) {
             self.read(engine, log, offset);
@@ -59,9 +60,10 @@ pub(crate) fn read_sizes(engine: &dyn Engine, id: QueueId) -> Vec<(u64, usize)> 
         if page.is_empty() || from >= end {
             return sizes;
         }
-        sizes.extend(
-            page.iter().map(|at| (at.queue_offset, payloads.of(engine, at.log, at.offset))),
-        );
+        for reference in &page {
+            let size = payloads.of(engine, reference.log, reference.offset);
+            sizes.push((reference.queue_offset, size));
+        }
     }
 }
 
@@ -72,6 +74,7 @@ pub(crate) fn sample_size(engine: &dyn Engine, id: QueueId) -> Option<u64> {
     let first = next(0)?.queue_offset;
     let end = engine.bounds(id.log())?.end;
     let step = end.saturating_sub(first).div_ceil(SAMPLES).max(1);
+
     let mut payloads = PayloadSizes::default();
     let mut sum = 0;
     let mut count = 0;
@@ -90,14 +93,18 @@ impl Queues {
 
     /// Gives the waiting messages of a queue the sizes from [`read_sizes`].
     pub(crate) fn set_sizes(&mut self, id: QueueId, sizes: &[(u64, usize)]) {
+        // The queue can have been deleted while the sizes were read.
         let Some(queue) = self.get_mut(id) else { return };
         queue.lacks_sizes = false;
         queue.backlog.set_sizes(|entry| {
-            let at = sizes.binary_search_by_key(&entry.queue_offset()?, |(offset, _)| *offset);
-            Some(sizes[at.ok()?].1)
+            let queue_offset = entry.queue_offset()?;
+            let index = sizes.binary_search_by_key(&queue_offset, |(offset, _)| *offset).ok()?;
+            let (_, size) = sizes[index];
+            Some(size)
         });
     }
 
+    /// Answers the declaration of a queue that exists. Both declarations must be equal.
     pub(crate) fn redeclare(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -109,12 +116,14 @@ impl Queues {
         if existing != *declaration {
             return Reply::Error(RequestError::DifferentQueue(Box::new(existing)));
         }
+
         self.mark_used(cx, timers, id);
         self.enforce_limits(cx, timers, id);
         let status = self.get(id).expect("enforcing limits does not delete a queue").status();
         Reply::Declared(Declared::Queue(status))
     }
 
+    /// Returns the status of a queue after its limits are enforced. This counts as a use.
     pub(crate) fn describe(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -158,43 +167,68 @@ impl Queues {
         let engine = cx.engine();
         let clock = engine.clock_ms();
         let mut queue = Queue::new(declaration, None, clock, config);
-        let options = queue.declaration.options().clone();
-        let mut sizes = options.max_bytes.map(|_| PayloadSizes::default());
+        self.restore_entries(engine, id, &mut queue, shutdown);
+        queue.restored = queue.len() as u64;
+        // Any restored message can have a TTL of its own, which is unknown until it is read.
+        queue.timed |= !queue.is_empty();
+        queue.past_ttls = TtlHistory::read(engine, id);
+
+        // A timer that is due at once enforces the limits, even if no client uses the queue.
+        let options = queue.declaration.options();
+        let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
+        let must_check_expiry = !queue.is_empty() && (has_ttl || options.dead_letter.is_some());
+        let must_check_limits = queue.must_drop_head() || !queue.awaited.is_empty();
+        if must_check_expiry || must_check_limits || options.unused_ms.is_some() {
+            queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
+        }
+
+        self.saved_bytes += queue.backlog.saved_bytes();
+        self.insert(id, queue);
+    }
+
+    /// Fills the backlog of a queue from its stored references.
+    fn restore_entries(
+        &mut self,
+        engine: &dyn Engine,
+        id: QueueId,
+        queue: &mut Queue,
+        shutdown: Option<&CleanShutdown>,
+    ) {
+        // Sizes cost a read of every record, so only a queue with a limit in bytes gets them.
+        let needs_sizes = queue.declaration.options().max_bytes.is_some();
+        let mut sizes = PayloadSizes::default();
         let unacked_below = shutdown.map_or(0, |clean| clean.unacked_below(id));
+
         let mut from = 0;
         loop {
             let page = engine.refs(id.log(), from, PAGE);
             let Some(last) = page.last() else { break };
             from = last.queue_offset + 1;
+            // After a crash, the delivery count of any reference can have been lost.
             queue.uncounted_below = shutdown.map_or(from, |clean| clean.uncounted_below(id));
+
             for reference in &page {
                 let mut entry = QueueEntry::restored(reference, queue.uncounted_below);
                 self.entries += 1;
                 if reference.deliveries == OVERFLOW_MARK {
+                    // The full queue had rejected this message, so it must still be dead-lettered.
                     self.restored_overflow.push((id, entry));
                     continue;
                 }
-                if let Some(sizes) = &mut sizes {
+
+                if needs_sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
                 }
-                if reference.deliveries > 0 && reference.queue_offset < unacked_below {
+                let is_held_by_client =
+                    reference.deliveries > 0 && reference.queue_offset < unacked_below;
+                if is_held_by_client {
                     queue.awaited.insert(reference.queue_offset, entry.bytes());
                 }
                 queue.backlog.push(entry);
             }
         }
-        queue.lacks_sizes = sizes.is_none() && !queue.is_empty();
-        queue.restored = queue.len() as u64;
-        queue.timed |= !queue.is_empty();
-        queue.past_ttls = TtlHistory::read(engine, id);
-        let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
-        let waits = !queue.is_empty() && (has_ttl || options.dead_letter.is_some());
-        let is_limited = queue.must_drop_head() || !queue.awaited.is_empty();
-        if waits || is_limited || options.unused_ms.is_some() {
-            queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
-        }
-        self.saved_bytes += queue.backlog.saved_bytes();
-        self.insert(id, queue);
+
+        queue.lacks_sizes = !needs_sizes && !queue.is_empty();
     }
 
     /// Adds an empty queue. `owner` is the connection of an exclusive queue.
@@ -216,7 +250,7 @@ impl Queues {
         self.arm_timer(cx, timers, id);
     }
 
-    /// Removes a queue with its messages, and cancels its consumers.
+    /// Removes a queue with its messages if it still exists, and cancels its consumers.
     pub(crate) fn delete(
         &mut self,
         cx: &mut impl Context,
@@ -226,6 +260,7 @@ impl Queues {
         self.deliver_before_deletion(cx, timers, id);
         let Some(queue) = self.remove(id) else { return };
         add(&cx.counters().queues_deleted, 1);
+
         if let Some(timer) = queue.timer {
             timers.cancel(timer);
         }

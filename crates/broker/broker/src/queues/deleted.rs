@@ -41,7 +41,9 @@ impl DeletedQueue {
         let mut row = Reader::new(row).ok()?;
         let name = row.bytes().ok()?;
         let to = row.value::<Option<DeadLetter>>().ok()??;
-        let (creators, mut runs) = (DeadLetterCreators::read(&mut row)?.into(), Vec::new());
+        let creators = DeadLetterCreators::read(&mut row)?.into();
+
+        let mut runs = Vec::new();
         while !row.is_done() {
             let reason = DeadLetterReason::from_byte(*row.bytes().ok()?.first()?)?;
             runs.push((reason, row.number().ok()?..row.number().ok()?));
@@ -67,13 +69,15 @@ pub(crate) fn settle_other_messages(cx: &impl Context, id: QueueId, from: u64) -
     let Some(row) = cx.engine().get(table::DELETED_QUEUES, &key(id)) else { return Some(from) };
     let page = cx.engine().refs(id.log(), from, OFFSETS_PER_OP);
     let next = page.last()?.queue_offset + 1;
+
     let mut runs = DeletedQueue::decode(row)?.runs;
     runs.sort_unstable_by_key(|(_, run)| run.start);
     let is_other = |offset: &u64| {
-        let at = runs.partition_point(|(_, run)| run.end <= *offset);
-        runs.get(at).is_none_or(|(_, run)| !run.contains(offset))
+        let index = runs.partition_point(|(_, run)| run.end <= *offset);
+        runs.get(index).is_none_or(|(_, run)| !run.contains(offset))
     };
-    let queue_offsets = page.iter().map(|it| it.queue_offset).filter(is_other).collect();
+    let queue_offsets =
+        page.iter().map(|reference| reference.queue_offset).filter(is_other).collect();
     cx.submit_detached(vec![Op::Settle { queue: id.log(), queue_offsets }], WriteMode::Async);
     Some(next)
 }
@@ -87,19 +91,24 @@ impl Queues {
         let mut examined = 0;
         for dead in self.dead_letters.unwritten(cx.worker_of(id.log())) {
             examined += 1;
-            let Some(offset) = dead.queue_offset.filter(|_| dead.queue == id) else { continue };
+            if dead.queue != id {
+                continue;
+            }
+            // A transient message does not survive a restart.
+            let Some(offset) = dead.queue_offset else { continue };
             match runs.last_mut() {
                 Some((reason, run)) if *reason == dead.reason && run.end == offset => run.end += 1,
                 Some(_) | None => runs.push((dead.reason, offset..offset + 1)),
             }
         }
+
         let declaration = &queue.declaration;
         let row = Writer::default().bytes(&declaration.name);
         let row = row.value(&declaration.options().dead_letter);
-        let row = queue.creators.clone().unwrap_or_default().write(row);
-        let row = runs.into_iter().fold(row, |row, (reason, run)| {
-            row.bytes(&[reason as u8]).number(run.start).number(run.end)
-        });
+        let mut row = queue.creators.clone().unwrap_or_default().write(row);
+        for (reason, run) in runs {
+            row = row.bytes(&[reason as u8]).number(run.start).number(run.end);
+        }
         let op = Op::Put { table: table::DELETED_QUEUES, key: key(id), value: row.finish() };
         Some((op, examined))
     }
@@ -119,13 +128,16 @@ impl Queues {
             );
             return 0;
         };
-        let mut last = 0;
+
+        let mut last_number = 0;
         for (reason, mut run) in runs {
             while !run.is_empty() {
                 let limit = usize::try_from(run.end - run.start).unwrap_or(usize::MAX);
                 let mut page = cx.engine().refs(id.log(), run.start, limit.min(OFFSETS_PER_OP));
+                // Written dead letters have left gaps, so the page can reach beyond the run.
                 page.retain(|reference| reference.queue_offset < run.end);
                 run.start = page.last().map_or(run.end, |reference| reference.queue_offset + 1);
+
                 for reference in &page {
                     let dead = PendingDeadLetter {
                         queue: id,
@@ -139,10 +151,10 @@ impl Queues {
                         number: 0,
                     };
                     self.entries += 1;
-                    last = self.dead_letters.push(cx, dead);
+                    last_number = self.dead_letters.push(cx, dead);
                 }
             }
         }
-        last
+        last_number
     }
 }

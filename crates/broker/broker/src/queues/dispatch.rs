@@ -12,7 +12,7 @@ use model::record::DeadLetterReason;
 
 use super::assignments::{ASSIGNED_BYTES, ASSIGNED_BYTES_MAX, Assignment};
 use super::clients::UnackedDelivery;
-use super::entry::{OVERFLOW_MARK, QueueEntry};
+use super::entry::QueueEntry;
 use super::expiry::EXPIRE_MAX;
 use super::room::Reservation;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
@@ -83,6 +83,14 @@ pub(crate) enum PushResult {
     NoQueue,
 }
 
+/// Whether the next message of a queue has waited there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Head {
+    /// It has just entered an empty queue, so it is delivered even with a TTL of zero.
+    JustArrived,
+    Waited,
+}
+
 impl Queues {
     /// Determines which of the queues accept a message, and its priority level in each.
     pub(crate) fn select_targets(
@@ -93,6 +101,7 @@ impl Queues {
         if !self.has_capacity() {
             return Err(RequestError::Limit(Limit::MessagesInAllQueues));
         }
+
         let properties = message.record.properties.as_deref();
         let priority = properties.and_then(|p| p.priority);
         let bytes = message.record.value.as_ref().map_or(0, Bytes::len) as u64;
@@ -101,13 +110,16 @@ impl Queues {
         let accepted = Vec::with_capacity(queues.len());
         let mut targets = QueueTargets { accepted, has_ttl, ..QueueTargets::default() };
         for id in queues {
+            // The queue can have been deleted since the message was routed.
             let Some(queue) = self.get(*id) else { continue };
             let options = queue.declaration.options();
             if queue.would_drop(bytes) {
                 targets.rejected = true;
-                targets.can_fit_later |= !queue.is_over(1, bytes);
+                let fits_when_empty = !queue.is_over(1, bytes);
+                targets.can_fit_later |= fits_when_empty;
                 continue;
             }
+
             targets.overflows |= queue.would_reject(bytes);
             targets.has_ttl |= options.message_ttl_ms.is_some();
             let priority = queue.priority_level(priority);
@@ -128,7 +140,8 @@ impl Queues {
     ) -> Vec<Bytes> {
         let mut names = Vec::new();
         targets.accepted.retain(|target| {
-            let queue = self.get(target.queue).filter(|it| it.declaration.options().is_stream);
+            let queue =
+                self.get(target.queue).filter(|queue| queue.declaration.options().is_stream);
             let Some(queue) = queue else { return true };
             taken.push(target.queue);
             names.push(queue.declaration.name.clone());
@@ -148,6 +161,7 @@ impl Queues {
             queue.transient_bytes + 2 * self.reorder_bytes >= limit
                 && !is_shared_queue(&queue.declaration.name)
         };
+
         for target in targets.accepted.iter_mut().filter(|target| target.queue.is_durable()) {
             target.store_all |= self.get(target.queue).is_some_and(is_short);
             targets.must_store |= target.store_all;
@@ -171,24 +185,27 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
         id: QueueId,
-        mut entry: QueueEntry,
+        entry: QueueEntry,
         client_hash: impl FnOnce(ConnId) -> Option<u64>,
     ) -> PushResult {
         let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
-        let dead_letters = options.overflow == Overflow::RejectPublishDlx;
+        let dead_letters_overflow = options.overflow == Overflow::RejectPublishDlx;
         // An admitted message exceeds the limit only if the alternative is to lose it.
-        let can_reject = !entry.is_admitted || (dead_letters && options.dead_letter.is_some());
-        let rejected = can_reject && queue.would_reject(entry.bytes());
-        let ttl = options.message_ttl_ms;
+        let can_reject =
+            !entry.is_admitted || (dead_letters_overflow && options.dead_letter.is_some());
+        let is_rejected = can_reject && queue.would_reject(entry.bytes());
+
+        // A rejected message is charged too, because its settlement releases the memory.
         if !self.charge(id, &entry) {
             let reason = "the memory for its transient messages is used up; consume faster, use a \
                           durable queue, or raise memory.budget";
             count_drops(cx, DropKind::NoMemory, 1, DropSite::Queue(self.name_of(id)), reason);
             return PushResult::NoMemory;
         }
-        if rejected {
-            if dead_letters {
+
+        if is_rejected {
+            if dead_letters_overflow {
                 self.dead_letter_overflow(cx, timers, id, entry);
                 return PushResult::DeadLettered;
             }
@@ -196,37 +213,63 @@ impl Queues {
             timers.flush_soon(cx);
             return PushResult::Rejected;
         }
+
+        self.enqueue(cx, timers, connections, id, entry, client_hash)
+    }
+
+    /// Adds an accepted message to the backlog, dispatches the queue, and enforces its limits.
+    #[inline]
+    fn enqueue(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        connections: &ConnectionStates,
+        id: QueueId,
+        mut entry: QueueEntry,
+        client_hash: impl FnOnce(ConnId) -> Option<u64>,
+    ) -> PushResult {
         let random = next_random(&mut self.random);
-        let Some(queue) = self.map.get_mut(&id) else { return PushResult::NoQueue };
+        let Some(queue) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the queue has just accepted the message");
+            return PushResult::NoQueue;
+        };
         queue.meter.add(cx.now().unix_ms, MessageEvent::Publish, 1);
+
         let is_stamped = entry.message().is_some_and(|message| has_queue_ttl(message));
         if let Some(message) = entry.message().cloned() {
             entry.key = queue.strategy.key(random, &message, client_hash);
-            let clocked = ttl.is_some() || is_stamped;
-            let clock = if clocked { cx.engine().clock_ms() } else { 0 };
-            entry.set_expiry(&message, ttl, clock);
+            let ttl_ms = queue.declaration.options().message_ttl_ms;
+            let needs_clock = ttl_ms.is_some() || is_stamped;
+            let clock_ms = if needs_clock { cx.engine().clock_ms() } else { 0 };
+            entry.set_expiry(&message, ttl_ms, clock_ms);
         }
-        let is_only = queue.backlog.ready() == 0;
+
+        // A stored message stays in memory only if it is delivered next, or if the cache has room.
+        let was_empty = queue.backlog.ready() == 0;
         let has_consumers = queue.consumers() > 0;
-        let is_next = is_only && has_consumers && !self.cache.is_full();
-        let has_room = || {
-            self.cache.admits(has_consumers) && cx.budget().level() < PressureLevel::ShrinkCaches
-        };
-        if !is_next && !has_room() {
+        let is_next = was_empty && has_consumers && !self.cache.is_full();
+        let stays_cached = is_next
+            || (self.cache.admits(has_consumers)
+                && cx.budget().level() < PressureLevel::ShrinkCaches);
+        if !stays_cached {
             entry.evict();
         }
-        let timed = entry.expires_ms().is_some();
-        queue.timed |= timed;
+
+        let expires = entry.expires_ms().is_some();
+        queue.timed |= expires;
         // A client's batch is stored unchanged, so the reference must keep the expiry time.
-        let unstamped = (timed && !is_stamped).then(|| entry.clone());
+        let unstamped = if expires && !is_stamped { Some(entry.clone()) } else { None };
         queue.backlog.push(entry);
-        let may_drop = queue.must_drop_head();
+        let was_over_limit = queue.must_drop_head();
         if let Some(entry) = unstamped {
             self.record_state(id, &entry);
             timers.flush_soon(cx);
         }
-        self.dispatch_ready(cx, timers, connections, id, is_only);
-        if timed || (may_drop && self.is_over(id)) {
+
+        let head = if was_empty { Head::JustArrived } else { Head::Waited };
+        self.dispatch_ready(cx, timers, connections, id, head);
+        // The dispatch can have brought the queue back within its limits.
+        if expires || (was_over_limit && self.is_over(id)) {
             self.enforce_limits(cx, timers, id);
         }
         PushResult::Accepted
@@ -244,15 +287,16 @@ impl Queues {
         connections: &ConnectionStates,
         id: QueueId,
     ) {
-        self.dispatch_ready(cx, timers, connections, id, false);
+        self.dispatch_ready(cx, timers, connections, id, Head::Waited);
         self.finish_drains(cx, id);
     }
 
     /// Makes a queue dispatch in a later iteration. A queue has at most one such event at a time.
     pub(crate) fn schedule_dispatch(&mut self, cx: &impl EventContext<QueueEvent>, id: QueueId) {
         if let Some(queue) = self.get_mut(id)
-            && !std::mem::replace(&mut queue.is_dispatch_scheduled, true)
+            && !queue.is_dispatch_scheduled
         {
+            queue.is_dispatch_scheduled = true;
             cx.post(cx.worker(), QueueEvent::Dispatch(id));
         }
     }
@@ -265,42 +309,52 @@ impl Queues {
         connections: &ConnectionStates,
         id: QueueId,
     ) {
+        // The queue can have been deleted since the event was posted.
         let Some(queue) = self.get_mut(id) else { return };
         queue.is_dispatch_scheduled = false;
         self.after_requeue(cx, timers, connections, id);
     }
 
-    /// Assigns ready messages to consumers on any worker. `is_new` means that the only message has
-    /// just arrived, so it is delivered even with a TTL of zero.
+    /// Assigns ready messages to consumers on any worker, until no message or no consumer with
+    /// capacity is left. It does nothing if the queue has been deleted.
     fn dispatch_ready(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
         id: QueueId,
-        mut is_new: bool,
+        mut next_head: Head,
     ) {
         let mut bytes = 0;
         for _ in 0..DISPATCH_MAX {
             if bytes >= DISPATCH_BYTES {
                 break;
             }
-            let is_new = std::mem::take(&mut is_new);
+            let head = next_head;
+            next_head = Head::Waited;
+
             let Some(queue) = self.map.get_mut(&id) else { return };
-            let Some(at) = queue.next_consumer(connections, &self.clients) else { return };
-            let consumer = queue.consumers.get(at);
+            let Some(index) = queue.next_consumer(connections, &self.clients) else { return };
+            let consumer = queue.consumers.get(index);
             let conn = consumer.conn;
             let number = consumer.number;
-            let windows = (!consumer.no_ack).then(|| consumer.windows.clone());
+            let windows = if consumer.no_ack { None } else { Some(consumer.windows.clone()) };
             let uses_credit = consumer.credit.is_some();
-            let limit =
-                if is_new && queue.has_limits() { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES };
+
+            // A worker that has too much to deliver continues this dispatch once it has caught up.
+            let is_urgent = head == Head::JustArrived && queue.has_limits();
+            let limit = if is_urgent { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES };
             if conn.worker != cx.worker() && self.wait_for_worker(id, conn.worker, limit) {
                 return;
             }
-            let Some((entry, message)) = self.next_entry(cx, timers, id, is_new) else { return };
-            let Some(queue) = self.map.get_mut(&id) else { return };
-            queue.consumers.advance(at);
+
+            // If a message remains, its load or the queue's timer continues the dispatch.
+            let Some((entry, message)) = self.next_entry(cx, timers, id, head) else { return };
+            let Some(queue) = self.map.get_mut(&id) else {
+                debug_assert!(false, "taking a message does not delete its queue");
+                return;
+            };
+            queue.consumers.advance(index);
             let is_last = queue.backlog.ready() == 0;
             if !cx.authorize_queued(conn, &message) {
                 // The consumer is cancelled, and the entry stays for the other consumers.
@@ -309,12 +363,14 @@ impl Queues {
                 cx.sink().notice(conn, Notice::ConsumerCancelled(number));
                 continue;
             }
+
             bytes += message.record.size();
             self.assign(
                 cx,
                 timers,
                 Assignment { queue: id, entry, message, conn, number, windows, uses_credit },
             );
+
             if is_last {
                 return;
             }
@@ -346,25 +402,32 @@ impl Queues {
             assignment;
         let tag = entry.tag(id);
         let needs_ack = windows.is_some();
-        let mut deliveries = None;
+
+        let mut reported_deliveries = None;
         if let Some(queue) = self.count(cx, id, event, 1) {
-            queue.unacked += u64::from(needs_ack);
-            let is_reported = uses_credit || queue.declaration.options().report_delivery_count;
-            deliveries = is_reported.then_some(entry.deliveries);
+            if needs_ack {
+                queue.unacked += 1;
+            }
+            if uses_credit || queue.declaration.options().report_delivery_count {
+                reported_deliveries = Some(entry.deliveries);
+            }
         }
         cx.counters().add_deliveries(&message, 1);
+
         let redelivered = entry.redelivered;
         if redelivered {
             self.count(cx, id, MessageEvent::Redeliver, 1);
+            if let Some(queue_offset) = entry.queue_offset() {
+                self.stop_awaiting(cx, timers, id, queue_offset);
+            }
         }
-        if let Some(queue_offset) = entry.queue_offset().filter(|_| redelivered) {
-            self.stop_awaiting(cx, timers, id, queue_offset);
-        }
+
+        // The flush stores the new delivery count or the settlement.
         if entry.queue_offset().is_some() || !needs_ack {
             timers.flush_soon(cx);
         }
         if let Some(windows) = windows {
-            entry.deliveries = entry.deliveries.saturating_add(1).min(OVERFLOW_MARK - 1);
+            entry.count_delivery();
             entry.evict();
             self.record_state(id, &entry);
             let unacked = UnackedDelivery { queue: id, entry, windows };
@@ -372,12 +435,13 @@ impl Queues {
         } else {
             self.acknowledge(id, &entry);
         }
+
         Delivery {
             message,
             matched: Matched::One(number),
             tag: needs_ack.then_some(tag),
             redelivered,
-            deliveries,
+            deliveries: reported_deliveries,
             retained: false,
             settled: !needs_ack,
             queued: true,
@@ -392,18 +456,21 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
-        fresh: bool,
+        mut head: Head,
     ) -> Option<(QueueEntry, Arc<Message>)> {
-        let mut fresh = fresh;
         for _ in 0..EXPIRE_MAX {
             let queue = self.map.get_mut(&id)?;
             let options = queue.declaration.options();
-            let limit = options.delivery_limit;
+            let delivery_limit = options.delivery_limit;
             let mut entry = match options.fair_priorities {
                 true => queue.backlog.take_fairly()?,
                 false => queue.backlog.take()?,
             };
-            if let Some(record) = entry.unloaded().filter(|_| !self.loads.contains(id)) {
+
+            // A resident record is read at once. Any other one needs a load on a reader thread.
+            if let Some(record) = entry.unloaded()
+                && !self.loads.contains(id)
+            {
                 entry.supply_from(&queue.backlog.read_ahead(cx, record));
                 queue.backlog.evict_if_full();
             }
@@ -420,30 +487,51 @@ impl Queues {
                 count_drops(cx, DropKind::Undecodable, 1, site, reason);
                 continue;
             };
+
             // A restored entry may have no size yet, and it can be requeued.
             entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));
             if !entry.is_expiry_known() {
                 queue.restore_expiry(&mut entry, &message);
             }
-            let is_fresh = std::mem::take(&mut fresh);
+
+            let has_waited = head == Head::Waited;
+            head = Head::Waited;
+            // No limit applies to a message that a client held at a handover.
             if entry.queue_offset().is_some_and(|offset| queue.awaited.contains(offset)) {
                 return Some((entry, message));
             }
-            let expired = entry.expires_ms().filter(|_| !is_fresh);
-            if expired.is_some_and(|at| at <= cx.engine().clock_ms()) {
+            let is_expired = has_waited
+                && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
+            if is_expired {
                 self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired);
-                continue;
-            }
-            if limit.is_some_and(|limit| entry.deliveries > limit) {
+            } else if delivery_limit.is_some_and(|limit| entry.deliveries > limit) {
                 self.dead_letter(cx, timers, id, entry, DeadLetterReason::DeliveryLimit);
-                continue;
+            } else {
+                return Some((entry, message));
             }
-            return Some((entry, message));
         }
+
         self.continue_expiry(cx, timers, id);
         None
     }
 
+    /// Returns the id of the requested queue, if the connection can pull from it.
+    fn check_pull(&self, conn: ConnId, pull: &Pull) -> Result<QueueId, RequestError> {
+        let id = self.id(&pull.queue).ok_or(RequestError::NotFound)?;
+        let queue = self.get(id).expect("the name index has only live ids");
+        let options = queue.declaration.options();
+        if queue.owner.is_some_and(|owner| owner != conn) {
+            Err(RequestError::Locked)
+        } else if options.no_pull {
+            Err(RequestError::InUse)
+        } else if options.is_stream {
+            Err(RequestError::Reserved)
+        } else {
+            Ok(id)
+        }
+    }
+
+    /// Replies with the next message of a queue, or with none if the queue is empty.
     pub(crate) fn pull(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -452,35 +540,38 @@ impl Queues {
         pull: &Pull,
     ) {
         let conn = reply_to.conn;
-        let Some(id) = self.id(&pull.queue) else {
-            return cx.reject(reply_to, RequestError::NotFound);
+        let id = match self.check_pull(conn, pull) {
+            Ok(id) => id,
+            Err(error) => {
+                cx.reject(reply_to, error);
+                return;
+            }
         };
-        let queue = self.get_mut(id).expect("the name index has only live ids");
-        if queue.owner.is_some_and(|owner| owner != conn) {
-            return cx.reject(reply_to, RequestError::Locked);
-        }
-        let options = queue.declaration.options();
-        if options.no_pull {
-            return cx.reject(reply_to, RequestError::InUse);
-        } else if options.is_stream {
-            return cx.reject(reply_to, RequestError::Reserved);
-        }
+
+        // The pulled message must not overtake those that are already assigned to this connection.
         self.deliver_assigned(cx, timers);
         self.mark_used(cx, timers, id);
-        let Some((entry, message)) = self.next_entry(cx, timers, id, false) else {
+        let Some((entry, message)) = self.next_entry(cx, timers, id, Head::Waited) else {
             if self.get(id).is_some_and(|queue| queue.backlog.ready() > 0) {
-                return self.loads.delay_pull(cx, id, reply_to, pull);
+                // The next message is being loaded, or expired messages are still being removed.
+                self.loads.delay_pull(cx, id, reply_to, pull);
+            } else {
+                self.count(cx, id, MessageEvent::GetEmpty, 1);
+                cx.reply(reply_to, Reply::Pulled(None));
             }
-            self.count(cx, id, MessageEvent::GetEmpty, 1);
-            return cx.reply(reply_to, Reply::Pulled(None));
+            return;
         };
         if !cx.authorize_queued(conn, &message) {
             self.put_back(id, entry);
-            return cx.reject(reply_to, RequestError::PermissionDenied);
+            cx.reject(reply_to, RequestError::PermissionDenied);
+            return;
         }
+
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
-        let windows = (!pull.no_ack).then(Arc::default);
+
+        // A pull has no consumer, so it occupies no prefetch window and matches no number.
+        let windows = if pull.no_ack { None } else { Some(Arc::default()) };
         let assignment =
             Assignment { queue: id, entry, message, conn, number: 0, windows, uses_credit: false };
         let mut delivery =
@@ -491,6 +582,7 @@ impl Queues {
     }
 }
 
+/// Returns `true` if [`start_queue_ttl`] has stamped the message.
 pub(super) fn has_queue_ttl(message: &Message) -> bool {
     message.record.properties.as_ref().is_some_and(|p| p.queue_ttl.is_some())
 }
@@ -499,9 +591,10 @@ pub(super) fn has_queue_ttl(message: &Message) -> bool {
 /// the wall clock.
 pub(crate) fn start_queue_ttl(cx: &impl Context, record: &mut model::record::Record) {
     let properties = record.properties_mut();
-    let left = properties.expires_at_ms.map(|at| at.saturating_sub(cx.now().unix_ms));
+    let remaining_ms =
+        properties.expires_at_ms.map(|expiry| expiry.saturating_sub(cx.now().unix_ms));
     properties.queue_ttl = Some(model::record::QueueTtl {
         since_ms: cx.engine().clock_ms(),
-        ttl_ms: left.map(|left| u64::try_from(left).unwrap_or(0)),
+        ttl_ms: remaining_ms.map(|remaining| u64::try_from(remaining).unwrap_or(0)),
     });
 }

@@ -25,6 +25,11 @@ const MESSAGE_OVERHEAD: usize = 256;
 /// and the delivery count with the priority and the flags.
 pub(super) type EntryFields = [u64; 8];
 
+// The bit positions in the last of these fields. Its lowest byte is the priority.
+const ADMITTED_SHIFT: u32 = 8;
+const REDELIVERED_SHIFT: u32 = 9;
+const DELIVERIES_SHIFT: u32 = 10;
+
 /// Returns a number that sorts the messages of a queue by priority, highest first, and then by order.
 pub(super) fn position(priority: u8, order: u64) -> u64 {
     u64::from(!priority) << 56 | order
@@ -133,9 +138,10 @@ impl QueueEntry {
             redelivered,
             is_admitted,
         } = self;
-        let state = u64::from(deliveries) << 10
-            | u64::from(redelivered) << 9
-            | u64::from(is_admitted) << 8
+
+        let state = u64::from(deliveries) << DELIVERIES_SHIFT
+            | u64::from(redelivered) << REDELIVERED_SHIFT
+            | u64::from(is_admitted) << ADMITTED_SHIFT
             | u64::from(priority);
         let expiry = expires_ms.cast_unsigned();
         let key = key.map_or(0, BalanceKey::get);
@@ -154,12 +160,18 @@ impl QueueEntry {
             expires_ms: expiry.cast_signed(),
             message,
             bytes: narrow(bytes),
-            deliveries: narrow(state >> 10),
+            deliveries: narrow(state >> DELIVERIES_SHIFT),
             key: BalanceKey::new(narrow(key)),
             priority: state.to_le_bytes()[0],
-            redelivered: state >> 9 & 1 == 1,
-            is_admitted: state >> 8 & 1 == 1,
+            redelivered: state >> REDELIVERED_SHIFT & 1 == 1,
+            is_admitted: state >> ADMITTED_SHIFT & 1 == 1,
         }
+    }
+
+    /// Increments the delivery count, which never reaches [`OVERFLOW_MARK`].
+    #[inline]
+    pub(super) fn count_delivery(&mut self) {
+        self.deliveries = self.deliveries.saturating_add(1).min(OVERFLOW_MARK - 1);
     }
 
     /// Returns the entry's [`position`].
@@ -211,7 +223,7 @@ impl QueueEntry {
 
     /// Returns the record that must be read to get the message, unless the message is in memory.
     pub(super) fn unloaded(&self) -> Option<RecordId> {
-        self.stored_at().filter(|_| self.message.is_none())
+        if self.message.is_none() { self.stored_at() } else { None }
     }
 
     /// Stores the result of a read, so that [`load_entry`] returns it without reading.
@@ -251,8 +263,8 @@ impl QueueEntry {
     pub(super) fn set_expiry(&mut self, message: &Message, ttl_ms: Option<u64>, clock_ms: i64) {
         let lifetime = message.record.properties.as_ref().and_then(|p| p.queue_ttl);
         let since = lifetime.map_or(clock_ms, |lifetime| lifetime.since_ms);
-        let own = lifetime.and_then(|lifetime| lifetime.ttl_ms);
-        let ttl = own.into_iter().chain(ttl_ms).min();
+        let message_ttl_ms = lifetime.and_then(|lifetime| lifetime.ttl_ms);
+        let ttl = message_ttl_ms.into_iter().chain(ttl_ms).min();
         let ttl = ttl.map(|ttl| i64::try_from(ttl).unwrap_or(i64::MAX));
         self.expires_ms = ttl.map_or(NEVER, |ttl| since.saturating_add(ttl));
     }

@@ -2,12 +2,15 @@
 //!
 //! All times use the engine's clock. Each queue has one timer, set to its earliest event. A message
 //! expires only at the head of its priority level, so only the heads are checked.
+//!
+//! Events and timers can name a queue that has been deleted since. Such an id is ignored.
 
 use std::time::Duration;
 
 use model::record::DeadLetterReason;
 
-use super::{QueueEvent, QueueTimer, Queues};
+use super::load::QueueLoads;
+use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::context::ids::QueueId;
 use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
@@ -25,11 +28,60 @@ const WAIT_MAX_MS: i64 = 3_600_000;
 /// The outcome of one round of expiring messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpiryProgress {
-    All,
+    Complete,
     /// The limit per iteration was reached, so more messages may have expired.
-    Some,
+    Partial,
     /// The dead-letter buffer is full, so more messages may have expired.
     Blocked,
+}
+
+impl Queue {
+    /// Returns the time at which the queue is deleted as unused, unless it has a consumer or no
+    /// such limit.
+    fn unused_deadline_ms(&self) -> Option<i64> {
+        let unused_ms = self.declaration.options().unused_ms?;
+        if self.consumers.len() == 0 { Some(add_ms(self.used_ms, unused_ms)) } else { None }
+    }
+
+    /// Returns the time of the earliest event that needs the queue's timer.
+    fn next_deadline_ms(&self) -> Option<i64> {
+        // Nothing expires while the queue awaits clients after a handover.
+        if !self.awaited.is_empty() {
+            return Some(add_ms(self.opened_ms, HANDOVER_GRACE_MS));
+        }
+        let expiry = if self.timed { self.backlog.next_expiry() } else { None };
+        expiry.into_iter().chain(self.unused_deadline_ms()).min()
+    }
+
+    /// Reads the restored head messages to find out when they expire. Starts a load if one of them
+    /// is not resident.
+    fn read_head_expiries(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        loads: &mut QueueLoads,
+        id: QueueId,
+    ) {
+        // The backlog is moved out, because `restore_expiry` borrows the whole queue.
+        let mut backlog = std::mem::take(&mut self.backlog);
+        for record in backlog.unknown_heads() {
+            backlog.read_ahead(cx, record);
+        }
+        // Dispatch handles a missing record when it takes the entry.
+        backlog.each_unknown(|entry| {
+            if let Some(message) = entry.message().cloned() {
+                self.restore_expiry(entry, &message);
+            }
+        });
+
+        if let Some(record) = backlog.unknown_heads().first() {
+            loads.start(cx, id, &backlog, *record, 0);
+        }
+        // A waiting pull request still needs the messages that were loaded for it.
+        if !loads.has_pulls(id) {
+            backlog.evict_if_full();
+        }
+        self.backlog = backlog;
+    }
 }
 
 impl Queues {
@@ -40,14 +92,15 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) {
-        let expired = self.expire_in_queue(cx, timers, id);
+        let progress = self.expire_in_queue(cx, timers, id);
         while let Some(queue) = self.get_mut(id)
             && queue.must_drop_head()
             && let Some(entry) = queue.backlog.take()
         {
             self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
         }
-        if expired == ExpiryProgress::Some {
+
+        if progress == ExpiryProgress::Partial {
             self.continue_expiry(cx, timers, id);
         } else {
             self.arm_timer(cx, timers, id);
@@ -78,10 +131,9 @@ impl Queues {
         id: QueueId,
         queue_offset: u64,
     ) {
-        if let Some(queue) = self.get_mut(id)
-            && queue.awaited.remove(queue_offset)
-            && queue.awaited.is_empty()
-        {
+        let Some(queue) = self.get_mut(id) else { return };
+        let was_awaited = queue.awaited.remove(queue_offset);
+        if was_awaited && queue.awaited.is_empty() {
             self.continue_expiry(cx, timers, id);
         }
     }
@@ -97,36 +149,22 @@ impl Queues {
             if self.dead_letters.is_full() {
                 return ExpiryProgress::Blocked;
             }
-            let Some(queue) = self.map.get_mut(&id).filter(|q| q.timed && q.awaited.is_empty())
-            else {
-                return ExpiryProgress::All;
-            };
+            let Some(queue) = self.map.get_mut(&id) else { return ExpiryProgress::Complete };
+            // Nothing expires while the queue awaits clients after a handover.
+            if !queue.timed || !queue.awaited.is_empty() {
+                return ExpiryProgress::Complete;
+            }
+
             let clock = cx.engine().clock_ms();
             if queue.backlog.has_unknown() {
-                let mut backlog = std::mem::take(&mut queue.backlog);
-                for record in backlog.unknown_heads() {
-                    backlog.read_ahead(cx, record);
-                }
-                // Dispatch handles a missing record when it takes the entry.
-                backlog.each_unknown(|entry| {
-                    if let Some(message) = entry.message().cloned() {
-                        queue.restore_expiry(entry, &message);
-                    }
-                });
-                if let Some(record) = backlog.unknown_heads().first() {
-                    self.loads.start(cx, id, &backlog, *record, 0);
-                }
-                if !self.loads.has_pulls(id) {
-                    backlog.evict_if_full();
-                }
-                queue.backlog = backlog;
+                queue.read_head_expiries(cx, &mut self.loads, id);
             }
             match queue.backlog.take_expired(clock) {
                 Some(entry) => self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired),
-                None => return ExpiryProgress::All,
+                None => return ExpiryProgress::Complete,
             }
         }
-        ExpiryProgress::Some
+        ExpiryProgress::Partial
     }
 
     /// Restarts the idle expiry of a queue that was declared or pulled from, or that lost its last
@@ -152,30 +190,23 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) {
-        let is_blocked = self.dead_letters.is_full();
         let Some(queue) = self.map.get_mut(&id) else { return };
-        let expiry = if queue.timed { queue.backlog.next_expiry() } else { None };
-        let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
-        let unused = unused.map(|after| add_ms(queue.used_ms, after));
-        let grace = (!queue.awaited.is_empty()).then(|| add_ms(queue.opened_ms, HANDOVER_GRACE_MS));
-        let Some(due) = grace.or(expiry.into_iter().chain(unused).min()) else { return };
-        let wait = due.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
-        let mut wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
-        if is_blocked {
+        let Some(deadline_ms) = queue.next_deadline_ms() else { return };
+
+        let wait_ms = deadline_ms.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
+        let mut wait = Duration::from_millis(u64::try_from(wait_ms).unwrap_or(0));
+        if self.dead_letters.is_full() {
             wait = wait.max(DEAD_LETTER_BACKOFF);
         }
-        let at = cx.now().instant + wait;
-        let armed = queue.timer;
-        if armed.is_some_and(|(armed, _)| armed <= at) {
+        let due = cx.now().instant + wait;
+
+        if queue.timer.is_some_and(|(armed_for, _)| armed_for <= due) {
             return;
         }
-        if let Some(armed) = armed {
-            timers.cancel(armed);
+        if let Some(later_timer) = queue.timer {
+            timers.cancel(later_timer);
         }
-        let timer = timers.schedule(cx, at, QueueTimer::Queue(id));
-        if let Some(queue) = self.get_mut(id) {
-            queue.timer = Some(timer);
-        }
+        queue.timer = Some(timers.schedule(cx, due, QueueTimer::Queue(id)));
     }
 
     /// Notes that a queue's timer has fired.
@@ -187,15 +218,15 @@ impl Queues {
         if queue.timer.is_some_and(|(at, _)| at <= cx.now().instant) {
             queue.timer = None;
         }
-        let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
         let clock = cx.engine().clock_ms();
         if add_ms(queue.opened_ms, HANDOVER_GRACE_MS) <= clock {
             queue.awaited.clear();
         }
+
         let is_expiring = queue.timed
             && queue.declaration.options().dead_letter.is_some()
             && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
-        let is_unused = unused.is_some_and(|after| add_ms(queue.used_ms, after) <= clock);
+        let is_unused = queue.unused_deadline_ms().is_some_and(|deadline| deadline <= clock);
         Some(is_unused && !is_expiring && queue.awaited.is_empty())
     }
 }

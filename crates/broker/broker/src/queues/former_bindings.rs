@@ -76,13 +76,15 @@ impl Queues {
     ) -> Option<Vec<QueueId>> {
         let of_log = self.former_bindings.0.range((log, QueueId(0))..=(log, QueueId(u64::MAX)));
         let former = of_log.filter(|((_, id), end)| offset < **end && self.get(*id).is_some());
-        let mut all: Vec<QueueId> = former.map(|((_, id), _)| *id).collect();
-        (!all.is_empty()).then(|| {
-            all.extend(bound);
-            all.sort_unstable();
-            all.dedup();
-            all
-        })
+        let mut queues: Vec<QueueId> = former.map(|((_, id), _)| *id).collect();
+        if queues.is_empty() {
+            return None;
+        }
+
+        queues.extend(bound);
+        queues.sort_unstable();
+        queues.dedup();
+        Some(queues)
     }
 
     /// Removes the entries whose records are all routed or whose queue is gone, and returns the

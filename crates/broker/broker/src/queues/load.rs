@@ -22,11 +22,19 @@ const PULLS_MAX: usize = 4_096;
 /// Delay before an unreadable log is read again.
 const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A pull request that waits for its queue.
+#[derive(Debug)]
+struct DelayedPull {
+    queue: QueueId,
+    reply_to: ReplyTo,
+    no_ack: bool,
+}
+
 /// The queues that are loading messages, and the pull requests that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct QueueLoads {
     loading: HashSet<QueueId>,
-    pulls: Vec<(QueueId, ReplyTo, bool)>,
+    pulls: Vec<DelayedPull>,
 }
 
 impl QueueLoads {
@@ -35,7 +43,7 @@ impl QueueLoads {
     }
 
     pub(super) fn has_pulls(&self, id: QueueId) -> bool {
-        self.pulls.iter().any(|(queue_id, ..)| *queue_id == id)
+        self.pulls.iter().any(|pull| pull.queue == id)
     }
 
     /// Starts to load a record and the next ones, unless the queue is already loading.
@@ -66,14 +74,14 @@ impl QueueLoads {
         pull: &Pull,
     ) {
         if self.pulls.len() < PULLS_MAX {
-            self.pulls.push((id, reply_to, pull.no_ack));
+            self.pulls.push(DelayedPull { queue: id, reply_to, no_ack: pull.no_ack });
         } else {
             cx.reject(reply_to, RequestError::StorageUnavailable);
         }
     }
 
     pub(super) fn remove_connection(&mut self, conn: ConnId) {
-        self.pulls.retain(|(_, reply_to, _)| reply_to.conn != conn);
+        self.pulls.retain(|pull| pull.reply_to.conn != conn);
     }
 }
 
@@ -89,14 +97,13 @@ impl Queues {
     ) -> bool {
         self.loads.loading.remove(&id);
         if loaded.is_empty() {
-            for (_, reply_to, _) in
-                self.loads.pulls.extract_if(.., |(queue_id, ..)| *queue_id == id)
-            {
-                cx.reject(reply_to, RequestError::StorageUnavailable);
+            for pull in self.loads.pulls.extract_if(.., |pull| pull.queue == id) {
+                cx.reject(pull.reply_to, RequestError::StorageUnavailable);
             }
             timers.schedule(cx, cx.now().instant + READ_RETRY_INTERVAL, QueueTimer::Queue(id));
             return false;
         }
+
         if let Some(queue) = self.get_mut(id) {
             queue.backlog.supply(loaded);
         }
@@ -107,7 +114,9 @@ impl Queues {
 
     /// Drops the loaded messages that no client has taken or waits for, if the cache is full.
     pub(crate) fn trim_cache(&mut self, id: QueueId) {
-        if let Some(queue) = self.map.get_mut(&id).filter(|_| !self.loads.has_pulls(id)) {
+        if let Some(queue) = self.map.get_mut(&id)
+            && !self.loads.has_pulls(id)
+        {
             queue.backlog.evict_if_full();
         }
     }
@@ -115,10 +124,11 @@ impl Queues {
     /// Makes the workers repeat their pull requests that wait for a queue.
     pub(crate) fn wake_pulls(&self, cx: &impl EventContext<QueueEvent>, id: QueueId) {
         let mut workers = Vec::new();
-        for (_, reply_to, _) in self.loads.pulls.iter().filter(|(queue_id, ..)| *queue_id == id) {
-            if !workers.contains(&reply_to.conn.worker) {
-                workers.push(reply_to.conn.worker);
-                cx.post(reply_to.conn.worker, QueueEvent::ResumePulls(id));
+        for pull in self.loads.pulls.iter().filter(|pull| pull.queue == id) {
+            let worker = pull.reply_to.conn.worker;
+            if !workers.contains(&worker) {
+                workers.push(worker);
+                cx.post(worker, QueueEvent::ResumePulls(id));
             }
         }
     }
@@ -131,14 +141,14 @@ impl Queues {
     ) -> Vec<(ReplyTo, Pull)> {
         let name = self.get(id).map(|queue| queue.declaration.name.clone());
         let worker = cx.worker();
+        let is_resumed =
+            |pull: &mut DelayedPull| pull.queue == id && pull.reply_to.conn.worker == worker;
+
         let mut pulls = Vec::new();
-        let own = self
-            .loads
-            .pulls
-            .extract_if(.., |(queue_id, to, _)| *queue_id == id && to.conn.worker == worker);
-        for (_, reply_to, no_ack) in own {
+        for DelayedPull { reply_to, no_ack, .. } in self.loads.pulls.extract_if(.., is_resumed) {
             match name.clone() {
                 Some(queue) => pulls.push((reply_to, Pull { queue, no_ack })),
+                // The queue was deleted while the request waited.
                 None => cx.reject(reply_to, RequestError::NotFound),
             }
         }

@@ -6,6 +6,7 @@ use broker_api::{ConnId, Member};
 
 use super::Queues;
 use super::clients::ConsumerState;
+use super::consumers::QueueConsumer;
 use crate::context::ids::{QueueId, SessionId};
 
 /// Maximum number of connections and deliveries that one request examines to find out which clients
@@ -27,9 +28,19 @@ fn count_held<'a>(
     Some(counts)
 }
 
+/// Returns the lowest limit among the prefetch windows that restrict a consumer.
+fn prefetch_limit(client: &ConsumerState, consumer: &QueueConsumer) -> Option<u64> {
+    if consumer.no_ack {
+        return None;
+    }
+    let windows = consumer.windows.iter().filter_map(|window| client.windows.get(window));
+    windows.map(|window| u64::from(window.size)).filter(|size| *size > 0).min()
+}
+
 impl Queues {
     /// Returns the clients of a queue, or only those on one connection: its consumers, and the
-    /// connections that hold messages without a consumer.
+    /// connections that hold messages without a consumer. `budget` is the number of connections and
+    /// deliveries that can still be examined. Beyond it, the counts are left out.
     pub(crate) fn members(
         &self,
         id: QueueId,
@@ -40,36 +51,47 @@ impl Queues {
         let is_selected = |conn: ConnId| only.is_none_or(|only| only == conn);
         // The consumers of a stream queue read the stream, and only their sessions count messages.
         let is_counted = !queue.declaration.options().is_stream;
+
         let mut members = Vec::new();
-        let mut held = BTreeMap::new();
-        let consumers = (0..queue.consumers.len()).map(|at| queue.consumers.get(at));
+        // The deliveries of each connection that are not attributed to a consumer yet.
+        let mut unattributed = BTreeMap::new();
+        let consumers = (0..queue.consumers.len()).map(|index| queue.consumers.get(index));
         for consumer in consumers.filter(|consumer| is_selected(consumer.conn)) {
+            // A connection without state has closed, and holds no messages.
             let Some(client) = self.clients.get(consumer.conn) else { continue };
             let counts =
-                held.entry(consumer.conn).or_insert_with(|| count_held(client, id, budget));
-            let windows = consumer.windows.iter().filter_map(|window| client.windows.get(window));
-            let limits = windows.map(|window| u64::from(window.size)).filter(|size| *size > 0);
-            // Consumers that share all their windows cannot be told apart, so the first gets the count.
-            let unacked = counts.as_mut().map(|it| it.remove(&*consumer.windows).unwrap_or(0));
+                unattributed.entry(consumer.conn).or_insert_with(|| count_held(client, id, budget));
+            // Consumers with the same windows cannot be told apart, so the first gets the count.
+            let unacked =
+                counts.as_mut().map(|counts| counts.remove(&*consumer.windows).unwrap_or(0));
             members.push(Member {
                 conn: Some(consumer.conn),
                 number: Some(consumer.number),
-                prefetch: limits.min().filter(|_| !consumer.no_ack),
-                unacked: unacked.filter(|_| is_counted),
+                prefetch: prefetch_limit(client, consumer),
+                unacked: if is_counted { unacked } else { None },
                 ..Member::default()
             });
         }
-        if members.iter().filter_map(|member| member.unacked).sum::<u64>() < queue.unacked {
-            let own = only.and_then(|conn| Some((conn, self.clients.get(conn)?)));
-            let all = self.clients.iter().take(if only.is_some() { 0 } else { *budget });
-            for (conn, client) in own.into_iter().chain(all) {
-                let counts = held.remove(&conn).unwrap_or_else(|| count_held(client, id, budget));
-                let unacked = counts.map(|it| it.values().sum::<u64>()).filter(|sum| *sum > 0);
-                members.extend(unacked.map(|_| Member {
+        let attributed: u64 = members.iter().filter_map(|member| member.unacked).sum();
+        if attributed >= queue.unacked {
+            return members;
+        }
+
+        // Connections also hold the messages that they have pulled, and those of former consumers.
+        let candidates: Vec<_> = match only {
+            Some(conn) => self.clients.get(conn).map(|client| (conn, client)).into_iter().collect(),
+            None => self.clients.iter().take(*budget).collect(),
+        };
+        for (conn, client) in candidates {
+            let counts =
+                unattributed.remove(&conn).unwrap_or_else(|| count_held(client, id, budget));
+            let unacked = counts.map_or(0, |counts| counts.values().sum::<u64>());
+            if unacked > 0 {
+                members.push(Member {
                     conn: Some(conn),
-                    unacked,
+                    unacked: Some(unacked),
                     ..Member::default()
-                }));
+                });
             }
         }
         members

@@ -48,9 +48,15 @@ impl Queues {
         id: QueueId,
         next_ms: Option<u64>,
     ) -> Option<Op> {
-        let queue = self.get_mut(id).filter(|_| id.is_durable())?;
+        if !id.is_durable() {
+            return None;
+        }
+        let queue = self.get_mut(id)?;
         let ttl_ms = queue.declaration.options().message_ttl_ms;
-        (ttl_ms != next_ms).then(|| queue.past_ttls.end_period(cx.engine(), id, ttl_ms))?
+        if ttl_ms == next_ms {
+            return None;
+        }
+        queue.past_ttls.end_period(cx.engine(), id, ttl_ms)
     }
 
     /// Returns the operation that removes the earlier TTLs of a queue that is being deleted.
@@ -58,7 +64,7 @@ impl Queues {
         self.get(id)?.past_ttls.remove_op(id)
     }
 
-    /// Sets the effective options of a queue. Its timer then enforces the new limits.
+    /// Sets the effective options of a queue, if it exists. Its timer then enforces the new limits.
     pub(crate) fn set_effective(
         &mut self,
         cx: &impl Context,
@@ -66,20 +72,22 @@ impl Queues {
         id: QueueId,
         options: Option<Box<QueueOptions>>,
     ) {
-        let Some(queue) = self.map.get_mut(&id).filter(|it| it.declaration.options != options)
-        else {
+        let Some(queue) = self.map.get_mut(&id) else { return };
+        if queue.declaration.options == options {
             return;
-        };
+        }
         let declared = queue.declared().options;
-        let before = declared_memory(&queue.declaration);
+        let old_bytes = declared_memory(&queue.declaration);
+
         // The time of the last use is recorded only while a queue can expire.
         if queue.declaration.options().unused_ms.is_none() {
             queue.used_ms = cx.engine().clock_ms();
         }
         queue.declaration.options = options;
         queue.timed |= queue.declaration.options().message_ttl_ms.is_some();
-        let after = declared_memory(&queue.declaration);
-        self.declared_bytes = (self.declared_bytes + after).saturating_sub(before);
+
+        let new_bytes = declared_memory(&queue.declaration);
+        self.declared_bytes = (self.declared_bytes + new_bytes).saturating_sub(old_bytes);
         self.set_declared(id, declared);
         self.continue_expiry(cx, timers, id);
     }

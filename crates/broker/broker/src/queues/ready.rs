@@ -23,6 +23,19 @@ const CHUNK_ENTRIES: usize = 256;
 /// The usual increase of each field from one entry to the next.
 const STEPS: EntryFields = [1, 1, 0, 1, 0, 0, 0, 0];
 
+/// Maps a wrapping difference to a number that is small if the difference is near zero.
+#[inline]
+fn encode_zigzag(difference: u64) -> u64 {
+    let sign = (difference.cast_signed() >> 63).cast_unsigned();
+    difference << 1 ^ sign
+}
+
+/// Reverses [`encode_zigzag`].
+#[inline]
+fn decode_zigzag(zigzag: u64) -> u64 {
+    zigzag >> 1 ^ (zigzag & 1).wrapping_neg()
+}
+
 #[derive(Clone, Debug)]
 struct Chunk {
     bytes: Box<[u8]>,
@@ -39,26 +52,34 @@ impl Chunk {
         let mut bytes = Vec::new();
         let mut messages = Vec::new();
         let mut previous = EntryFields::default();
-        let mut offsets = (u64::MAX, 0);
+        let mut lowest_offset = u64::MAX;
+        let mut highest_offset = 0;
         for (index, entry) in entries.enumerate() {
             if let Some((_, offset)) = entry.stored_at() {
-                offsets = (offsets.0.min(offset), offsets.1.max(offset));
+                lowest_offset = offset.min(lowest_offset);
+                highest_offset = offset.max(highest_offset);
             }
             let (fields, message) = entry.into_parts();
-            messages.extend(message.map(|message| (index, message)));
-            let mask = bytes.len();
+            if let Some(message) = message {
+                messages.push((index, message));
+            }
+
+            let mask_index = bytes.len();
             bytes.push(0);
             for (bit, field) in fields.into_iter().enumerate() {
-                let difference = field.wrapping_sub(previous[bit].wrapping_add(STEPS[bit]));
+                let predicted = previous[bit].wrapping_add(STEPS[bit]);
+                let difference = field.wrapping_sub(predicted);
                 if difference != 0 {
-                    bytes[mask] |= 1 << bit;
-                    let sign = (difference.cast_signed() >> 63).cast_unsigned();
-                    put_varint(&mut bytes, difference << 1 ^ sign);
+                    bytes[mask_index] |= 1 << bit;
+                    put_varint(&mut bytes, encode_zigzag(difference));
                 }
             }
             previous = fields;
         }
-        Self { bytes: bytes.as_slice().into(), messages, offsets, last_order: previous[0] }
+
+        let [last_order, ..] = previous;
+        let offsets = (lowest_offset, highest_offset);
+        Self { bytes: bytes.as_slice().into(), messages, offsets, last_order }
     }
 
     fn entries(&self) -> VecDeque<QueueEntry> {
@@ -75,7 +96,7 @@ impl Chunk {
         while let Some(mask) = bytes.split_off_first() {
             for (bit, field) in fields.iter_mut().enumerate() {
                 let zigzag = if mask >> bit & 1 == 1 { take_varint(&mut bytes) } else { 0 };
-                let difference = zigzag >> 1 ^ (zigzag & 1).wrapping_neg();
+                let difference = decode_zigzag(zigzag);
                 *field = field.wrapping_add(STEPS[bit]).wrapping_add(difference);
             }
             let message = messages.next_if(|(at, _)| *at == index).map(|(_, message)| message);
@@ -102,17 +123,18 @@ struct Tail {
 impl Tail {
     fn remove(&mut self, order: u64) -> Option<QueueEntry> {
         let has_order = |entry: &QueueEntry| entry.order == order;
-        let at = self.chunks.partition_point(|chunk| chunk.last_order < order);
-        let Some(mut entries) = self.chunks.get(at).map(Chunk::entries) else {
+        let index = self.chunks.partition_point(|chunk| chunk.last_order < order);
+        let Some(mut entries) = self.chunks.get(index).map(Chunk::entries) else {
             return Some(self.back.remove(self.back.iter().position(has_order)?));
         };
         let entry = entries.remove(entries.iter().position(has_order)?);
-        self.saved_bytes -= self.chunks[at].saved_bytes();
+
+        self.saved_bytes -= self.chunks[index].saved_bytes();
         if entries.is_empty() {
-            self.chunks.remove(at);
+            self.chunks.remove(index);
         } else {
-            self.chunks[at] = Chunk::pack(entries.into_iter());
-            self.saved_bytes += self.chunks[at].saved_bytes();
+            self.chunks[index] = Chunk::pack(entries.into_iter());
+            self.saved_bytes += self.chunks[index].saved_bytes();
         }
         entry
     }
@@ -139,8 +161,10 @@ impl ReadyList {
 
     pub(super) fn push(&mut self, entry: QueueEntry) {
         if self.is_short() {
-            return self.front.push_back(entry);
+            self.front.push_back(entry);
+            return;
         }
+
         let tail = self.tail.get_or_insert_default();
         tail.back.push(entry);
         if tail.back.len() == CHUNK_ENTRIES {

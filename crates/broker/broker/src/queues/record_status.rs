@@ -34,11 +34,28 @@ impl WantedMessage<'_> {
     }
 
     fn is(&self, entry: &QueueEntry) -> bool {
-        match entry.stored_at().filter(|_| !self.is_spooled(entry)) {
-            Some((log, offset)) => log == self.log && Some(offset) == self.offset,
-            None => entry.message().is_some_and(|message| (self.is_same)(message)),
+        match entry.stored_at() {
+            Some((log, offset)) if !self.is_spooled(entry) => {
+                log == self.log && Some(offset) == self.offset
+            }
+            Some(_) | None => entry.message().is_some_and(|message| (self.is_same)(message)),
         }
     }
+}
+
+/// The result of searching the messages that are assigned or delivered, in all queues.
+#[derive(Default)]
+struct DeliverySearch {
+    /// The queues that have given out the message.
+    statuses: HashMap<QueueId, RecordStatus>,
+    /// The queues that have given out an entry which may have the message.
+    in_doubt: HashSet<QueueId>,
+    /// Every delivery was examined.
+    is_complete: bool,
+}
+
+fn entry_status(state: RecordState, entry: &QueueEntry) -> RecordStatus {
+    RecordStatus { state, deliveries: Some(entry.deliveries) }
 }
 
 impl Queues {
@@ -49,54 +66,81 @@ impl Queues {
         ids: &[QueueId],
         wanted: &WantedMessage<'_>,
     ) -> Vec<(QueueId, RecordStatus)> {
-        let status =
-            |state, entry: &QueueEntry| RecordStatus { state, deliveries: Some(entry.deliveries) };
-        let unacked = self.clients.unsettled().chain(self.held.values().flatten().map(|it| &it.1));
-        let mut taken = (unacked.map(|delivery| (delivery.queue, &delivery.entry)))
-            .chain(self.assignments().map(|assignment| (assignment.queue, &assignment.entry)));
-        let mut delivered = HashMap::new();
         let mut budget = EXAMINED_MAX;
-        let mut in_doubt = HashSet::new();
-        for (queue, entry) in taken.by_ref().take(EXAMINED_MAX / 2) {
-            budget -= 1;
-            if wanted.is(entry) {
-                delivered.insert(queue, status(RecordState::Unacked, entry));
-            } else if wanted.may_be(entry) {
-                in_doubt.insert(queue);
+        let deliveries = self.search_deliveries(wanted, &mut budget);
+
+        let mut statuses = Vec::new();
+        for &id in ids {
+            if let Some(status) = self.status_in(engine, id, wanted, &deliveries, &mut budget) {
+                statuses.push((id, status));
             }
         }
-        let has_seen_deliveries = taken.next().is_none();
-        let mut status_in = |id: QueueId| {
-            // A stream queue passes every message on to its stream.
-            let queue = self.get(id).filter(|queue| !queue.declaration.options().is_stream)?;
-            if let Some(status) = delivered.get(&id) {
-                return Some(*status);
+        statuses
+    }
+
+    /// Looks for the message among the deliveries. Half of the budget is left for the backlogs.
+    fn search_deliveries(&self, wanted: &WantedMessage<'_>, budget: &mut usize) -> DeliverySearch {
+        let held = self.held.values().flatten().map(|(_, delivery)| delivery);
+        let unacked = self.clients.unsettled().chain(held);
+        let assigned = self.assignments().map(|assignment| (assignment.queue, &assignment.entry));
+        let mut entries = unacked.map(|delivery| (delivery.queue, &delivery.entry)).chain(assigned);
+
+        let mut search = DeliverySearch::default();
+        for (queue, entry) in entries.by_ref().take(*budget / 2) {
+            *budget -= 1;
+            if wanted.is(entry) {
+                search.statuses.insert(queue, entry_status(RecordState::Unacked, entry));
+            } else if wanted.may_be(entry) {
+                search.in_doubt.insert(queue);
             }
-            let mut has_spooled = false;
-            let mut unexamined = queue.len();
-            for entry in queue.backlog.near(wanted.offset) {
-                let Some(left) = budget.checked_sub(1) else {
-                    return Some(RecordState::Unknown.into());
-                };
-                budget = left;
-                if wanted.is(&entry) {
-                    return Some(status(RecordState::Pending, &entry));
-                }
-                has_spooled |= wanted.is_spooled(&entry);
-                unexamined = unexamined.saturating_sub(usize::from(!wanted.may_be(&entry)));
+        }
+        search.is_complete = entries.next().is_none();
+        search
+    }
+
+    /// Returns the status of the message in one queue, or `None` for a deleted or a stream queue.
+    /// `budget` is the number of entries that can still be examined.
+    fn status_in(
+        &self,
+        engine: &dyn Engine,
+        id: QueueId,
+        wanted: &WantedMessage<'_>,
+        deliveries: &DeliverySearch,
+        budget: &mut usize,
+    ) -> Option<RecordStatus> {
+        // A stream queue passes every message on to its stream.
+        let queue = self.get(id).filter(|queue| !queue.declaration.options().is_stream)?;
+        if let Some(status) = deliveries.statuses.get(&id) {
+            return Some(*status);
+        }
+
+        let mut has_spooled = false;
+        let mut ruled_out = 0;
+        for entry in queue.backlog.near(wanted.offset) {
+            if *budget == 0 {
+                return Some(RecordState::Unknown.into());
             }
-            let is_unknown = in_doubt.contains(&id)
-                || (has_spooled && unexamined > 0)
-                || (queue.unacked() > 0 && !has_seen_deliveries);
-            let has_stored = || engine.bounds(id.log()).is_some_and(|bounds| bounds.end > 0);
-            Some(RecordStatus::from(if is_unknown {
-                RecordState::Unknown
-            } else if queue.backlog.was_used() || (id.is_durable() && has_stored()) {
-                RecordState::NotQueued
-            } else {
-                RecordState::Skipped
-            }))
-        };
-        ids.iter().filter_map(|id| Some((*id, status_in(*id)?))).collect()
+            *budget -= 1;
+            if wanted.is(&entry) {
+                return Some(entry_status(RecordState::Pending, &entry));
+            }
+            has_spooled |= wanted.is_spooled(&entry);
+            if !wanted.may_be(&entry) {
+                ruled_out += 1;
+            }
+        }
+
+        // A spooled copy has another offset, so it can be any entry that was skipped or not read.
+        let may_be_ready = has_spooled && ruled_out < queue.len();
+        let may_be_delivered =
+            deliveries.in_doubt.contains(&id) || (queue.unacked() > 0 && !deliveries.is_complete);
+        if may_be_ready || may_be_delivered {
+            return Some(RecordState::Unknown.into());
+        }
+
+        let has_had_messages = queue.backlog.was_used()
+            || (id.is_durable() && engine.bounds(id.log()).is_some_and(|bounds| bounds.end > 0));
+        let state = if has_had_messages { RecordState::NotQueued } else { RecordState::Skipped };
+        Some(state.into())
     }
 }

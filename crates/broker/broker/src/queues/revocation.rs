@@ -33,6 +33,7 @@ impl Queues {
         conn: ConnId,
         denied: &BTreeSet<QueueId>,
     ) {
+        // A connection that has never used a queue has no state.
         let Some(client) = self.clients.get_mut(conn) else { return };
         let taken = client.unsettled.extract_if(|_, delivery| denied.contains(&delivery.queue));
         let revoked: Vec<_> = taken.map(|(_, delivery)| delivery).collect();
@@ -57,6 +58,7 @@ impl Queues {
         session: SessionId,
         denied: &BTreeSet<QueueId>,
     ) {
+        // Most sessions have no reserved deliveries.
         let Some(held) = self.held.get_mut(&session) else { return };
         let taken = held.extract_if(.., |(_, delivery)| denied.contains(&delivery.queue));
         let revoked = taken.map(|(_, delivery)| delivery).collect();

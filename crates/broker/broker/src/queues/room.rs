@@ -102,8 +102,8 @@ impl Queues {
     /// therefore leaves half of the memory free, and two leave a third.
     pub(super) fn has_memory(&self, queue: &Queue, bytes: u64, others: u64) -> bool {
         let used = self.transient_bytes as u64 + self.reserved.get().transient_bytes + others;
-        let own = queue.transient_bytes as u64 + queue.reserved().transient_bytes + bytes;
-        own <= (self.transient_max() as u64).saturating_sub(used)
+        let needed = queue.transient_bytes as u64 + queue.reserved().transient_bytes + bytes;
+        needed <= (self.transient_max() as u64).saturating_sub(used)
     }
 
     /// Checks that every queue accepts all messages of one write. With `can_dead_letter`, a queue
@@ -113,19 +113,22 @@ impl Queues {
         growth: &[(QueueId, QueueGrowth)],
         can_dead_letter: bool,
     ) -> Result<(), RequestError> {
-        let total = growth.iter().map(|(_, added)| added.transient_bytes).sum();
-        for (queue, added) in growth.iter().filter_map(|(id, added)| Some((self.get(*id)?, *added)))
-        {
+        let total_transient = growth.iter().map(|(_, added)| added.transient_bytes).sum();
+        for &(id, added) in growth {
+            let Some(queue) = self.get(id) else { continue };
             let options = queue.declaration.options();
-            let is_limited = match options.overflow {
+            let rejects_when_full = match options.overflow {
                 Overflow::DropHead => false,
                 Overflow::RejectPublish => true,
                 Overflow::RejectPublishDlx => !can_dead_letter || options.dead_letter.is_none(),
             };
-            if is_limited && queue.would_exceed(added) {
+
+            if rejects_when_full && queue.would_exceed(added) {
                 return Err(RequestError::Limit(Limit::MessagesPerQueue));
             }
-            if added.transient_bytes > 0 && !self.has_memory(queue, added.transient_bytes, total) {
+            if added.transient_bytes > 0
+                && !self.has_memory(queue, added.transient_bytes, total_transient)
+            {
                 return Err(RequestError::Limit(Limit::MemoryForTransientMessages));
             }
         }
@@ -139,6 +142,7 @@ impl Queues {
         growth: impl IntoIterator<Item = (QueueId, QueueGrowth)>,
     ) {
         for (id, added) in growth {
+            // The queue can have been deleted since the message was routed.
             let Some(queue) = self.map.get_mut(&id) else { continue };
             reservation.add(queue.reserved.get_or_insert_default(), added);
             if added.transient_bytes > 0 {

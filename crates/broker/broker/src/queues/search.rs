@@ -12,7 +12,7 @@ use storage::Engine;
 use super::Queues;
 use super::backlog::LOAD_ENTRIES_MAX;
 use super::clients::UnackedDelivery;
-use super::entry::{OVERFLOW_MARK, QueueEntry};
+use super::entry::QueueEntry;
 use crate::context::batch_cache::BatchCache;
 use crate::context::ids::QueueId;
 use crate::streams::search::Scan;
@@ -53,9 +53,11 @@ impl Queues {
     pub(crate) fn hold(&mut self, conn: ConnId, position: u64, tag: DeliveryTag) -> Option<()> {
         let id = QueueId(tag.source);
         let queue = self.get_mut(id)?;
-        let found = queue.backlog.starting_at(position, 1).pop().filter(|it| it.tag(id) == tag)?;
-        let mut entry = queue.backlog.take_at(found.priority, found.order)?;
-        entry.deliveries = entry.deliveries.saturating_add(1).min(OVERFLOW_MARK - 1);
+        let copy =
+            queue.backlog.starting_at(position, 1).pop().filter(|entry| entry.tag(id) == tag)?;
+        let mut entry = queue.backlog.take_at(copy.priority, copy.order)?;
+
+        entry.count_delivery();
         entry.evict();
         queue.unacked += 1;
         queue.awaited.remove(tag.offset);
@@ -79,14 +81,19 @@ impl QueueScan {
         let mut loaded = LoadedRecords::default();
         let mut states = BTreeMap::new();
         let clock_ms = engine.clock_ms();
+
         for (index, mut entry) in entries.iter().cloned().enumerate() {
+            // If the step stops here, the next one starts at this entry. Otherwise the search
+            // counts as complete, unless another entry follows.
             scan.page.next = entry.position();
             if scan.is_over() || index == STEP_ENTRIES {
                 break;
             }
             scan.page.next = end;
+
             entry.supply_from(&loaded);
             if entry.unloaded().is_some() {
+                // One read also serves the following entries.
                 let next = entries[index..].iter().take(LOAD_ENTRIES_MAX);
                 let wanted = Vec::from_iter(next.filter_map(QueueEntry::unloaded));
                 loaded = LoadedRecords::read(engine, batches, &wanted, LOAD_BYTES);
@@ -95,6 +102,8 @@ impl QueueScan {
                 }
                 entry.supply_from(&loaded);
             }
+
+            // The record can be damaged or no longer stored.
             let Some(message) = entry.message() else { continue };
             if !can_receive(message) {
                 return Err(RequestError::PermissionDenied);

@@ -51,12 +51,13 @@ impl CleanShutdown {
                 }
             }),
         );
+
         let (numbers, _) = row.as_chunks::<8>();
         let (pairs, _) = numbers.as_chunks::<2>();
-        let entry = |[id, below]: &[[u8; 8]; 2]| {
+        let decode_pair = |[id, below]: &[[u8; 8]; 2]| {
             (QueueId(u64::from_be_bytes(*id)), u64::from_be_bytes(*below))
         };
-        Some(Self(pairs.iter().map(entry).collect()))
+        Some(Self(pairs.iter().map(decode_pair).collect()))
     }
 
     /// Submits the row if all delivery counts are on disk. Returns a function that blocks until it is
@@ -66,11 +67,15 @@ impl CleanShutdown {
         row: Bytes,
         is_flushed: bool,
     ) -> impl FnOnce() + use<> {
-        let write = (is_flushed && row.len() <= ROW_BYTES_MAX).then(|| {
-            start_write(engine, vec![Op::Put { table: table::NODE, key: KEY, value: row }])
-        });
+        let write = if is_flushed && row.len() <= ROW_BYTES_MAX {
+            Some(start_write(engine, vec![Op::Put { table: table::NODE, key: KEY, value: row }]))
+        } else {
+            None
+        };
+
         move || {
-            if write.is_none_or(|write| write.wait().is_err()) {
+            let is_stored = write.is_some_and(|write| write.wait().is_ok());
+            if !is_stored {
                 tracing::warn!(
                     "failed to store the delivery counts of queues at shutdown; all of their \
                      messages will be marked as redelivered"
@@ -136,6 +141,7 @@ impl Queues {
         let mut row = BytesMut::new();
         let mut has_messages = false;
         for (id, queue) in self.map.iter().filter(|(id, _)| id.is_durable()) {
+            // A queue without stored messages needs no entry.
             let Some(first) = engine.refs(id.log(), 0, 1).pop() else { continue };
             has_messages = true;
             if first.queue_offset < queue.uncounted_below {
@@ -143,8 +149,10 @@ impl Queues {
                 row.put_u64(queue.uncounted_below);
             }
         }
+
         if is_handover {
             for (id, below) in self.unacked_ends() {
+                // The inverted id tells these entries from those above.
                 row.put_u64(!id.0);
                 row.put_u64(below);
             }
@@ -155,14 +163,17 @@ impl Queues {
     /// Returns the queue offset after the last stored message that a client holds, for each queue that
     /// could dead-letter such a message once it is restored.
     fn unacked_ends(&self) -> BTreeMap<QueueId, u64> {
-        let delivered =
-            self.clients.unsettled().filter_map(|it| Some((it.queue, it.queue_offset()?)));
+        let delivered = self
+            .clients
+            .unsettled()
+            .filter_map(|delivery| Some((delivery.queue, delivery.queue_offset()?)));
         let awaited = self.map.iter().filter_map(|(id, queue)| Some((*id, queue.awaited.last()?)));
         let mut ends = BTreeMap::new();
         for (id, offset) in delivered.chain(awaited) {
             let end = ends.entry(id).or_insert(0);
             *end = u64::max(*end, offset + 1);
         }
+
         ends.retain(|id, _| {
             self.get(*id).is_some_and(|queue| {
                 (queue.has_limits() || queue.declaration.options().delivery_limit.is_some())

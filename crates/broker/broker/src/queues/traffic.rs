@@ -69,21 +69,39 @@ impl Traffic {
         event: MessageEvent,
     ) -> u64 {
         self.total.add(unix_ms, event, 1);
-        let meter = exchange.map_or(Some(&mut self.direct), |id| self.exchanges.get_mut(id));
+        let meter = match exchange {
+            Some(exchange) => self.exchanges.get_mut(exchange),
+            None => Some(&mut self.direct),
+        };
         let Some(meter) = meter else { return self.total.total(event) };
         meter.add(unix_ms, event, 1);
+        let events = meter.total(event);
+
+        self.remember_unroutable(unix_ms, exchange, address);
+        events
+    }
+
+    /// Counts a message for an address, and moves the address to the front of the recent keys.
+    fn remember_unroutable(
+        &mut self,
+        unix_ms: i64,
+        exchange: Option<&Exchange>,
+        address: &Address,
+    ) {
         let keys = &mut self.unroutable;
         let known = keys.iter().position(|key| key.address == *address);
-        let key = known.and_then(|at| keys.remove(at)).unwrap_or_else(|| {
-            let mut own = (0..keys.len()).filter(|at| keys[*at].exchange.as_ref() == exchange);
-            let oldest = own.nth(KEYS_PER_EXCHANGE_MAX - 1).unwrap_or(KEYS_MAX - 1);
+        let key = known.and_then(|index| keys.remove(index)).unwrap_or_else(|| {
+            // A new key replaces the oldest one of its exchange or of the tenant. Below both
+            // limits, the index is out of range and nothing is removed.
+            let mut of_exchange =
+                (0..keys.len()).filter(|index| keys[*index].exchange.as_ref() == exchange);
+            let oldest = of_exchange.nth(KEYS_PER_EXCHANGE_MAX - 1).unwrap_or(KEYS_MAX - 1);
             keys.remove(oldest);
             let exchange = exchange.cloned();
             let address = detached_address(address);
             UnroutableKey { exchange, address, messages: 0, last_ms: 0 }
         });
         keys.push_front(UnroutableKey { messages: key.messages + 1, last_ms: unix_ms, ..key });
-        meter.total(event)
     }
 
     /// Counts a message that was routed to this many queues, through an exchange or else by name.

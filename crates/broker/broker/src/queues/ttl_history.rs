@@ -54,18 +54,22 @@ impl TtlHistory {
         queue: QueueId,
         ttl_ms: Option<u64>,
     ) -> Option<Op> {
-        let first = engine.refs(queue.log(), 0, 1).pop()?.queue_offset;
+        let first_stored = engine.refs(queue.log(), 0, 1).pop()?.queue_offset;
         let below = engine.bounds(queue.log())?.end;
-        if self.0.last().is_some_and(|last| last.below == below) {
+        let periods = &mut self.0;
+        if periods.last().is_some_and(|last| last.below == below) {
+            // No message has arrived since the last change.
             return None;
         }
-        self.0.retain(|period| period.below > first);
-        self.0.push(TtlPeriod { below, ttl_ms: ttl_ms.unwrap_or(NO_TTL) });
-        if self.0.len() > PERIODS_MAX {
-            let oldest = self.0.remove(0);
-            self.0[0].ttl_ms = self.0[0].ttl_ms.max(oldest.ttl_ms);
+
+        periods.retain(|period| period.below > first_stored);
+        periods.push(TtlPeriod { below, ttl_ms: ttl_ms.unwrap_or(NO_TTL) });
+        if periods.len() > PERIODS_MAX {
+            let oldest = periods.remove(0);
+            periods[0].ttl_ms = periods[0].ttl_ms.max(oldest.ttl_ms);
         }
-        let numbers = self.0.iter().flat_map(|period| [period.below, period.ttl_ms]);
+
+        let numbers = periods.iter().flat_map(|period| [period.below, period.ttl_ms]);
         let value = numbers.flat_map(u64::to_be_bytes).collect();
         Some(Op::Put { table: table::QUEUE_TTLS, key: key(queue), value })
     }

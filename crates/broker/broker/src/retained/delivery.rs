@@ -62,6 +62,7 @@ impl RetainedDelivery {
                 Delivery { retained: true, ..Delivery::live(message, Matched::One(self.number)) };
             cx.sink().deliver(self.conn, delivery);
         }
+
         self.after = Some(page.more_after?);
         Some(self)
     }
@@ -79,6 +80,7 @@ pub(crate) fn authorize_page(page: &mut RetainedPage, authorizer: &Authorizer, c
 
     page.messages.retain(|(message, principal)| {
         if steps.is_spent() {
+            // The next page starts after the last examined subject, and has this message again.
             return false;
         }
         let subject = message.subject().expect("a message is retained under its subject");
@@ -132,6 +134,7 @@ impl RetainedDeliveries {
 
     /// Posts an event for the next page. By then the connection has reported whether it keeps up.
     pub(crate) fn schedule(&mut self, cx: &impl EventContext<RetainedEvent>, conn: ConnId) {
+        // A connection has an entry only from its first unfinished delivery until it closes.
         let Some(deliveries) = self.by_connection.get_mut(&conn) else { return };
         if !deliveries.waiting.is_empty() && !deliveries.posted {
             deliveries.posted = true;

@@ -46,7 +46,9 @@ impl IndexEntry {
         if let Some(MessageSummary { size, memory, expires_ms }) = self.message {
             put_varint(&mut out, size as u64);
             put_varint(&mut out, memory as u64);
-            expires_ms.into_iter().for_each(|at| put_varint(&mut out, at.cast_unsigned()));
+            if let Some(expires_ms) = expires_ms {
+                put_varint(&mut out, expires_ms.cast_unsigned());
+            }
         }
         out
     }
@@ -56,6 +58,8 @@ impl IndexEntry {
         let order = next().unwrap_or(0);
         let ahead = next().unwrap_or(0);
         let sequence = order.wrapping_add(ahead >> 1 ^ (ahead & 1).wrapping_neg());
+
+        // A tombstone ends here.
         let mut length = || usize::try_from(next()?).ok();
         let lengths = length().zip(length());
         let expires_ms = next().map(u64::cast_signed);
@@ -101,9 +105,11 @@ impl SubjectIndex {
         after: Option<&Subject>,
         mut visit: impl FnMut(&Subject, IndexEntry) -> ControlFlow<()>,
     ) -> Option<Subject> {
-        let after = after.map(|after| [&key_of(after)[..], &[0]].concat());
-        let mut cursor =
-            self.0.seek(&key_of(&first_reachable(filter)).max(after.unwrap_or_default()));
+        // Appending a NUL gives the lowest key that sorts after a subject.
+        let resume_key = after.map(|after| [&key_of(after)[..], &[0]].concat()).unwrap_or_default();
+        let start_key = key_of(&first_reachable(filter)).max(resume_key);
+        let mut cursor = self.0.seek(&start_key);
+
         let mut name = Vec::new();
         let mut cost = 0;
         while cost < SCAN_MAX {
@@ -111,6 +117,7 @@ impl SubjectIndex {
             name.clear();
             name.extend(key.iter().map(|byte| if *byte == 0 { b'/' } else { *byte }));
             cost += visit_cost(filter, &name);
+
             match scan_action(filter, &name) {
                 ScanAction::Match => {
                     if visit(&subject_of(&name), IndexEntry::decode(entry)).is_break() {
@@ -118,10 +125,11 @@ impl SubjectIndex {
                     }
                 }
                 ScanAction::Next => {}
-                ScanAction::Seek(to) => {
-                    let to = key_of(&to);
-                    if to.as_slice() > key {
-                        cursor = self.0.seek(&to);
+                ScanAction::Seek(target) => {
+                    // The scan only moves forward.
+                    let target_key = key_of(&target);
+                    if target_key.as_slice() > key {
+                        cursor = self.0.seek(&target_key);
                     }
                 }
                 ScanAction::End => return None,

@@ -23,6 +23,9 @@ use crate::context::tables::table;
 
 /// The upper bits of the first byte of a row whose message has only a payload.
 const PLAIN: u8 = 0x80;
+/// The other bits of that byte.
+const GUARANTEE_MASK: u8 = 0b110;
+const RETAIN_MASK: u8 = 0b001;
 const GUARANTEES: [DeliveryGuarantee; 3] =
     [DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce, DeliveryGuarantee::ExactlyOnce];
 
@@ -63,9 +66,13 @@ pub(crate) fn retained_op(
 fn encode(Message { address, record, .. }: &Message, principal: &[u8]) -> Bytes {
     let Record { key, value, headers, timestamp_ms, guarantee, retain, properties } = record;
     let mut out = Vec::with_capacity(32 + principal.len() + record.size());
-    if let (None, Some(payload), [], None) = (key, value, &headers[..], properties) {
-        let level =
-            (0..).zip(GUARANTEES).find(|(_, known)| known == guarantee).map_or(0, |at| at.0);
+
+    let is_plain = key.is_none() && headers.is_empty() && properties.is_none();
+    if is_plain && let Some(payload) = value {
+        let level = (0..)
+            .zip(GUARANTEES)
+            .find(|(_, known)| known == guarantee)
+            .map_or(0, |(level, _)| level);
         out.put_u8(PLAIN | level << 1 | u8::from(*retain));
         put_varint(&mut out, timestamp_ms.cast_unsigned());
         put_varint(&mut out, principal.len() as u64);
@@ -92,7 +99,8 @@ struct RowFields {
 }
 
 fn split(mut row: Bytes) -> Option<RowFields> {
-    let plain = row.first().copied().filter(|first| first & !7 == PLAIN);
+    let plain =
+        row.first().copied().filter(|first| first & !(GUARANTEE_MASK | RETAIN_MASK) == PLAIN);
     let (timestamp_ms, length) = if plain.is_some() {
         let mut rest = &row[1..];
         let numbers = (take_varint(&mut rest).cast_signed(), take_varint(&mut rest));
@@ -114,7 +122,9 @@ pub(super) fn stores(row: &Bytes, message: &Message) -> bool {
 /// Decodes rows. One publisher usually has many adjacent messages, so it is decoded once.
 #[derive(Default)]
 pub(super) struct RowDecoder {
-    last: (Bytes, Option<Arc<Principal>>),
+    /// The publisher of the previous row, as it is stored and decoded.
+    last_encoded: Bytes,
+    last_principal: Option<Arc<Principal>>,
 }
 
 impl RowDecoder {
@@ -127,21 +137,24 @@ impl RowDecoder {
     ) -> Option<RetainedMessage> {
         let RowFields { plain, timestamp_ms, principal: encoded, content } = split(row)?;
         if encoded.is_empty() {
-            self.last = (encoded, None);
-        } else if encoded != self.last.0 {
-            self.last = (encoded.clone(), Some(Arc::new(Principal::decode(encoded)?)));
+            self.last_principal = None;
+            self.last_encoded = encoded;
+        } else if encoded != self.last_encoded {
+            self.last_principal = Some(Arc::new(Principal::decode(encoded.clone())?));
+            self.last_encoded = encoded;
         }
+
         let record = match plain {
             Some(bits) => Record {
                 value: Some(content),
                 timestamp_ms,
-                guarantee: *GUARANTEES.get(usize::from(bits >> 1 & 3))?,
-                retain: bits & 1 == 1,
+                guarantee: *GUARANTEES.get(usize::from((bits & GUARANTEE_MASK) >> 1))?,
+                retain: bits & RETAIN_MASK != 0,
                 ..Record::default()
             },
             None => record_of(subject, timestamp_ms, content)?,
         };
         let address = Address::Subject(exchange.clone(), subject.clone());
-        Some((Arc::new(Message::new(address, record, None)), self.last.1.clone()))
+        Some((Arc::new(Message::new(address, record, None)), self.last_principal.clone()))
     }
 }

@@ -115,6 +115,9 @@ impl RetainedStore {
         let index = self.engine.index_memory(0);
         self.budget.set_long_lived(MemoryClass::State, index.rows + index.subjects);
         let has_memory = |bytes| bytes <= available(&self.budget, Priority::Bulk);
+
+        // A message can always be cleared, even one that is still being written. Clearing a subject
+        // without a message needs memory for a tombstone.
         let is_clearing = record.payload().is_empty();
         if is_clearing && self.pending().contains_key(&subject_hash(exchange, subject)) {
             return true;
@@ -124,16 +127,23 @@ impl RetainedStore {
         if is_clearing {
             return present.is_some() || has_memory(tombstone_memory(subject));
         }
-        let name = subject.as_bytes().len();
+
+        let subject_bytes = subject.as_bytes().len();
         let new = self.summary(record);
-        let replaced = present.map_or(0, |old| name + old.size);
-        let needed =
-            |message: MessageSummary| entry_memory(subject, &message) + name + message.memory;
+        let replaced_bytes = present.map_or(0, |old| subject_bytes + old.size);
+        let fits_count = present.is_some() || values.count < self.limits.max_messages;
+        let fits_bytes =
+            values.bytes - replaced_bytes + subject_bytes + new.size <= self.limits.max_bytes;
+        if !fits_count || !fits_bytes {
+            return false;
+        }
+
+        let memory_of = |message: MessageSummary| {
+            entry_memory(subject, &message) + subject_bytes + message.memory
+        };
+        let growth = memory_of(new).saturating_sub(present.map_or(0, memory_of));
         // A write needs a second copy. A message can always be replaced by one of about its size.
-        let grown = needed(new).saturating_sub(present.map_or(0, needed));
-        (present.is_some() || values.count < self.limits.max_messages)
-            && values.bytes - replaced + name + new.size <= self.limits.max_bytes
-            && (has_memory(2 * grown) || (present.is_some() && self.can_grow(grown)))
+        has_memory(2 * growth) || (present.is_some() && self.can_grow(growth))
     }
 
     /// Returns `true` if an existing message can grow by `bytes` although new ones are rejected.
@@ -151,24 +161,29 @@ impl RetainedStore {
         &self,
         exchange: &Exchange,
         subject: &Subject,
-        delivering_worker: Option<u16>,
+        mut delivering_worker: Option<u16>,
     ) -> (u64, Option<u16>) {
         let mut pending = self.pending();
         self.keep_resident(exchange, subject);
-        let all = pending.entry(subject_hash(exchange, subject)).or_default();
-        let delivering_worker =
-            delivering_worker.or_else(|| (all.hidden > 0).then_some(all.worker));
-        all.count += 1;
-        if let Some(worker) = delivering_worker {
-            all.hidden += 1;
-            all.worker = worker;
+
+        let writes = pending.entry(subject_hash(exchange, subject)).or_default();
+        if delivering_worker.is_none() && writes.hidden > 0 {
+            delivering_worker = Some(writes.worker);
         }
-        (self.next_order.fetch_add(1, Ordering::Relaxed) + 1, delivering_worker)
+        writes.count += 1;
+        if let Some(worker) = delivering_worker {
+            writes.hidden += 1;
+            writes.worker = worker;
+        }
+
+        let order = self.next_order.fetch_add(1, Ordering::Relaxed) + 1;
+        (order, delivering_worker)
     }
 
     /// Makes the visible message of a subject resident, before a write changes its row.
     fn keep_resident(&self, exchange: &Exchange, subject: &Subject) {
-        let (key, mut values) = (retained_key(exchange, subject), self.write());
+        let key = retained_key(exchange, subject);
+        let mut values = self.write();
         if !values.resident.contains_key(&key)
             && values.get(exchange, subject).is_some_and(|entry| entry.message.is_some())
             && let Some(row) = self.engine.get(table::RETAINED, &key)
@@ -179,7 +194,8 @@ impl RetainedStore {
 
     /// Drops the resident message of a subject if its row stores it. No write may be in flight.
     fn release_resident(&self, exchange: &Exchange, subject: &Subject) {
-        let (key, mut values) = (retained_key(exchange, subject), self.write());
+        let key = retained_key(exchange, subject);
+        let mut values = self.write();
         let row = || self.engine.get(table::RETAINED, &key);
         let is_stored = match values.resident.get(&key) {
             Some(Resident::Row(kept)) => row().as_ref() == Some(kept),
@@ -202,10 +218,12 @@ impl RetainedStore {
     pub(crate) fn end_write(&self, exchange: &Exchange, subject: &Subject, was_hidden: bool) {
         let mut pending = self.pending();
         let key = subject_hash(exchange, subject);
-        if let Some(all) = pending.get_mut(&key) {
-            all.count -= 1;
-            all.hidden -= u32::from(was_hidden);
-            if all.count == 0 {
+        if let Some(writes) = pending.get_mut(&key) {
+            writes.count -= 1;
+            if was_hidden {
+                writes.hidden -= 1;
+            }
+            if writes.count == 0 {
                 pending.remove(&key);
                 self.release_resident(exchange, subject);
             }
@@ -224,7 +242,8 @@ impl RetainedStore {
 
     /// Indexes the stored messages. It must be called before any message is set.
     pub(crate) fn restore(&self) -> Result<(), OpenError> {
-        let (mut values, mut decoder) = (self.write(), RowDecoder::default());
+        let mut values = self.write();
+        let mut decoder = RowDecoder::default();
         each_row(&*self.engine, table::RETAINED, |key, row| {
             let Some((exchange, subject)) = parse_key(&key) else { return false };
             let Some((message, _)) = decoder.decode(&exchange, &subject, row) else {
@@ -253,6 +272,7 @@ impl RetainedStore {
             }
             values.uncount(exchange, subject, old);
         }
+
         let summary = value.as_ref().map(|(message, _)| self.summary(&message.record));
         values.insert(exchange, subject, order, summary);
         let kind = if order == WITHOUT_ROW { Resident::WithoutRow } else { Resident::Message };
@@ -273,6 +293,7 @@ impl RetainedStore {
         if expired.is_empty() {
             return;
         }
+
         for (exchange, subject) in &expired {
             let old = values.exchanges.get_mut(exchange).and_then(|tree| tree.remove(subject));
             if let Some(old) = old {
@@ -287,10 +308,16 @@ impl RetainedStore {
     /// Removes the tombstones that are two sweeps old.
     pub(crate) fn sweep(&self) {
         let values = &mut *self.write();
-        let older = std::mem::take(&mut values.cleared[0]);
-        for (exchange, subject) in std::mem::replace(&mut values.cleared[1], older) {
+        let [current, previous] = &mut values.cleared;
+        let due = std::mem::replace(previous, std::mem::take(current));
+
+        for (exchange, subject) in due {
             values.memory -= tombstone_memory(&subject);
-            let Some(tree) = values.exchanges.get_mut(&exchange) else { continue };
+            let Some(tree) = values.exchanges.get_mut(&exchange) else {
+                debug_assert!(false, "the index of an exchange is never removed");
+                continue;
+            };
+            // The subject can have got a new message since it was cleared.
             if tree.get(&subject).is_some_and(|value| value.message.is_none()) {
                 tree.remove(&subject);
             }
@@ -316,20 +343,31 @@ impl RetainedStore {
         count: usize,
         mut bytes: usize,
     ) -> RetainedPage {
-        let (values, mut decoder) = (self.read(), RowDecoder::default());
+        let values = self.read();
         let mut page = RetainedPage::default();
         let Some(index) = values.exchanges.get(exchange) else { return page };
+
+        let mut decoder = RowDecoder::default();
         page.more_after = index.scan(filter, after, |subject, entry| {
-            let Some(summary) = entry.message.filter(|_| entry.sequence <= mark) else {
+            // An entry without a message is a tombstone.
+            let Some(summary) = entry.message else { return ControlFlow::Continue(()) };
+            if entry.sequence > mark {
                 return ControlFlow::Continue(());
-            };
+            }
+
             let key = retained_key(exchange, subject);
-            let decode = |row| decoder.decode(exchange, subject, row);
-            page.messages.extend(match values.resident.get(&key) {
+            let message = match values.resident.get(&key) {
                 Some(Resident::Message(kept) | Resident::WithoutRow(kept)) => Some(kept.clone()),
-                Some(Resident::Row(row)) => Some(row.clone()).and_then(decode),
-                None => self.engine.get(table::RETAINED, &key).and_then(decode),
-            });
+                Some(Resident::Row(row)) => decoder.decode(exchange, subject, row.clone()),
+                None => {
+                    let row = self.engine.get(table::RETAINED, &key);
+                    row.and_then(|row| decoder.decode(exchange, subject, row))
+                }
+            };
+            if let Some(message) = message {
+                page.messages.push(message);
+            }
+
             bytes = bytes.saturating_sub(summary.size);
             let is_full = bytes == 0 || page.messages.len() >= count;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -392,15 +430,18 @@ impl RetainedIndex {
         self.sequence += 1;
         let entry = IndexEntry { order, sequence: self.sequence, message };
         self.exchanges.entry_ref(exchange).or_default().insert(subject, &entry);
+
         if let Some(message) = counted(entry) {
             self.bytes += subject.as_bytes().len() + message.size;
             self.memory += entry_memory(subject, &message);
             self.shared_bytes += if exchange.is_shared() { key_memory(subject) } else { 0 };
             self.count += 1;
-            if let Some(end) = message.expires_ms {
-                self.expiries.insert((end, self.sequence), (exchange.clone(), subject.detached()));
+            if let Some(expires_ms) = message.expires_ms {
+                self.expiries
+                    .insert((expires_ms, self.sequence), (exchange.clone(), subject.detached()));
             }
         } else if message.is_none() {
+            // A tombstone stays until the second sweep from now.
             self.memory += tombstone_memory(subject);
             self.cleared[0].push((exchange.clone(), subject.detached()));
         }
@@ -408,7 +449,9 @@ impl RetainedIndex {
 
     /// Removes a replaced or expired message from the accounting.
     fn uncount(&mut self, exchange: &Exchange, subject: &Subject, old: IndexEntry) {
+        // Tombstones and the server's own messages do not count towards the limits.
         let Some(message) = counted(old) else { return };
+        debug_assert!(self.count > 0, "the message was counted when it was indexed");
         self.bytes -= subject.as_bytes().len() + message.size;
         self.memory -= entry_memory(subject, &message);
         self.shared_bytes -= if exchange.is_shared() { key_memory(subject) } else { 0 };
@@ -434,7 +477,7 @@ impl RetainedIndex {
 
 /// Returns the message of an entry if it counts towards the limits.
 fn counted(entry: IndexEntry) -> Option<MessageSummary> {
-    entry.message.filter(|_| entry.order != WITHOUT_ROW)
+    if entry.order == WITHOUT_ROW { None } else { entry.message }
 }
 
 /// A visible message that the store keeps itself.

@@ -78,14 +78,15 @@ impl BalanceStrategy {
             Some(key) => key.get() as usize,
             None => round_robin,
         };
-        let from_first = (0..count).map(|at| (first % count + at) % count);
-        let mut available = from_first.filter_map(|at| Some((load(at)?, at)));
+
+        let from_first = (0..count).map(|step| (first % count + step) % count);
+        let mut available = from_first.filter_map(|index| Some((load(index)?, index)));
         let chosen = if self == Self::LeastInflight {
             available.min_by_key(|(load, _)| *load)
         } else {
             available.next()
         };
-        chosen.map(|(_, at)| at)
+        chosen.map(|(_, index)| index)
     }
 }
 

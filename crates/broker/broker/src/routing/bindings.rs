@@ -9,12 +9,19 @@ use model::record::{Address, Exchange};
 /// The prefix that distinguishes declared (AMQP) exchanges from other private exchanges.
 pub(crate) const EXCHANGE_PREFIX: &str = "exchange/";
 
+/// The fields that tell one binding from another.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct BindingKey {
+    source: Exchange,
+    target: BindTarget,
+    identity: Bytes,
+}
+
 /// The ids under which the router knows bindings. They are not persisted.
 #[derive(Debug, Default)]
 pub(crate) struct BindingIds {
     last: u64,
-    /// Keyed by the source, target and identity of a binding.
-    ids: HashMap<(Exchange, BindTarget, Bytes), u64>,
+    ids: HashMap<BindingKey, u64>,
 }
 
 impl BindingIds {
@@ -51,11 +58,15 @@ pub(crate) fn transiently_bound_queues(catalog: &Catalog) -> HashSet<&Bytes> {
     let mut pending: Vec<_> = catalog.bindings().filter(|binding| !binding.durable).collect();
     while let Some(binding) = pending.pop() {
         match &binding.target {
-            BindTarget::Queue(name) => queues.extend([name]),
-            BindTarget::Exchange(name) if exchanges.insert(name) => {
-                pending.extend(catalog.bindings_from(exchange_named(name)));
+            BindTarget::Queue(name) => {
+                queues.insert(name);
             }
-            BindTarget::Exchange(_) => {}
+            BindTarget::Exchange(name) => {
+                let is_unvisited = exchanges.insert(name);
+                if is_unvisited {
+                    pending.extend(catalog.bindings_from(exchange_named(name)));
+                }
+            }
         }
     }
     queues
@@ -81,6 +92,10 @@ pub fn exchange_name(exchange: &Exchange) -> Option<&str> {
     exchange.name()?.strip_prefix(EXCHANGE_PREFIX)
 }
 
-fn binding_key(binding: &Binding) -> (Exchange, BindTarget, Bytes) {
-    (binding.source.clone(), binding.target.clone(), binding.identity.clone())
+fn binding_key(binding: &Binding) -> BindingKey {
+    BindingKey {
+        source: binding.source.clone(),
+        target: binding.target.clone(),
+        identity: binding.identity.clone(),
+    }
 }

@@ -58,7 +58,6 @@ pub(crate) struct RouteCache {
 impl RouteCache {
     /// Creates an empty cache that charges its memory to `account`.
     pub(crate) fn new(account: Arc<MemoryAccount>) -> Self {
-        let (shared, named, queues, seen) = Default::default();
         Self {
             epoch: 0,
             general_epoch: 0,
@@ -68,10 +67,10 @@ impl RouteCache {
             bytes: 0,
             charged: 0,
             account,
-            shared,
-            named,
-            queues,
-            seen,
+            shared: HashMap::new(),
+            named: HashMap::new(),
+            queues: HashMap::new(),
+            seen: Vec::new(),
         }
     }
 
@@ -92,6 +91,7 @@ impl RouteCache {
         if let Some(route) = cached.filter(|route| router.is_current(route)) {
             return route.clone();
         }
+
         // The table keeps its key when a route is replaced.
         let key = cached.and_then(|stale| stale.subject.clone());
         let key = key.unwrap_or_else(|| subject.detached());
@@ -102,11 +102,18 @@ impl RouteCache {
         }
         let route =
             Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch.into(), ..compute() });
-        if is_new && self.len >= ROUTES_UNFILTERED && !self.was_seen(subject) {
-            return route;
+
+        // A large cache admits a subject only at its second use.
+        if is_new && self.len >= ROUTES_UNFILTERED {
+            let was_used_before = self.record_use(subject);
+            if !was_used_before {
+                return route;
+            }
         }
+
         self.reserve(workers, entry_bytes(exchange, subject, &route));
-        self.has_snapshots |= route.chained.values().chain([&route]).any(|it| it.large.is_some());
+        self.has_snapshots |=
+            route.large.is_some() || route.chained.values().any(|chained| chained.large.is_some());
         let cache = if exchange.is_shared() {
             &mut self.shared
         } else {
@@ -128,6 +135,7 @@ impl RouteCache {
         if let Some(route) = self.queues.get(name) {
             return route.clone();
         }
+
         // A miss is not cached, because creating a queue does not invalidate routes.
         let Some(queue) = find() else { return Arc::default() };
         let route = Arc::new(Route { queues: vec![queue], ..Route::default() });
@@ -137,7 +145,7 @@ impl RouteCache {
     }
 
     /// Records a use of an uncached subject. Returns `true` if it has probably been used before.
-    fn was_seen(&mut self, subject: &Subject) -> bool {
+    fn record_use(&mut self, subject: &Subject) -> bool {
         if self.seen.is_empty() {
             self.seen = vec![0; ROUTES_MAX];
             self.bytes += size_of_val(self.seen.as_slice());
@@ -191,6 +199,7 @@ impl RouteCache {
         if self.bytes > self.charged {
             self.charge(self.bytes.next_multiple_of(CHARGE_BYTES));
         }
+        debug_assert!(self.bytes <= self.charged, "the account covers all cached routes");
     }
 
     fn is_full(&self, workers: &AtomicU16) -> bool {
@@ -205,8 +214,11 @@ impl RouteCache {
         self.named.clear();
         self.queues.clear();
         if self.len > KEPT_ROUTES {
-            (self.shared, self.named, self.queues) = Default::default();
+            self.shared = HashMap::new();
+            self.named = HashMap::new();
+            self.queues = HashMap::new();
         }
+
         self.len = 0;
         self.bytes = 0;
         self.has_snapshots = false;

@@ -115,7 +115,10 @@ impl Captures {
         let mut needs_sender = false;
         if !self.index.is_empty() {
             self.index.matches(subject, |rule| {
-                let Some(capture) = self.by_rule.get(rule) else { return };
+                let Some(capture) = self.by_rule.get(rule) else {
+                    debug_assert!(false, "the filters of a rule leave the index with its capture");
+                    return;
+                };
                 is_stored |= capture.is_stored;
                 needs_sender |= capture.needs_sender;
             });

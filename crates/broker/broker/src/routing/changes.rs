@@ -90,6 +90,8 @@ impl RouteChanges {
         if self.general() > since || subject.is_inbox() || !is_older(HASH_START) {
             return false;
         }
+
+        // Each separator ends a prefix, and the whole subject is the last one.
         let mut hash = HASH_START;
         for &byte in subject.as_bytes() {
             if byte == b'/' && !is_older(hash) {

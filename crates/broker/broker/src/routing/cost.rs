@@ -19,12 +19,18 @@ const SHAPE_BYTES: usize = 640;
 /// The memory of a filter that has a weight.
 const FILTER_BYTES: usize = slot_bytes::<(u64, u64)>();
 
+/// A shape, and the steps of a walk along all filters that have it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct ShapeKey {
+    pattern: FilterShape,
+    walk_steps: u64,
+}
+
 /// One entry of a filter index. A step is the work of visiting one node of the index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CostEntry<'a> {
     filter: &'a Filter,
-    /// The shape, and the steps of a walk along all filters that have it.
-    shape: (FilterShape, u64),
+    shape: ShapeKey,
     /// The steps that the entry adds for a matching subject.
     weight: u64,
 }
@@ -35,6 +41,7 @@ impl<'a> CostEntry<'a> {
         let shape = filter.shape();
         let compared = if shape.levels() == 0 { 0 } else { filter.memory() / STEP_BYTES };
         let walk = u64::from(shape.levels()) + compared as u64;
+
         // A level after an inner `#` can be tried at every token. After a second one, any number of
         // filters of the shape can be on the way at once, so each entry pays for its own walk.
         let repeated = walk * SUBJECT_LEVELS_MAX as u64;
@@ -43,17 +50,17 @@ impl<'a> CostEntry<'a> {
             1 => (repeated, weight),
             2.. => (0, weight + repeated),
         };
-        Self { filter, shape: (shape, walk), weight }
+        Self { filter, shape: ShapeKey { pattern: shape, walk_steps: walk }, weight }
     }
 
     /// Creates an entry that costs one step if it matches, so that the total counts matches.
     pub(crate) fn counted(filter: &'a Filter) -> Self {
-        Self { filter, shape: (filter.shape(), 0), weight: 1 }
+        Self { filter, shape: ShapeKey { pattern: filter.shape(), walk_steps: 0 }, weight: 1 }
     }
 
     /// Returns `true` for an entry that is found by one lookup and has no weight.
     pub(crate) fn is_free(&self) -> bool {
-        self.shape.1 == 0 && self.weight == 0
+        self.shape.walk_steps == 0 && self.weight == 0
     }
 }
 
@@ -81,6 +88,7 @@ impl ShapeCost {
             0 => self.weights.remove(&filter),
             1.. => self.weights.insert(filter, weight),
         };
+
         if let Some(before) = before
             && let Some(count) = self.counts.get_mut(&before)
         {
@@ -98,7 +106,7 @@ impl ShapeCost {
 /// The bound for a set of entries.
 #[derive(Debug, Default)]
 pub(crate) struct MatchCost {
-    shapes: HashMap<(FilterShape, u64), ShapeCost>,
+    shapes: HashMap<ShapeKey, ShapeCost>,
     /// The number of filters that have a weight.
     filters: usize,
     total: u64,
@@ -118,7 +126,7 @@ impl MatchCost {
     /// Returns the steps by which adding an entry raises the bound.
     pub(crate) fn increase(&self, entry: CostEntry<'_>) -> u64 {
         let Some(shape) = self.shapes.get(&entry.shape) else {
-            return entry.shape.1 + entry.weight;
+            return entry.shape.walk_steps + entry.weight;
         };
         (shape.weight(self.key(entry)) + entry.weight).saturating_sub(shape.heaviest())
     }
@@ -132,31 +140,39 @@ impl MatchCost {
         let shape = self.shapes.entry(entry.shape).or_default();
         shape.entries += 1;
         let weight = shape.weight(key);
-        self.filters += usize::from(weight == 0 && entry.weight > 0);
+        if weight == 0 && entry.weight > 0 {
+            self.filters += 1;
+        }
         shape.set_weight(key, weight + entry.weight);
     }
 
     /// Removes an entry. One whose weight was never added is ignored.
     pub(crate) fn remove(&mut self, entry: CostEntry<'_>) {
+        if entry.is_free() {
+            return;
+        }
         let key = self.key(entry);
-        let shape = self.shapes.get_mut(&entry.shape).filter(|_| !entry.is_free());
-        let Some(shape) = shape else { return };
+        let Some(shape) = self.shapes.get_mut(&entry.shape) else { return };
         let Some(weight) = shape.weight(key).checked_sub(entry.weight) else { return };
-        let heaviest = shape.heaviest();
+
+        let heaviest_before = shape.heaviest();
         shape.set_weight(key, weight);
-        self.filters -= usize::from(weight == 0 && entry.weight > 0);
-        self.total -= heaviest - shape.heaviest();
+        if weight == 0 && entry.weight > 0 {
+            self.filters -= 1;
+        }
+        self.total -= heaviest_before - shape.heaviest();
+
         shape.entries -= 1;
         if shape.entries == 0 {
             self.shapes.remove(&entry.shape);
-            self.total -= entry.shape.1;
+            self.total -= entry.shape.walk_steps;
         }
     }
 
     /// Returns the key under which the weights of entries that can match together add up.
     fn key(&self, entry: CostEntry<'_>) -> u64 {
         // With an inner `#`, several filters of one shape can match the same subject.
-        let is_shared = entry.weight == 0 || entry.shape.0.inner_any_levels() > 0;
+        let is_shared = entry.weight == 0 || entry.shape.pattern.inner_any_levels() > 0;
         if is_shared { 0 } else { self.shapes.hasher().hash_one(entry.filter) }
     }
 }

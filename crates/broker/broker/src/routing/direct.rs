@@ -99,22 +99,25 @@ impl DirectRoutes {
         }
     }
 
+    /// Removes the route of a publisher, if it has one.
     pub(crate) fn remove(&mut self, publisher: ConnId) {
         let Some(route) = self.routes.remove(&publisher) else { return };
         self.memory -= route.memory();
         match route.revocation {
-            Some(number) => drop(self.open_revocations.remove(&number)),
+            Some(number) => {
+                self.open_revocations.remove(&number);
+            }
             None => unindex(&mut self.by_subject, publisher, &route),
         }
     }
 
-    /// Revokes the route of a publisher, unless that has happened.
+    /// Revokes the route of a publisher, unless it has none or that has happened.
     pub(crate) fn revoke(&mut self, publisher: ConnId) {
-        let Some(route) =
-            self.routes.get_mut(&publisher).filter(|route| route.revocation.is_none())
-        else {
+        let Some(route) = self.routes.get_mut(&publisher) else { return };
+        if route.revocation.is_some() {
             return;
-        };
+        }
+
         self.revocations += 1;
         route.revocation = Some(self.revocations);
         self.open_revocations.insert(self.revocations);
@@ -125,14 +128,18 @@ impl DirectRoutes {
     /// Revokes the routes that have a subject.
     pub(crate) fn revoke_subject(&mut self, subject: &Subject) {
         let publishers = self.by_subject.get(subject.as_bytes()).cloned().unwrap_or_default();
-        publishers.into_iter().for_each(|publisher| self.revoke(publisher));
+        for publisher in publishers {
+            self.revoke(publisher);
+        }
     }
 
     /// Revokes the routes that a changed entry of the router can concern.
     #[inline]
     pub(crate) fn on_change(&mut self, exchange: &Exchange, filter: &Filter) {
         if !self.by_subject.is_empty() && exchange.is_shared() {
-            self.publishers_for(filter).into_iter().for_each(|publisher| self.revoke(publisher));
+            for publisher in self.publishers_for(filter) {
+                self.revoke(publisher);
+            }
         }
     }
 
@@ -149,9 +156,11 @@ impl DirectRoutes {
 
     /// Revokes the routes of the publishers on a worker.
     pub(crate) fn revoke_on_worker(&mut self, worker: u16) {
-        let own: Vec<_> =
+        let publishers: Vec<_> =
             self.routes.keys().copied().filter(|publisher| publisher.worker == worker).collect();
-        own.into_iter().for_each(|publisher| self.revoke(publisher));
+        for publisher in publishers {
+            self.revoke(publisher);
+        }
     }
 
     pub(crate) fn has_unannounced(&self) -> bool {

@@ -62,10 +62,14 @@ impl ConditionalBinding {
     ) -> &'a [BindingDestination] {
         match (self, record) {
             (Self::Headers(condition, _), _) if !headers.satisfy(condition) => &[],
-            (Self::Unmatched(all, _), _) if all.iter().any(|one| headers.satisfy(one)) => &[],
+            (Self::Unmatched(conditions, _), _)
+                if conditions.iter().any(|condition| headers.satisfy(condition)) =>
+            {
+                &[]
+            }
             (Self::OneOf(candidates), Some(record)) => {
-                let at = winner(&candidates.shares, candidates.key_of(record));
-                at.and_then(|at| candidates.destinations.get(at)).map_or(&[], from_ref)
+                let index = winner(&candidates.shares, candidates.key_of(record));
+                index.and_then(|index| candidates.destinations.get(index)).map_or(&[], from_ref)
             }
             (Self::Headers(..) | Self::Unmatched(..) | Self::OneOf(_), _) => self.possible(),
         }
@@ -166,22 +170,29 @@ pub(crate) struct ImplicitBinding {
 }
 
 /// Returns the index entries that implement the options of an exchange.
-pub(crate) fn implicit_bindings(own: &Exchange, options: &ExchangeOptions) -> Vec<ImplicitBinding> {
+pub(crate) fn implicit_bindings(
+    exchange: &Exchange,
+    options: &ExchangeOptions,
+) -> Vec<ImplicitBinding> {
     let binding = |source: &Exchange, filter: &Filter, target: &Exchange, id| ImplicitBinding {
         source: source.clone(),
         filter: filter.clone(),
         target: target.clone(),
         id,
     };
-    let mut all = Vec::new();
+
+    let mut bindings = Vec::new();
     if let Some(alternate) = &options.alternate {
-        all.push(binding(own, &Filter::everything(WildcardScope::All), alternate, ALTERNATE));
+        let everything = Filter::everything(WildcardScope::All);
+        bindings.push(binding(exchange, &everything, alternate, ALTERNATE));
     }
-    if let Some(filter) = options.shared.as_ref().filter(|_| !own.is_shared()) {
-        all.push(binding(own, filter, &Exchange::SHARED, SHARING));
-        all.push(binding(&Exchange::SHARED, filter, own, SHARING));
+    if let Some(filter) = &options.shared
+        && !exchange.is_shared()
+    {
+        bindings.push(binding(exchange, filter, &Exchange::SHARED, SHARING));
+        bindings.push(binding(&Exchange::SHARED, filter, exchange, SHARING));
     }
-    all
+    bindings
 }
 
 /// The options of exchanges, and the conditions and weights of bindings by their ids.
@@ -251,8 +262,11 @@ impl ExchangeRules {
         followed: &mut FollowedBindings,
     ) {
         let mut alternate = None;
+        // Whether every message of this subject follows a declared binding, whatever its headers
+        // are.
         let mut is_routed = false;
         let mut conditions = Vec::new();
+        // The weighted bindings, of which a message follows one.
         let mut shares = Vec::new();
         let mut destinations = Vec::new();
         for (id, to) in matching {
@@ -270,27 +284,32 @@ impl ExchangeRules {
                 followed.add(to);
             }
         }
-        match alternate.filter(|_| !is_routed) {
-            Some(to) if conditions.is_empty() => followed.add(to),
-            Some(to) => {
+
+        // The alternate exchange gets the messages that follow no declared binding.
+        if !is_routed && let Some(to) = alternate {
+            if conditions.is_empty() {
+                followed.add(to);
+            } else {
                 let conditions = conditions.into_iter().cloned().collect();
                 followed.conditional.push(ConditionalBinding::Unmatched(conditions, to));
             }
-            None => {}
         }
+
         if shares.is_empty() {
             return;
         }
+        // A selection by subject can be made now. Any other selector needs the message.
         match self.selector(exchange) {
             Some(Selector::Subject) | None => {
-                if let Some(at) = winner(&shares, hash(subject.as_bytes())) {
-                    followed.add(destinations.swap_remove(at));
+                if let Some(index) = winner(&shares, hash(subject.as_bytes())) {
+                    followed.add(destinations.swap_remove(index));
                 }
             }
             Some(selector) => {
                 let random = next_random(&mut random.fetch_add(1, Ordering::Relaxed)).into();
-                let all = Candidates { selector: selector.clone(), shares, destinations, random };
-                followed.conditional.push(ConditionalBinding::OneOf(Box::new(all)));
+                let candidates =
+                    Candidates { selector: selector.clone(), shares, destinations, random };
+                followed.conditional.push(ConditionalBinding::OneOf(Box::new(candidates)));
             }
         }
     }

@@ -80,6 +80,8 @@ impl ExclusiveFilters {
         if present.is_some_and(|present| present != subscription && is_subscribed(&key, present)) {
             return false;
         }
+
+        // Sweeping only after the table has doubled keeps the average cost constant.
         if self.memory >= SWEEP_AT.max(2 * self.swept) {
             self.sweep(is_subscribed);
         }

@@ -49,7 +49,7 @@ impl SharedSubscriptionConfig {
             max_messages: self.max_messages,
             max_bytes: self.max_bytes,
             overflow: Overflow::DropHead,
-            unused_ms: self.unused_ms.filter(|_| !is_deleted_when_unused(queue)),
+            unused_ms: if is_deleted_when_unused(queue) { None } else { self.unused_ms },
             ..QueueOptions::default()
         }
     }
@@ -95,6 +95,7 @@ impl SubscriptionGroups {
     }
 
     pub(crate) fn remove_live(&mut self, group: &Bytes, conn: ConnId, number: u32) {
+        // `take_live` can have removed the whole group already.
         let Some(members) = self.live.get_mut(group) else { return };
         members.remove(&(conn, number));
         if members.is_empty() {

@@ -38,6 +38,13 @@ pub(super) struct Contribution {
     pub(super) weight: u16,
 }
 
+/// The way in which an entry of the router has changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum EntryChange {
+    Added,
+    Removed,
+}
+
 /// The summed weights of the entries with one key.
 #[derive(Debug, Default)]
 struct Counts {
@@ -175,20 +182,26 @@ impl InterestTable {
         exchange: &Exchange,
         filter: &Filter,
         entry: &Contribution,
-        is_added: bool,
+        change: EntryChange,
     ) {
+        // The origin stays `None` for a local entry.
         let mut origin = None;
         if let Some(conn) = entry.conn
             && let Some(link) = self.links.get_mut(&conn)
         {
-            link.entries = if is_added { link.entries + 1 } else { link.entries.saturating_sub(1) };
+            link.entries = match change {
+                EntryChange::Added => link.entries + 1,
+                EntryChange::Removed => link.entries.saturating_sub(1),
+            };
             let is_isolated = link.is_isolated;
             origin = Some(link.origin);
             self.release(conn);
+            // The interest behind an isolated link is not announced to other links.
             if is_isolated {
                 return;
             }
         }
+
         // A leading wildcard on the private exchange repeats a subscription on the shared one.
         let is_carried =
             if is_private(filter) { *exchange == self.private } else { exchange.is_shared() };
@@ -198,21 +211,37 @@ impl InterestTable {
                 if origin.is_none() && self.is_marker(&filter) {
                     continue;
                 }
-                self.change((filter, entry.group.clone()), origin, entry.weight.into(), is_added);
+                self.update_counts(
+                    (filter, entry.group.clone()),
+                    origin,
+                    entry.weight.into(),
+                    change,
+                );
             }
         }
     }
 
-    fn change(&mut self, key: InterestKey, origin: Option<u64>, weight: u64, is_added: bool) {
-        let apply = |count: &mut u64| {
-            *count = if is_added { *count + weight } else { count.saturating_sub(weight) };
+    /// Adds a weight to the counts of a key or subtracts it. The first change since the last
+    /// announcement saves the previous counts.
+    fn update_counts(
+        &mut self,
+        key: InterestKey,
+        origin: Option<u64>,
+        weight: u64,
+        change: EntryChange,
+    ) {
+        let apply = |count: &mut u64| match change {
+            EntryChange::Added => *count += weight,
+            EntryChange::Removed => *count = count.saturating_sub(weight),
         };
+
         let counts = self.counts.entry(key.clone()).or_default();
         self.memory -= counts_memory(&key, counts);
         let previous = self.changed.entry(key.clone()).or_insert_with(|| Previous {
             counts: Counts { local: counts.local, total: counts.total, shares: HashMap::new() },
             was_universal: counts.is_universal(),
         });
+
         apply(&mut counts.total);
         match origin {
             None => apply(&mut counts.local),
@@ -225,6 +254,7 @@ impl InterestTable {
                 }
             }
         }
+
         self.memory += counts_memory(&key, counts);
         if counts.total == 0 {
             self.counts.remove(&key);
@@ -249,20 +279,34 @@ impl InterestTable {
         let marker = open.own_marker.detached();
         self.sent_markers.insert(marker.clone(), origin);
         let watcher = Watcher { name: name.clone(), marker, origin, permissions, next_sequence: 0 };
-        let visible = self.counts.iter().filter_map(|(key, counts)| {
-            let count =
-                if open.is_isolated { counts.local } else { counts.total - counts.share(origin) };
-            (count > 0 && self.is_visible(&watcher, &key.0)).then(|| interest(key, count))
-        });
-        let mut interest: Vec<_> = visible.collect();
-        interest.sort_by_key(|interest| !self.is_marker(&interest.filter));
+        let interest = self.current_interest(&watcher, open.is_isolated);
+
         self.memory += watcher.memory();
         self.by_name.insert(name, conn);
         self.links
             .insert(conn, LeafLinkState { origin, is_isolated: open.is_isolated, entries: 0 });
-        if open.is_isolated { &mut self.isolated } else { &mut self.connected }
-            .insert(conn, watcher);
+        let watchers = if open.is_isolated { &mut self.isolated } else { &mut self.connected };
+        watchers.insert(conn, watcher);
         LeafLinkOpened { tenant: String::new(), user: user.to_string(), origin, interest }
+    }
+
+    /// Returns all interest that a link is told of, with the markers first.
+    fn current_interest(&self, watcher: &Watcher, is_isolated: bool) -> Vec<Interest> {
+        let mut visible = Vec::new();
+        for (key, counts) in &self.counts {
+            let (filter, _) = key;
+            // A link is never told of the interest that has come from its own origin.
+            let count = if is_isolated {
+                counts.local
+            } else {
+                counts.total - counts.share(watcher.origin)
+            };
+            if count > 0 && self.is_visible(watcher, filter) {
+                visible.push(interest(key, count));
+            }
+        }
+        visible.sort_by_key(|interest| !self.is_marker(&interest.filter));
+        visible
     }
 
     /// Ends the announcements to a link.
@@ -286,39 +330,68 @@ impl InterestTable {
     /// Returns the changes since the last call, for each link that they concern.
     pub(crate) fn take_changes(&mut self) -> Vec<(ConnId, InterestChanges)> {
         let mut changed: Vec<_> = std::mem::take(&mut self.changed).into_iter().collect();
+        // The markers come first.
         changed.sort_by_key(|((filter, _), _)| !self.is_marker(filter));
-        let none = Counts::default();
-        let mut by_link = HashMap::<ConnId, Vec<Interest>>::new();
-        for (key, Previous { counts: old, was_universal }) in &changed {
-            let new = self.counts.get(key).unwrap_or(&none);
-            let differs = |old: u64, new: u64| weight(key, old) != weight(key, new);
-            let mut tell = |conn: &ConnId, watcher: &Watcher, count: u64| {
-                if self.is_visible(watcher, &key.0) {
-                    by_link.entry(*conn).or_default().push(interest(key, count));
-                }
-            };
-            if differs(old.local, new.local) {
-                self.isolated.iter().for_each(|(conn, watcher)| tell(conn, watcher, new.local));
-            }
-            if key.1.is_none() && *was_universal && new.is_universal() {
-                continue;
-            }
-            for (conn, watcher) in &self.connected {
-                let share = new.share(watcher.origin);
-                let old_share = old.shares.get(&watcher.origin).copied().unwrap_or(share);
-                if differs(old.total - old_share, new.total - share) {
-                    tell(conn, watcher, new.total - share);
-                }
-            }
+
+        let mut by_link = HashMap::new();
+        for (key, previous) in &changed {
+            self.announce_change(key, previous, &mut by_link);
         }
-        let number = |(conn, changes): (ConnId, Vec<Interest>)| {
-            let watcher = self.connected.get_mut(&conn).or(self.isolated.get_mut(&conn))?;
+
+        let mut announcements = Vec::new();
+        for (conn, changes) in by_link {
+            let Some(watcher) = self.connected.get_mut(&conn).or(self.isolated.get_mut(&conn))
+            else {
+                debug_assert!(false, "changes are collected only for open links");
+                continue;
+            };
+            announcements
+                .push((conn, InterestChanges { sequence: watcher.next_sequence, changes }));
             watcher.next_sequence += 1;
-            Some((conn, InterestChanges { sequence: watcher.next_sequence - 1, changes }))
-        };
-        by_link.into_iter().filter_map(number).collect()
+        }
+        announcements
     }
 
+    /// Adds the new weight of a key to `by_link`, for each link that sees a different one now.
+    fn announce_change(
+        &self,
+        key: &InterestKey,
+        previous: &Previous,
+        by_link: &mut HashMap<ConnId, Vec<Interest>>,
+    ) {
+        let (filter, group) = key;
+        let zero = Counts::default();
+        let old = &previous.counts;
+        let new = self.counts.get(key).unwrap_or(&zero);
+        let mut announce = |conn: &ConnId, watcher: &Watcher, count: u64| {
+            if self.is_visible(watcher, filter) {
+                by_link.entry(*conn).or_default().push(interest(key, count));
+            }
+        };
+
+        // An isolated link sees only the local interest.
+        if weight(key, old.local) != weight(key, new.local) {
+            for (conn, watcher) in &self.isolated {
+                announce(conn, watcher, new.local);
+            }
+        }
+
+        // Without a group, the weight only tells whether there is any interest.
+        if group.is_none() && previous.was_universal && new.is_universal() {
+            return;
+        }
+
+        // Any other link sees all interest except the share of its own origin.
+        for (conn, watcher) in &self.connected {
+            let share = new.share(watcher.origin);
+            let old_share = old.shares.get(&watcher.origin).copied().unwrap_or(share);
+            if weight(key, old.total - old_share) != weight(key, new.total - share) {
+                announce(conn, watcher, new.total - share);
+            }
+        }
+    }
+
+    /// Returns `true` for a subscription with which servers detect loops of links (ADR 109).
     fn is_marker(&self, filter: &Filter) -> bool {
         is_private(filter)
             && filter.as_literal().is_some_and(|subject| self.markers.matches(&subject))

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use model::record::Exchange;
 use model::sorted_set::SortedSet;
 
-use super::router::{GroupMember, LiveMode, Route, RouteBuilder, RouteTarget};
+use super::router::builder::RouteBuilder;
+use super::router::{GroupMember, LiveMode, Route, RouteTarget};
 use crate::context::ids::{QueueId, SessionId};
 
 /// The number of subscriptions per slice. A route with more than two slices is large.
@@ -115,8 +116,9 @@ impl LargeRoute {
     /// Returns the route to one subscriber.
     pub(crate) fn route_to(&self, subscriber: Subscriber) -> Route {
         let mut builder = RouteBuilder::default();
-        let entries = self.sets.iter().flat_map(|set| entries_of(set, subscriber));
-        entries.for_each(|target| builder.add_subscription(target));
+        for target in self.sets.iter().flat_map(|set| entries_of(set, subscriber)) {
+            builder.add_subscription(target);
+        }
         builder.take_subscribers()
     }
 
@@ -127,13 +129,19 @@ impl LargeRoute {
         after: Option<Subscriber>,
         size: usize,
     ) -> (Route, Option<Subscriber>) {
-        let is_done = move |target: &_| subscriber_of(target).is_some_and(|own| Some(own) <= after);
-        let mut sets: Vec<_> = self.sets.iter().map(|set| set.iter_from(is_done)).collect();
-        let mut advance = |set: usize| {
+        let is_in_earlier_slice = move |target: &_| {
+            subscriber_of(target).is_some_and(|subscriber| Some(subscriber) <= after)
+        };
+        let mut sets: Vec<_> =
+            self.sets.iter().map(|set| set.iter_from(is_in_earlier_slice)).collect();
+
+        // The sets are merged with a heap that has the next subscription of each, lowest first.
+        let mut next_head = |set: usize| {
             let target = sets[set].next()?;
             Some(Reverse((subscriber_of(target)?, set, target)))
         };
-        let mut heads: BinaryHeap<_> = (0..self.sets.len()).filter_map(&mut advance).collect();
+        let mut heads: BinaryHeap<_> = (0..self.sets.len()).filter_map(&mut next_head).collect();
+
         let mut builder = RouteBuilder::default();
         let mut count = 0;
         let mut last = None;
@@ -145,7 +153,9 @@ impl LargeRoute {
             builder.add_subscription(target);
             count += 1;
             last = Some(subscriber);
-            heads.extend(advance(set));
+            if let Some(head) = next_head(set) {
+                heads.push(head);
+            }
         }
         (builder.take_subscribers(), None)
     }

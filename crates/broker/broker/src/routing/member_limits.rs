@@ -44,9 +44,11 @@ impl MemberLimits {
         if self.count.load(Ordering::Relaxed) == 0 {
             return choose(&|_| true);
         }
-        let mut all = self.lock();
-        let member = choose(&|member| all.get(member) != Some(&0))?;
-        if let Some(remaining) = all.get_mut(member) {
+
+        let mut limits = self.lock();
+        let member = choose(&|member| limits.get(member) != Some(&0))?;
+        if let Some(remaining) = limits.get_mut(member) {
+            debug_assert!(*remaining > 0, "a member at its limit is not chosen");
             *remaining -= 1;
         }
         Some(member)

@@ -81,21 +81,11 @@ impl ReplyAliases {
         let mut name = BytesMut::from(ALIAS_PREFIX);
         name.extend_from_slice(format!("{:032x}", table.random.next_u128()).as_bytes());
         let name = name.freeze();
+
         table.memory += target.memory();
         table.by_name.insert(name.clone(), target);
         table.by_age.push_back((unix_ms, name.clone()));
-        let max_bytes = account.share(QUOTA_SHARE, usize::MAX);
-        while table.by_age.len() > ALIASES_MAX
-            || (table.memory > max_bytes && table.by_age.len() > 1)
-            || table
-                .by_age
-                .front()
-                .is_some_and(|(created_ms, _)| *created_ms + ALIAS_TTL_MS < unix_ms)
-        {
-            if let Some((_, old)) = table.by_age.pop_front() {
-                table.memory -= table.by_name.remove(&old).map_or(0, |old| old.memory());
-            }
-        }
+        table.evict(unix_ms, account.share(QUOTA_SHARE, usize::MAX));
         Subject::from_canonical(name).expect("an alias is a fixed prefix and hexadecimal digits")
     }
 
@@ -123,4 +113,22 @@ struct AliasTable {
     by_age: VecDeque<(i64, Bytes)>,
     /// The estimated memory of all aliases in bytes.
     memory: usize,
+}
+
+impl AliasTable {
+    /// Removes the oldest aliases while they have expired or the table is over a limit.
+    fn evict(&mut self, unix_ms: i64, max_bytes: usize) {
+        while let Some((created_ms, name)) = self.by_age.front() {
+            let count = self.by_age.len();
+            // The newest alias stays even if it exceeds the memory limit by itself.
+            let is_over_limit = count > ALIASES_MAX || (self.memory > max_bytes && count > 1);
+            let is_expired = *created_ms + ALIAS_TTL_MS < unix_ms;
+            if !is_over_limit && !is_expired {
+                break;
+            }
+
+            self.memory -= self.by_name.remove(name).map_or(0, |target| target.memory());
+            self.by_age.pop_front();
+        }
+    }
 }

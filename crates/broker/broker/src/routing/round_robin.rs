@@ -34,6 +34,7 @@ impl RoundRobinCounters {
     }
 
     pub(super) fn remove_member(&mut self, group: &Bytes) {
+        // A named group has no counter here.
         let Some(entry) = self.groups.get_mut(group) else { return };
         entry.members -= 1;
         if entry.members == 0 {

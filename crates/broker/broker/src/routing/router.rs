@@ -1,6 +1,7 @@
 //! The router finds the receivers of a message. Each exchange has one filter index, which holds
 //! subscriptions, durable sessions, bindings and stream captures.
 
+pub(super) mod builder;
 mod demand;
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -16,25 +17,24 @@ use model::filter::Filter;
 use model::generated_names::is_temporary_topic;
 use model::index::{FilterIndex, Items};
 use model::record::Exchange;
-use model::sorted_set::SortedSet;
 use model::subject::Subject;
 use model::system_subjects::is_birth;
 
+use self::builder::RouteBuilder;
 use super::captures::Captures;
 use super::cost::{CostEntry, MatchCost};
 use super::direct::DirectRoutes;
 use super::exchange_rules::{
-    BindingDestination, ConditionalBinding, ExchangeRules, FollowedBindings, implicit_bindings,
+    BindingDestination, ConditionalBinding, ExchangeRules, implicit_bindings,
 };
-use super::groups::{group_name, is_deleted_when_unused};
-use super::interest::{Contribution, InterestTable, MayPublish};
-use super::large::{LargeRoute, SliceSize, Subscriber, entries_of, other_entries, subscriber_of};
+use super::groups::group_name;
+use super::interest::{Contribution, EntryChange, InterestTable, MayPublish};
+use super::large::{LargeRoute, SliceSize, Subscriber, entries_of, other_entries};
 use super::round_robin::RoundRobinCounters;
 use super::spread_demand::{Demand, SpreadDemand};
 use super::target::TargetStream;
 use super::view_filters::ViewFilters;
 use crate::context::ids::{QueueId, SessionId};
-use crate::context::random::next_random;
 
 /// Maximum number of capture leases. Views without a lease contain only persistent messages.
 const LEASES_MAX: usize = 100_000;
@@ -190,16 +190,17 @@ impl Route {
         fn hash(value: impl Hash) -> u32 {
             (BuildHasherDefault::<DefaultHasher>::default().hash_one(value) >> 32) as u32
         }
+        if self.receivers() == 0 {
+            return None;
+        }
+
         let live = self.live.iter().map(|target| hash((target.conn, target.matched.as_slice())));
         let groups = self.groups.iter().map(|group| hash(&group.name));
         let sessions = self.sessions.iter().map(|(session, _)| hash(session));
-        (self.receivers() > 0).then(|| broker_api::Responders {
-            subscribers: live
-                .chain(groups)
-                .chain(sessions)
-                .fold(hash(self.receivers()), u32::wrapping_add),
-            subject: hash(subject.as_bytes()),
-        })
+        // A sum does not depend on the order of the subscribers.
+        let subscribers =
+            live.chain(groups).chain(sessions).fold(hash(self.receivers()), u32::wrapping_add);
+        Some(broker_api::Responders { subscribers, subject: hash(subject.as_bytes()) })
     }
 
     /// Returns `true` if the stream's acknowledgement answers a request, so that no later reader of
@@ -245,6 +246,7 @@ impl Route {
         let sessions = self.sessions.iter().map(|(_, matched)| numbers(matched));
         let groups = self.groups.iter().map(|group| vec_bytes(&group.members));
         let chained = self.chained.values().map(|route| route.memory());
+
         heap_bytes(size_of::<Self>())
             + vec_bytes(&self.live)
             + vec_bytes(&self.groups)
@@ -371,7 +373,8 @@ pub(crate) struct SubjectRouter {
 }
 
 impl SubjectRouter {
-    /// Adds an entry. The condition of a header binding must have been set before.
+    /// Adds an entry, and returns `false` if it exists already. The condition of a header binding
+    /// must have been set before.
     pub(crate) fn insert(
         &mut self,
         exchange: &Exchange,
@@ -380,9 +383,11 @@ impl SubjectRouter {
     ) -> bool {
         let entry = CostEntry::routed(filter, self.weight(&target));
         let routes = self.exchanges.entry_ref(exchange).or_default();
-        let memory = routes.memory();
-        let steps = routes.cost.total();
-        let outside = target.memory(filter);
+        let memory_before = routes.memory();
+        let steps_before = routes.cost.total();
+
+        // These are read first, because the index takes the target.
+        let memory_outside_index = target.memory(filter);
         let next_hop = bound_exchange(&target).cloned();
         let contribution = self.interest.is_some().then(|| target.contribution());
         let demand = target.demand();
@@ -390,19 +395,25 @@ impl SubjectRouter {
         if !routes.index.insert(filter, target) {
             return false;
         }
+
         if let Some(group) = &group {
             self.round_robin.add_member(group);
         }
         self.spread.count(exchange, filter, demand, 1);
         self.direct.on_change(exchange, filter);
-        if let Some((table, contribution)) = self.interest.as_mut().zip(contribution) {
-            table.count(exchange, filter, &contribution, true);
+        if let Some(table) = &mut self.interest
+            && let Some(contribution) = contribution
+        {
+            table.count(exchange, filter, &contribution, EntryChange::Added);
         }
+
         routes.cost.add(entry);
-        self.memory += routes.memory() - memory + outside;
+        self.memory += routes.memory() - memory_before + memory_outside_index;
         if self.inbound.contains_key(exchange) {
-            self.chained_steps += routes.cost.total() - steps;
+            self.chained_steps += routes.cost.total() - steps_before;
         }
+
+        // The first binding to an exchange makes its whole cost a part of `chained_steps`.
         if let Some(next_hop) = next_hop {
             self.chained_steps += self.unchained_steps(&next_hop);
             *self.inbound.entry(next_hop).or_default() += 1;
@@ -410,7 +421,8 @@ impl SubjectRouter {
         true
     }
 
-    /// Removes an entry. The condition of a header binding must be cleared afterwards.
+    /// Removes an entry, and returns `false` if it does not exist. The condition of a header
+    /// binding must be cleared afterwards.
     pub(crate) fn remove(
         &mut self,
         exchange: &Exchange,
@@ -419,27 +431,33 @@ impl SubjectRouter {
     ) -> bool {
         let entry = CostEntry::routed(filter, self.weight(target));
         let Some(routes) = self.exchanges.get_mut(exchange) else { return false };
-        let memory = routes.memory();
-        let steps = routes.cost.total();
+        let memory_before = routes.memory();
+        let steps_before = routes.cost.total();
         if !routes.index.remove(filter, target) {
             return false;
         }
+
         if let Some(group) = group_of(target) {
             self.round_robin.remove_member(group);
         }
         self.spread.count(exchange, filter, target.demand(), -1);
         self.direct.on_change(exchange, filter);
         if let Some(table) = &mut self.interest {
-            table.count(exchange, filter, &target.contribution(), false);
+            table.count(exchange, filter, &target.contribution(), EntryChange::Removed);
         }
+
         routes.cost.remove(entry);
-        self.memory -= memory - routes.memory() + target.memory(filter);
+        let freed = memory_before - routes.memory() + target.memory(filter);
+        debug_assert!(freed <= self.memory, "the entry was counted when it was added");
+        self.memory -= freed;
         if self.inbound.contains_key(exchange) {
-            self.chained_steps -= steps - routes.cost.total();
+            self.chained_steps -= steps_before - routes.cost.total();
         }
         if routes.index.is_empty() {
             self.exchanges.remove(exchange);
         }
+
+        // The cost of an exchange leaves `chained_steps` with the last binding to it.
         if let Some(next_hop) = bound_exchange(target)
             && let Some(count) = self.inbound.get_mut(next_hop)
         {
@@ -468,8 +486,10 @@ impl SubjectRouter {
 
     /// Returns the cost of an exchange, or 0 if it is already part of `chained_steps`.
     fn unchained_steps(&self, exchange: &Exchange) -> u64 {
-        let routes = self.exchanges.get(exchange).filter(|_| !self.inbound.contains_key(exchange));
-        routes.map_or(0, |routes| routes.cost.total())
+        if self.inbound.contains_key(exchange) {
+            return 0;
+        }
+        self.exchanges.get(exchange).map_or(0, |routes| routes.cost.total())
     }
 
     /// Returns `true` if a new entry keeps the cost of its exchange, and the total cost of the
@@ -484,11 +504,14 @@ impl SubjectRouter {
     ) -> bool {
         let empty = MatchCost::default();
         let cost = self.exchanges.get(exchange).map_or(&empty, |routes| &routes.cost);
-        let own = cost.increase(entry);
-        let own_chained = if self.inbound.contains_key(exchange) { own } else { 0 };
-        let chained = own_chained + next_hop.map_or(0, |next_hop| self.unchained_steps(next_hop));
+        let added_steps = cost.increase(entry);
+        let mut added_chained = next_hop.map_or(0, |next_hop| self.unchained_steps(next_hop));
+        if self.inbound.contains_key(exchange) {
+            added_chained += added_steps;
+        }
+
         let is_within = |before: u64, added: u64| added == 0 || before + added <= limit;
-        is_within(cost.total(), own) && is_within(self.chained_steps, chained)
+        is_within(cost.total(), added_steps) && is_within(self.chained_steps, added_chained)
     }
 
     /// Returns the counts that links announce, if there is a link.
@@ -504,10 +527,12 @@ impl SubjectRouter {
     ) -> InterestTable {
         let mut table = InterestTable::new(open, may_publish);
         for exchange in [&Exchange::SHARED, &open.private] {
+            // An exchange without entries has no index.
             let Some(routes) = self.exchanges.get(exchange) else { continue };
             routes.index.for_each_filter(|filter, items| {
-                items
-                    .for_each(|target| table.count(exchange, filter, &target.contribution(), true));
+                items.for_each(|target| {
+                    table.count(exchange, filter, &target.contribution(), EntryChange::Added);
+                });
             });
         }
         table.discard_changes();
@@ -579,7 +604,9 @@ impl SubjectRouter {
 
     /// Starts or ends the storing of the non-persistent messages that a filter view presents.
     pub(crate) fn set_view_filter(&mut self, view: &catalog::Stream, is_active: bool) {
-        view.filters.iter().for_each(|filter| self.direct.on_change(&Exchange::SHARED, filter));
+        for filter in &view.filters {
+            self.direct.on_change(&Exchange::SHARED, filter);
+        }
         self.view_filters.set(view, is_active);
     }
 
@@ -611,36 +638,46 @@ impl SubjectRouter {
         extra: &[&Subject],
     ) -> Route {
         let mut builder = RouteBuilder::default();
+        // The audit subject has receivers only on its own exchange, so no client can forge an
+        // event.
         if subject.as_bytes() == model::system_subjects::AUDIT.as_bytes() {
             if *exchange == super::audit::audit_exchange() {
                 self.collect(exchange, subject, &[], &mut builder);
             }
             return builder.into_route(&self.round_robin, &self.random, self.slice_size);
         }
+
+        // The receivers of all exchanges that unconditional bindings reach form one route.
         let mut visited = HashSet::new();
-        let mut next = vec![exchange.clone()];
-        while let Some(exchange) = next.pop() {
-            if !visited.contains(&exchange) {
-                next.extend(self.collect(&exchange, subject, extra, &mut builder));
-                visited.insert(exchange);
+        let mut pending = vec![exchange.clone()];
+        while let Some(reached) = pending.pop() {
+            if !visited.contains(&reached) {
+                pending.extend(self.collect(&reached, subject, extra, &mut builder));
+                visited.insert(reached);
             }
         }
         let mut route = builder.into_route(&self.round_robin, &self.random, self.slice_size);
+
         if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
         } else if subject.is_private() {
+            // A subject that is private to a protocol is captured on that protocol's exchange.
             route.stream = self.target_stream(exchange, subject);
-            (route.capture_lease, route.stores_sender) = self.captures.of(subject);
+            let (lease, stores_sender) = self.captures.of(subject);
+            route.capture_lease = lease;
+            route.stores_sender = stores_sender;
         }
         route.bound_exchanges =
             visited.iter().filter(|other| *other != exchange).cloned().collect();
-        next.extend(route.exchanges_by_headers());
-        while let Some(exchange) = next.pop() {
-            if !visited.contains(&exchange) {
-                let next_hop = self.route_single(&exchange, subject, extra);
-                next.extend(next_hop.exchanges_by_headers());
-                route.chained.insert(exchange.clone(), Arc::new(next_hop));
-                visited.insert(exchange);
+
+        // An exchange that only some messages reach gets a separate route.
+        pending.extend(route.exchanges_by_headers());
+        while let Some(reached) = pending.pop() {
+            if !visited.contains(&reached) {
+                let next_hop = self.route_single(&reached, subject, extra);
+                pending.extend(next_hop.exchanges_by_headers());
+                route.chained.insert(reached.clone(), Arc::new(next_hop));
+                visited.insert(reached);
             }
         }
         route
@@ -655,8 +692,10 @@ impl SubjectRouter {
     ) -> Vec<u32> {
         let mut numbers = Vec::new();
         let mut visit = |target: &RouteTarget| {
-            if let RouteTarget::Durable { session: target_session, number } = target {
-                numbers.extend((*target_session == session).then_some(*number));
+            if let RouteTarget::Durable { session: target_session, number } = target
+                && *target_session == session
+            {
+                numbers.push(*number);
             }
         };
         self.matching_filters(exchange, subject, |items| match items {
@@ -713,6 +752,7 @@ impl SubjectRouter {
         subject: &Subject,
         report: impl FnMut(Items<'a, RouteTarget>),
     ) {
+        // An exchange without entries has no index.
         let Some(routes) = self.exchanges.get(exchange) else { return };
         // Unlike other inboxes, a temporary topic reaches queues, so no wildcard may select it.
         if is_temporary_topic(subject) && exchange.is_shared() {
@@ -729,6 +769,7 @@ impl SubjectRouter {
         let bound_exchanges = self.collect(exchange, subject, extra, &mut builder);
         let destinations = bound_exchanges.into_iter().map(BindingDestination::Exchange);
         builder.bindings.conditional.extend(destinations.map(ConditionalBinding::always));
+
         let mut route = builder.into_route(&self.round_robin, &self.random, self.slice_size);
         route.bound_exchanges = vec![exchange.clone()];
         if exchange.is_shared() {
@@ -746,7 +787,7 @@ impl SubjectRouter {
         extra: &[&Subject],
         builder: &mut RouteBuilder,
     ) -> Vec<Exchange> {
-        let mut matching = Vec::new();
+        let mut bindings = Vec::new();
         let mut add = |builder: &mut RouteBuilder, target: &RouteTarget| match target {
             RouteTarget::Live { .. } | RouteTarget::Durable { .. } => {
                 builder.add_subscription(target)
@@ -755,21 +796,28 @@ impl SubjectRouter {
                 builder.members.entry_ref(&**group).or_default().push(*member);
             }
             RouteTarget::Queue { .. } | RouteTarget::Exchange { .. } | RouteTarget::Capture(_) => {
-                matching.extend(binding_of(target));
+                bindings.extend(binding_of(target));
             }
         };
         self.matching_filters(exchange, subject, |items| match items {
             Items::Few(targets) => targets.iter().for_each(|target| add(builder, target)),
             Items::Many(set) => {
-                let others = other_entries(set).map(|target| add(builder, target)).count();
-                builder.set_subscriptions += set.len() - others;
+                // The subscriptions stay in a snapshot of the set, in case the route is large.
+                let mut non_subscriptions = 0;
+                for target in other_entries(set) {
+                    add(builder, target);
+                    non_subscriptions += 1;
+                }
+                builder.set_subscriptions += set.len() - non_subscriptions;
                 builder.sets.push(set.clone());
             }
         });
-        // The shared exchange would get the message under a subject that its binding excludes.
+
+        // The `extra` subjects match only bindings, and none to the shared exchange. That exchange
+        // would get the message under a subject that its binding excludes.
         let mut add_extra = |target: &RouteTarget| {
             if !bound_exchange(target).is_some_and(Exchange::is_shared) {
-                matching.extend(binding_of(target));
+                bindings.extend(binding_of(target));
             }
         };
         for other in extra {
@@ -778,7 +826,8 @@ impl SubjectRouter {
                 Items::Many(set) => other_entries(set).for_each(&mut add_extra),
             });
         }
-        self.rules.follow(exchange, subject, matching, &self.random, &mut builder.bindings);
+
+        self.rules.follow(exchange, subject, bindings, &self.random, &mut builder.bindings);
         take(&mut builder.bindings.exchanges)
     }
 
@@ -790,9 +839,11 @@ impl SubjectRouter {
         let (lease, stores_sender) = self.captures.of(subject);
         let lease = lease.or_else(|| self.view_filters.lease(subject));
         route.capture_lease = lease.or_else(|| self.leases.get(subject).cloned());
-        (route.stores_sender, route.is_birth) = (stores_sender, is_birth(subject.as_bytes()));
+        route.stores_sender = stores_sender;
+        route.is_birth = is_birth(subject.as_bytes());
     }
 
+    /// Returns the stream that captures a subject on an exchange.
     pub(crate) fn target_stream(
         &self,
         exchange: &Exchange,
@@ -844,108 +895,6 @@ pub(crate) fn lease_memory(subject: &Subject) -> usize {
 /// Returns an upper bound on the memory that the index needs for a new entry.
 pub(crate) fn index_memory(filter: &Filter) -> usize {
     FilterIndex::<RouteTarget>::memory_bound(filter)
-}
-
-#[derive(Default)]
-pub(super) struct RouteBuilder {
-    /// The sets of the filters with many entries, and the number of subscriptions in them.
-    sets: Vec<SortedSet<RouteTarget>>,
-    set_subscriptions: usize,
-    live: Vec<(ConnId, u32, bool, LiveMode)>,
-    members: HashMap<Bytes, Vec<GroupMember>>,
-    sessions: Vec<(SessionId, u32)>,
-    bindings: FollowedBindings,
-}
-
-impl RouteBuilder {
-    /// Adds an entry if it is a subscription outside a group.
-    pub(super) fn add_subscription(&mut self, target: &RouteTarget) {
-        if let RouteTarget::Live { conn, number, no_local, mode } = target {
-            self.live.push((*conn, *number, *no_local, *mode));
-        } else if let RouteTarget::Durable { session, number } = target {
-            self.sessions.push((*session, *number));
-        }
-    }
-
-    /// Returns the route to the subscriptions that were added.
-    pub(super) fn take_subscribers(&mut self) -> Route {
-        let mut live = take(&mut self.live);
-        let mut sessions = take(&mut self.sessions);
-        live.sort_unstable();
-        sessions.sort_unstable();
-        let live = live
-            .chunk_by(|a, b| a.0 == b.0)
-            .map(|subscriptions| {
-                let own = subscriptions.iter().filter(|s| !s.2).map(|s| s.1);
-                LiveTarget {
-                    conn: subscriptions[0].0,
-                    own: matched(own),
-                    mode: LiveMode {
-                        manual_ack: subscriptions.iter().any(|s| s.3.manual_ack),
-                        follows_session: subscriptions.iter().any(|s| s.3.follows_session),
-                    },
-                    matched: matched(subscriptions.iter().map(|s| s.1))
-                        .expect("a chunk is not empty"),
-                }
-            })
-            .collect();
-        let sessions = sessions
-            .chunk_by(|a, b| a.0 == b.0)
-            .filter_map(|s| Some((s[0].0, matched(s.iter().map(|s| s.1))?)))
-            .collect();
-        Route { live, sessions, ..Route::default() }
-    }
-
-    /// Returns the route to all subscriptions, which is large if they fill more than two slices.
-    fn take_all_subscribers(&mut self, slice_size: SliceSize) -> Route {
-        let len = self.set_subscriptions + self.live.len() + self.sessions.len();
-        let mut sets = take(&mut self.sets);
-        if len <= 2 * slice_size.0 {
-            for set in &sets {
-                let subscriptions = set.iter().take_while(|target| subscriber_of(target).is_some());
-                subscriptions.for_each(|target| self.add_subscription(target));
-            }
-            return self.take_subscribers();
-        }
-        let live = self.live.drain(..).map(|(conn, number, no_local, mode)| RouteTarget::Live {
-            conn,
-            number,
-            no_local,
-            mode,
-        });
-        let durable = self
-            .sessions
-            .drain(..)
-            .map(|(session, number)| RouteTarget::Durable { session, number });
-        sets.push(live.chain(durable).collect());
-        Route { large: Some(Box::new(LargeRoute { sets, len, slice_size })), ..Route::default() }
-    }
-
-    fn into_route(
-        mut self,
-        counters: &RoundRobinCounters,
-        random: &AtomicU64,
-        slice_size: SliceSize,
-    ) -> Route {
-        let subscribers = self.take_all_subscribers(slice_size);
-        let FollowedBindings { mut queues, conditional, .. } = self.bindings;
-        queues.sort_unstable();
-        queues.dedup();
-        let groups = self
-            .members
-            .into_iter()
-            .map(|(group, mut members)| {
-                members.sort_unstable_by_key(|member| (member.remote_weight > 0, *member));
-                let is_share = is_deleted_when_unused(&group);
-                let random = next_random(&mut random.fetch_add(1, Ordering::Relaxed));
-                let own_counter = AtomicUsize::new(usize::from((random >> 48) as u16));
-                let name = group_name(&group);
-                let shared_counter = counters.get(&group);
-                GroupTarget { is_share, name, members, shared_counter, own_counter }
-            })
-            .collect();
-        Route { groups, queues, conditional, ..subscribers }
-    }
 }
 
 /// Converts subscription numbers to the form that a delivery carries. Returns `None` if there are

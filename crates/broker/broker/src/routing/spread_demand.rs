@@ -92,6 +92,7 @@ impl SpreadDemand {
             stream.subjects.iter().any(|subjects| subjects.overlaps(exchange, filter))
         };
         let Some(subject) = filter.as_literal() else {
+            // A filter with wildcards must be compared with every stream.
             return self
                 .streams
                 .iter()
@@ -99,6 +100,7 @@ impl SpreadDemand {
                 .map(|(id, _)| *id)
                 .collect();
         };
+
         let candidates = self.by_subject.get(&subject).into_iter().flatten();
         let mut ids: Vec<u64> = candidates.chain(&self.with_wildcards).copied().collect();
         ids.retain(|id| self.streams.get(id).is_some_and(overlaps));
@@ -118,8 +120,12 @@ impl SpreadDemand {
         if demand == Demand::None {
             return;
         }
+
         for id in self.overlapping(exchange, filter) {
-            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            let Some(stream) = self.streams.get_mut(&id) else {
+                debug_assert!(false, "only known streams overlap a filter");
+                continue;
+            };
             let overlapping =
                 stream.subjects.iter().filter(|captured| captured.overlaps(exchange, filter));
             stream.count(demand, by * overlapping.count().cast_signed());
@@ -135,16 +141,20 @@ impl SpreadDemand {
         for subjects in &stream.subjects {
             match &subjects.literal {
                 Some(subject) => self.by_subject.entry(subject.clone()).or_default().push(id),
-                None => drop(self.with_wildcards.insert(id)),
+                None => {
+                    self.with_wildcards.insert(id);
+                }
             }
         }
         self.streams.insert(id, stream);
     }
 
+    /// Stops counting the demand for a stream, if it is counted.
     pub(crate) fn remove(&mut self, id: u64) {
         let Some(stream) = self.streams.remove(&id) else { return };
         self.with_wildcards.remove(&id);
         for subject in stream.subjects.iter().filter_map(|captured| captured.literal.as_ref()) {
+            // The list is gone if an earlier filter of the stream had the same subject.
             let Some(ids) = self.by_subject.get_mut(subject) else { continue };
             ids.retain(|other| *other != id);
             if ids.is_empty() {

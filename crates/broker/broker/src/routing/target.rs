@@ -58,7 +58,8 @@ impl TargetStream {
 
     /// Returns the address of a subject that the stream's rules have produced.
     pub(crate) fn address_of(&self, subject: Subject) -> Address {
-        let private = self.options.private_exchange.clone().filter(|_| subject.is_private());
+        let private =
+            if subject.is_private() { self.options.private_exchange.clone() } else { None };
         Address::Subject(private.unwrap_or(Exchange::SHARED), subject)
     }
 
@@ -93,6 +94,7 @@ impl TargetStream {
         if count == 1 || is_server_event(subject.as_bytes()) {
             return self.logs[0];
         }
+
         let hash = match (self.single_subject, key, publisher) {
             (false, ..) => broker_api::subject_hash(subject),
             (true, Some(key), _) => hash(key),
@@ -106,7 +108,10 @@ impl TargetStream {
 /// Returns the exchange on which a filter of a stream captures. `private` is the stream's
 /// [`StreamOptions::private_exchange`].
 pub fn capture_exchange(filter: &Filter, private: Option<&Exchange>) -> Exchange {
-    private.filter(|_| is_private(filter)).cloned().unwrap_or(Exchange::SHARED)
+    match private {
+        Some(exchange) if is_private(filter) => exchange.clone(),
+        Some(_) | None => Exchange::SHARED,
+    }
 }
 
 /// Returns `true` if a filter matches only subjects that are private to a protocol.
@@ -160,10 +165,14 @@ pub(crate) fn connection_hash(conn: ConnId) -> u64 {
 /// Returns the subject of records that are written to a stream or view by name, as Kafka producers
 /// do.
 pub(crate) fn subject_of_stream(name: &[u8], stream: Option<&Stream>) -> Option<Subject> {
-    let single = stream.and_then(Stream::single_subject);
-    single
-        .or_else(|| render::stream_name::parse(name).ok())
-        .or_else(|| stream.is_some_and(is_queue_stream).then(|| catalog::queue_subject(name))?)
+    if let Some(subject) = stream.and_then(Stream::single_subject) {
+        return Some(subject);
+    }
+    match render::stream_name::parse(name) {
+        Ok(subject) => Some(subject),
+        Err(_) if stream.is_some_and(is_queue_stream) => catalog::queue_subject(name),
+        Err(_) => None,
+    }
 }
 
 /// See [`catalog::is_queue_stream`].
@@ -180,7 +189,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         single_subject: stream.single_subject().is_some(),
         is_volatile: stream.durability == Durability::Memory,
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
-        capacity_bytes: stream.retention.max_bytes.filter(|_| rejects_at_limit(stream)),
+        capacity_bytes: if rejects_at_limit(stream) { stream.retention.max_bytes } else { None },
         checks_each_record: stream.retention.discard_new
             || stream.options.counter
             || stream.options.flush_interval_ms > 0

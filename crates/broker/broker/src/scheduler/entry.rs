@@ -72,22 +72,26 @@ pub(super) fn insert_op(at_ms: i64, value: Bytes) -> Op {
 /// Returns the operations that replace entries, which are in offset order, with one sorted run.
 pub(super) fn sort_ops(mut entries: Vec<LogEntry>) -> Vec<Op> {
     let ranges = storage::ranges::of(entries.iter().map(|entry| entry.offset));
+    entries.sort_unstable_by_key(|entry| entry.key);
+
     let mut ops = Vec::new();
     let mut batch = Vec::new();
     let mut bytes = 0;
-    entries.sort_unstable_by_key(|entry| entry.key);
-    for (later, LogEntry { key, value, .. }) in (0..entries.len() as u64).rev().zip(entries) {
+    let mut later_records = entries.len() as u64;
+    for LogEntry { key, value, .. } in entries {
+        later_records -= 1;
         // The records of a batch count with equal sizes, so a large one must be alone.
         if bytes + value.len() > BATCH_BYTES && !batch.is_empty() {
             ops.push(append_batch_op(DELAYED, batch.drain(..)));
             bytes = 0;
         }
         bytes += value.len();
-        batch.push((encode_key(&[key.at_ms.cast_unsigned(), key.sequence, later]), value));
+        batch.push((encode_key(&[key.at_ms.cast_unsigned(), key.sequence, later_records]), value));
     }
     if !batch.is_empty() {
         ops.push(append_batch_op(DELAYED, batch.into_iter()));
     }
+
     ops.push(Op::Delete { log: DELAYED, ranges });
     ops
 }

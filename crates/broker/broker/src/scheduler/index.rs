@@ -81,8 +81,10 @@ impl DueIndex {
         let lost = engine.lost_offsets().into_iter().filter(|(log, _)| *log == DELAYED);
         let lost: Vec<_> = lost.map(|(_, offsets)| offsets).collect();
         if lost != self.lost {
+            // The set of readable records has changed, so the index is rebuilt.
             *self = Self { lost, ..Self::default() };
         }
+
         let clock_ms = engine.clock_ms();
         self.scan(engine, buffer_bytes)?;
         let mut round =
@@ -99,11 +101,11 @@ impl DueIndex {
         engine: &dyn Engine,
         mut offsets: Range<u64>,
     ) -> Result<Vec<RecordView>, ReadError> {
-        let all = Filter::everything(WildcardScope::All);
+        let everything = Filter::everything(WildcardScope::All);
         for lost in &self.lost {
-            if offsets.start < lost.start
-                && engine.count(DELAYED, &all, offsets.start..lost.start)? > 0
-            {
+            let has_earlier_records = offsets.start < lost.start
+                && engine.count(DELAYED, &everything, offsets.start..lost.start)? > 0;
+            if has_earlier_records {
                 break;
             }
             offsets.start = offsets.start.max(lost.end);
@@ -119,14 +121,18 @@ impl DueIndex {
             if records.is_empty() {
                 self.end = end;
             }
+
             for record in records {
                 let offset = record.offset;
                 let bytes = record.value.as_ref().map_or(0, Bytes::len);
                 if offset < self.end {
+                    // The record belongs to a run that has just got its slot.
                     continue;
                 }
+
                 let run_end = run_end(&record);
                 self.end = run_end.unwrap_or(offset + 1);
+                // A message that is too large to be sorted counts as a run of its own.
                 let slot = if run_end.is_some() || bytes > buffer_bytes / RUN_MESSAGES_MIN {
                     self.runs += 1;
                     Slot::Run(offset..self.end)
@@ -140,6 +146,7 @@ impl DueIndex {
         Ok(())
     }
 
+    /// Removes the due messages within the limits of a round, and returns them in order.
     fn take_due(
         &mut self,
         engine: &dyn Engine,
@@ -148,29 +155,32 @@ impl DueIndex {
     ) -> Result<Vec<LogEntry>, ReadError> {
         let mut due = Vec::new();
         let mut unread = Vec::new();
-        let mut total = 0;
+        let mut due_bytes = 0;
         while due.len() + unread.len() < ROUND_MESSAGES
-            && total < buffer_bytes
+            && due_bytes < buffer_bytes
             && let Some(first) = self.slots.first_entry()
             && first.key().at_ms <= clock_ms
         {
             match first.remove() {
                 Slot::Unsorted { offset, bytes } => {
                     self.unsorted_bytes -= bytes;
-                    total += bytes;
+                    due_bytes += bytes;
                     unread.push(offset);
                 }
                 Slot::Loaded(entry) => {
                     self.loaded_bytes -= entry.value.len();
-                    total += entry.value.len();
+                    due_bytes += entry.value.len();
                     due.push(*entry);
                 }
                 Slot::Run(offsets) => {
+                    // Its first messages become `Slot::Loaded`, which later iterations take.
+                    debug_assert!(self.runs > 0, "every slot of a run is counted");
                     let until_ms = clock_ms.saturating_add(READ_AHEAD_MS);
                     self.load_run(engine, offsets, until_ms, buffer_bytes / self.runs)?;
                 }
             }
         }
+
         due.append(&mut read_entries(engine, unread)?);
         due.sort_unstable_by_key(|entry| entry.key);
         Ok(due)
@@ -184,21 +194,23 @@ impl DueIndex {
         until_ms: i64,
         bytes_max: usize,
     ) -> Result<(), ReadError> {
-        let mut loaded = 0;
+        let mut loaded_memory = 0;
         loop {
             let records = self.read(engine, offsets.clone())?;
             if records.is_empty() {
                 self.runs -= 1;
                 return Ok(());
             }
+
             for record in records {
                 let key = DueKey::of(&record);
                 let bytes = record.value.as_ref().map_or(0, Bytes::len);
-                if loaded > 0 && (key.at_ms > until_ms || loaded + bytes > bytes_max) {
+                let is_beyond_limits = key.at_ms > until_ms || loaded_memory + bytes > bytes_max;
+                if loaded_memory > 0 && is_beyond_limits {
                     self.slots.insert(key, Slot::Run(record.offset..offsets.end));
                     return Ok(());
                 }
-                loaded += SLOT_BYTES + bytes;
+                loaded_memory += SLOT_BYTES + bytes;
                 self.loaded_bytes += bytes;
                 self.slots.insert(key, Slot::Loaded(Box::new(LogEntry::of(&record))));
                 offsets.start = record.offset + 1;
@@ -214,6 +226,7 @@ impl DueIndex {
         });
         let mut unsorted: Vec<_> = unsorted.collect();
         unsorted.sort_unstable();
+
         let mut offsets = Vec::new();
         let mut total = 0;
         for (offset, bytes, key) in unsorted {
@@ -237,6 +250,7 @@ fn read_entries(engine: &dyn Engine, mut offsets: Vec<u64>) -> Result<Vec<LogEnt
     while let Some((first, last)) = rest.first().zip(rest.last()) {
         let records = reserved_logs::read(engine, DELAYED, *first..last + 1)?;
         let Some(reached) = records.last().map(|record| record.offset) else { break };
+
         let (wanted, later) = rest.split_at(rest.partition_point(|offset| *offset <= reached));
         let found = records.iter().filter(|record| wanted.binary_search(&record.offset).is_ok());
         entries.extend(found.map(LogEntry::of));

@@ -43,8 +43,8 @@ impl DelayedMessage {
         principal: Option<Arc<Principal>>,
         is_will: bool,
     ) -> Self {
-        let [at_ms, due_unix_ms] = [cx.engine().clock_ms(), cx.now().unix_ms]
-            .map(|now| add_ms(now, publish.extras.delay_ms));
+        let at_ms = add_ms(cx.engine().clock_ms(), publish.extras.delay_ms);
+        let due_unix_ms = add_ms(cx.now().unix_ms, publish.extras.delay_ms);
         Self { publish, principal, at_ms, due_unix_ms, is_will }
     }
 
@@ -55,7 +55,7 @@ impl DelayedMessage {
         let partition = self.publish.extras.delayed_partition.map(u64::from);
         let row = row.optional_number(partition).optional_number(publisher);
         let properties = self.publish.record.properties.as_ref();
-        Some(match properties.and_then(|all| all.expires_at_ms) {
+        Some(match properties.and_then(|properties| properties.expires_at_ms) {
             Some(_) => row.number(self.due_unix_ms.cast_unsigned()).finish(),
             None => row.finish(),
         })
@@ -85,6 +85,7 @@ impl DelayedMessage {
             Address::Queue(_) if self.is_will => return None,
             Address::Queue(name) => (&name[..], &[][..]),
         };
+
         let row = Writer::default()
             .number(self.at_ms.cast_unsigned())
             .flags(&[record.retain, !self.is_will, matches!(to, Address::Queue(_))])
@@ -100,6 +101,7 @@ impl DelayedMessage {
     pub(crate) fn read_fields(row: &mut Reader) -> Option<Self> {
         let at_ms = row.number().ok()?.cast_signed();
         let [retain, is_delayed, is_to_queue] = row.flags().ok()?;
+
         let name = row.bytes().ok()?;
         let subject = row.bytes().ok()?;
         let (to, subject) = if is_to_queue {
@@ -112,14 +114,17 @@ impl DelayedMessage {
             let subject = Subject::from_canonical(subject).ok()?;
             (Address::Subject(exchange, subject.clone()), subject)
         };
+
         let timestamp_ms = row.number().ok()?.cast_signed();
         let mut record = record_of(&subject, timestamp_ms, row.bytes().ok()?)?;
         record.retain = retain;
+
         let encoded = row.bytes().ok()?;
         let principal = match encoded.is_empty() {
             true => None,
             false => Some(Arc::new(Principal::decode(encoded)?)),
         };
+
         let publish = Publish::new(to, record);
         Some(Self { publish, principal, at_ms, due_unix_ms: at_ms, is_will: !is_delayed })
     }

@@ -87,9 +87,11 @@ impl BacklogIndex {
 
     /// Finds the first of these offsets that one of the filters can match.
     pub(super) fn find(&self, log: LogId, filters: &[Filter], offsets: Range<u64>) -> IndexAnswer {
-        let (from, mut logs) = (offsets.start, self.lock());
+        let from = offsets.start;
+        let mut logs = self.lock();
         let index = logs.entry(log).or_default();
         index.lowest_used = Some(index.lowest_used.map_or(from, |lowest| lowest.min(from)));
+
         let next_match = |filter| {
             let key = filter_key(filter, &self.hasher);
             let (_, first) = index.runs.range((key, from)..=(key, u64::MAX)).next()?;
@@ -111,6 +113,7 @@ impl BacklogIndex {
         let mut matches = Vec::new();
         let wanted = messages.iter().filter(|(offset, _)| offsets.contains(offset));
         for (offset, message) in wanted.filter(|(_, message)| message.record.is_persistent()) {
+            // A session can subscribe to the published subject or to the transformed one.
             let published = as_published(message);
             let forms = published.iter().chain([message]);
             for (exchange, subject) in forms.filter_map(|form| matched_in(form)) {
@@ -119,14 +122,21 @@ impl BacklogIndex {
             }
         }
         matches.sort_unstable();
+
         let mut logs = self.lock();
         let index = logs.entry(log).or_default();
         // Another thread can have indexed some of the offsets meanwhile.
         if ranges::gaps(&offsets, &index.indexed).first() != Some(&offsets) {
             return;
         }
-        for run in matches.chunk_by(|one, next| one.0 == next.0 && next.1 - one.1 <= RUN_GAP_MAX) {
-            index.runs.insert(run[run.len() - 1], run[0].1);
+
+        let runs = matches.chunk_by(|(key, offset), (next_key, next_offset)| {
+            key == next_key && next_offset - offset <= RUN_GAP_MAX
+        });
+        for run in runs {
+            let (key, first) = run[0];
+            let (_, last) = run[run.len() - 1];
+            index.runs.insert((key, last), first);
         }
         ranges::add(&mut index.indexed, offsets);
     }
@@ -138,6 +148,7 @@ impl BacklogIndex {
             if index.ticks < UNUSED_TICKS {
                 return true;
             }
+
             let Some(lowest) = index.lowest_used.take() else { return false };
             index.runs.retain(|(_, last), first| {
                 *first = lowest.max(*first);

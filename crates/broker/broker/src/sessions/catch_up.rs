@@ -24,6 +24,7 @@ use security::Permissions;
 use storage::{Engine, LogId, ReadError, ReadLimits, ranges};
 
 use super::backlog_index::{BacklogIndex, IndexAnswer, SCANS_PER_INDEXING};
+use super::cursor::SessionCursor;
 use super::deliver::deliver_record;
 use super::subscription::StoredSubscription;
 use super::waiting::release_waiting;
@@ -92,12 +93,15 @@ impl CatchUpRead {
         let from = self.from;
         let read = |offsets, max_bytes| read_from(engine, cache, log, offsets, max_bytes);
         let Some(search) = &self.search else { return read(from..u64::MAX, self.max_bytes) };
+
         let mut scanned = 0;
         let batch = match search.find(engine, log, from, &mut scanned)? {
+            // The match is near, so further ones probably follow soon.
             IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => {
                 read(start..u64::MAX, PROBE_BYTES)
             }
             IndexAnswer::Start(start) => read(start..start + NEAR_OFFSETS, MESSAGE_BYTES),
+            // The index lacks these offsets, so this read extends it for all sessions.
             IndexAnswer::Missing(offsets) => {
                 let batch = read(offsets.start..u64::MAX, READ_BYTES)?;
                 if search.has_room() {
@@ -172,25 +176,27 @@ impl RecordSearch {
     ) -> Result<Option<u64>, ReadError> {
         let from = offsets.start;
         // The subject index does not contain pinned records, so it cannot be used below them.
-        let is_whole = || engine.bounds(log).is_some_and(|bounds| bounds.contiguous_from <= from);
-        if !self.can_ask_engine || !is_whole() {
+        let is_indexed = || engine.bounds(log).is_some_and(|bounds| bounds.contiguous_from <= from);
+        if !self.can_ask_engine || !is_indexed() {
             return Ok(None);
         }
+
         let mut start = offsets.end;
         for filter in &self.filters {
             let needs_scan = !is_lookup(engine, log, filter, from)?;
             if needs_scan && self.index.is_worthwhile(log, &offsets) && self.has_room() {
                 return Ok(None);
             }
-            let found = engine.next(log, filter, from)?.unwrap_or(offsets.end).max(from);
+            let next_match = engine.next(log, filter, from)?.unwrap_or(offsets.end).max(from);
             if needs_scan {
-                self.index.count_scan(log, found - from);
-                *scanned += found - from;
+                self.index.count_scan(log, next_match - from);
+                *scanned += next_match - from;
             }
-            start = start.min(found);
+            start = start.min(next_match);
         }
+
         // Check again, because records may have expired during the search.
-        Ok(is_whole().then_some(start))
+        Ok(is_indexed().then_some(start))
     }
 }
 
@@ -253,9 +259,12 @@ impl CatchUpBatch {
 impl Session {
     /// Returns the filters to search for, unless they are too many.
     fn search_filters(&self) -> Option<Vec<Filter>> {
-        let own = self.subscriptions.values().filter(|s| s.group.is_none());
-        let is_few = self.subscriptions.len() <= INDEX_FILTERS_MAX;
-        is_few.then(|| own.map(|s| s.filter.clone()).collect())
+        if self.subscriptions.len() > INDEX_FILTERS_MAX {
+            return None;
+        }
+        let unshared =
+            self.subscriptions.values().filter(|subscription| subscription.group.is_none());
+        Some(unshared.map(|subscription| subscription.filter.clone()).collect())
     }
 }
 
@@ -272,35 +281,41 @@ impl Sessions {
         reads: usize,
     ) -> Option<CatchUpRead> {
         let session = self.map.get_mut(&id)?;
-        let owner = session.owner.filter(|_| session.attached && session.has_credit())?;
-        if owner.worker != cx.worker()
-            || !connections.is_ready(owner)
-            || reads == session.cursors.len()
-            || self.loading.contains(&id)
-        {
+        let owner = session.attached_owner()?;
+        let can_deliver =
+            session.has_credit() && owner.worker == cx.worker() && connections.is_ready(owner);
+        // One iteration makes at most as many reads as the session has logs.
+        if !can_deliver || reads == session.cursors.len() || self.loading.contains(&id) {
             return None;
         }
+
         let next_lagging = |first: u32| {
             session.cursors.iter_from(LogId(first.into())).find(|(_, cursor)| cursor.is_behind())
         };
         let (log, cursor) = next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
-        if let Some(budget) = self.read_budgets.get_mut(&owner.worker).filter(|it| it.is_spent()) {
+        if let Some(budget) = self.read_budgets.get_mut(&owner.worker)
+            && budget.is_spent()
+        {
+            // The session is resumed after the worker has renewed its budget.
             budget.waiting.push_back(id);
             self.loading.insert(id);
             return None;
         }
+
         let log = *log;
         let from = cursor.next;
         // Do not skip a pending redelivery, even if it matches no current subscription.
-        let begun = cursor.returned.range(from..).next().copied();
+        let first_redelivery = cursor.returned.range(from..).next().copied();
         let credit = (session.window - session.outstanding) as usize;
+        // With few matches, a search skips ahead. Otherwise the read only fills the window.
         let (filters, max_bytes) = match cursor.is_sparse {
             true => (session.search_filters(), READ_BYTES),
             false => (None, READ_BYTES.min(credit.saturating_mul(MESSAGE_BYTES))),
         };
         session.round_robin = u32::try_from(log.0 + 1).unwrap_or(0);
+
         // A subscription created during the read applies to all records that are not yet delivered.
-        let upto = commits.handled(cx.engine(), log).min(begun.unwrap_or(u64::MAX));
+        let upto = commits.handled(cx.engine(), log).min(first_redelivery.unwrap_or(u64::MAX));
         let inverse_transform = InverseTransform::of(catalog, log);
         // Until the first commit of a log is handled, a later subscription can start below `upto`.
         let index_bytes_max = if upto <= commits.end(log) { INDEX_BYTES_MAX } else { 0 };
@@ -350,9 +365,9 @@ impl Sessions {
         plan: CatchUpRead,
         mut batch: CatchUpBatch,
     ) -> bool {
+        // The session can have changed in any way while the lock was released for the read.
         let Some(session) = self.map.get_mut(&plan.session) else { return false };
-        let owns = session.owner == Some(plan.owner) && session.attached;
-        if !owns || !connections.is_ready(plan.owner) {
+        if session.attached_owner() != Some(plan.owner) || !connections.is_ready(plan.owner) {
             return false;
         }
         let Some(cursor) = session.cursors.get(&plan.log) else { return false };
@@ -363,6 +378,7 @@ impl Sessions {
         if cursor.next < plan.from {
             return true;
         }
+
         // A record whose commit is not handled yet can follow a message that is still held.
         let handled = commits.handled(cx.engine(), plan.log);
         let end = handled.min(commits.first_held(plan.log));
@@ -371,16 +387,18 @@ impl Sessions {
         let id = plan.session;
         let owner = plan.owner;
         let log = plan.log;
-        let is_read = deliver_batch(cx, authorizer, router, session, plan, batch);
+        let is_batch_delivered = deliver_batch(cx, authorizer, router, session, plan, batch);
+
         let cursor = session.cursors.get_mut(&log).expect("the cursor was found above");
         // This is checked under the lock, so every later commit is handled afterwards and delivers
         // its records directly.
-        cursor.caught_up = is_read && handled <= cursor.next;
+        cursor.caught_up = is_batch_delivered && handled <= cursor.next;
         release_waiting(cx, cursor, owner, cursor.first_undelivered());
-        if is_read && (end..handled).contains(&cursor.next) {
+        let has_reached_held_message = (end..handled).contains(&cursor.next);
+        if is_batch_delivered && has_reached_held_message {
             self.parked.insert(id);
         }
-        is_read && cursor.next < end
+        is_batch_delivered && cursor.next < end
     }
 
     /// Takes the sessions that have read up to an unfinished broadcast.
@@ -401,62 +419,98 @@ fn deliver_batch(
     let owner = plan.owner;
     let log = plan.log;
     let mut matches = 0;
-    for (offset, message) in batch.messages {
-        let Some(cursor) = session.cursors.get(&log) else { return false };
+    for (offset, mut message) in batch.messages {
+        let Some(cursor) = session.cursors.get(&log) else {
+            debug_assert!(false, "the caller checked the cursor");
+            return false;
+        };
         if offset < cursor.next {
             continue;
         }
-        let published = plan.inverse_transform.as_ref().and_then(|_| as_published(&message));
-        let is_wanted = |message: &Arc<Message>| {
-            matching_subscriptions(router, session, &plan, offset, message).is_some()
-        };
-        let message = published.filter(is_wanted).unwrap_or(message);
-        // A delivery to an earlier connection must complete even if the message has expired. For
-        // exactly-once messages only the protocol session knows whether one has started, also after
-        // a restart.
-        let guarantee = message.record.guarantee;
-        let returned = cursor.returned.contains(&offset);
-        let begun = guarantee == DeliveryGuarantee::ExactlyOnce || returned;
-        let skip = guarantee == DeliveryGuarantee::AtMostOnce
-            || ranges::contains(&cursor.done, offset)
-            || cursor.inflight.contains(&offset);
 
-        let allowed = |message: &Message| {
-            message.subject().is_none_or(|subject| authorizer.can_receive(owner, subject))
-        };
-        let skip = skip || !allowed(&message);
-        // A started delivery is completed even if its subscription no longer exists.
-        let no_subscription = || returned.then(|| Matched::Many(Box::default()));
-        let mut numbers = if skip {
-            None
-        } else {
-            matching_subscriptions(router, session, &plan, offset, &message)
-                .or_else(no_subscription)
-        };
-        if numbers.take_if(|_| !begun && message.record.is_expired(cx.now().unix_ms)).is_some() {
-            let site = DropSite::Session(&session.name);
-            count_drops(cx, DropKind::SessionExpired, 1, site, "it has expired");
+        // A transformed record is delivered as it was published, if the session subscribes to that.
+        if plan.inverse_transform.is_some()
+            && let Some(published) = as_published(&message)
+            && matching_subscriptions(router, session, &plan, offset, &published).is_some()
+        {
+            message = published;
         }
+        let numbers =
+            select_subscriptions(cx, authorizer, router, session, cursor, &plan, offset, &message);
+
         let has_credit = session.has_credit();
         let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
-        matches += u64::from(numbers.is_some());
-        if numbers.is_some() && !has_credit {
-            cursor.is_sparse = plan.from + matches * SPARSE_OFFSETS <= offset;
+        let Some(numbers) = numbers else {
+            cursor.next = offset + 1;
+            cursor.returned.remove(&offset);
+            continue;
+        };
+        matches += 1;
+        if !has_credit {
+            cursor.is_sparse = is_sparse(plan.from..offset, matches);
             return false;
         }
         cursor.next = offset + 1;
-        if let Some(numbers) = numbers {
-            deliver_record(cx, session, owner, log, offset, message, numbers);
-        } else {
-            cursor.returned.remove(&offset);
-        }
+        deliver_record(cx, session, owner, log, offset, message, numbers);
     }
+
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
     cursor.next = cursor.next.max(batch.next);
-    cursor.is_sparse = plan.from + matches * SPARSE_OFFSETS <= cursor.next;
+    cursor.is_sparse = is_sparse(plan.from..cursor.next, matches);
     // A record that awaits redelivery but was not read has been lost to damage.
     cursor.returned = cursor.returned.split_off(&cursor.next);
     true
+}
+
+/// Returns `true` if so few of these offsets have matched that the next read should search.
+#[inline]
+fn is_sparse(read: Range<u64>, matches: u64) -> bool {
+    read.start + matches * SPARSE_OFFSETS <= read.end
+}
+
+/// Returns the subscriptions for which a record is delivered, or `None` if it is skipped. An
+/// expired record is counted as dropped.
+#[inline]
+fn select_subscriptions(
+    cx: &impl Context,
+    authorizer: &Authorizer,
+    router: &SharedRouter,
+    session: &Session,
+    cursor: &SessionCursor,
+    plan: &CatchUpRead,
+    offset: u64,
+    message: &Message,
+) -> Option<Matched> {
+    // An at-most-once message is only delivered live.
+    let guarantee = message.record.guarantee;
+    if guarantee == DeliveryGuarantee::AtMostOnce
+        || ranges::contains(&cursor.done, offset)
+        || cursor.inflight.contains(&offset)
+    {
+        return None;
+    }
+    if message.subject().is_some_and(|subject| !authorizer.can_receive(plan.owner, subject)) {
+        return None;
+    }
+
+    let is_redelivery = cursor.returned.contains(&offset);
+    let numbers = match matching_subscriptions(router, session, plan, offset, message) {
+        Some(numbers) => numbers,
+        // A started delivery is completed even if its subscription no longer exists.
+        None if is_redelivery => Matched::Many(Box::default()),
+        None => return None,
+    };
+
+    // A delivery to an earlier connection must complete even if the message has expired. For
+    // exactly-once messages only the protocol session knows whether one has started, also after
+    // a restart.
+    let may_have_started = is_redelivery || guarantee == DeliveryGuarantee::ExactlyOnce;
+    if !may_have_started && message.record.is_expired(cx.now().unix_ms) {
+        let site = DropSite::Session(&session.name);
+        count_drops(cx, DropKind::SessionExpired, 1, site, "it has expired");
+        return None;
+    }
+    Some(numbers)
 }
 
 /// Returns the session's subscriptions that match a record.
@@ -470,12 +524,14 @@ fn matching_subscriptions(
     let (exchange, subject) = matched_in(message)?;
     let wants = |s: &StoredSubscription| s.exchange == exchange && s.wants(plan.log, offset);
     let subscriptions = &session.subscriptions;
+
     if subscriptions.len() > MATCHED_SINGLY {
         let router = router.read();
         let mut numbers = router.subscriptions_of(plan.session, &exchange, subject);
         numbers.retain(|number| subscriptions.get(number).is_some_and(wants));
         return matched(numbers);
     }
+
     let wanted = subscriptions.iter().filter(|(_, s)| wants(s) && s.filter.matches(subject));
     matched(wanted.map(|(number, _)| *number))
 }

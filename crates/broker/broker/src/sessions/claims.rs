@@ -82,22 +82,31 @@ impl Sessions {
     ) {
         let claims = &mut self.claims;
         let grace = Duration::from_millis(CLAIM_GRACE_MS);
+        // The delayed attaches were due long before this time.
         if claims.takeovers_from.is_some_and(|from| from + grace <= cx.now().instant) {
             claims.delayed.clear();
         }
         if claims.by_name.is_empty() || claims.expires_at.is_none_or(|at| cx.now().instant < at) {
             return;
         }
+
         let mut ops = Vec::new();
         let mut deadlines = Vec::new();
         let clock_ms = cx.engine().clock_ms();
         for _ in 0..SCAN_PAGE_ROWS {
             let Some((name, _)) = self.claims.by_name.pop_first() else { break };
             ops.push(remove_op(&name));
-            let found = self.id_of(&name).and_then(|id| Some((id, self.get(id)?)));
-            let Some((id, session)) = found else { continue };
+
+            // A claim can exist without a restored session, for example one that was not durable.
+            let Some(id) = self.id_of(&name) else { continue };
+            let Some(session) = self.get(id) else {
+                debug_assert!(false, "every name belongs to a session");
+                continue;
+            };
             deadlines.extend(session.deadlines(id));
-            ops.extend(session.persisted.then(|| session.row(id)));
+            if session.persisted {
+                ops.push(session.row(id));
+            }
             // A further failover must not start a long delay again.
             if session.will.as_ref().is_some_and(|will| will.is_delayed(clock_ms)) {
                 ops.extend(session.will_row(id, authorizer));
@@ -125,18 +134,22 @@ impl Sessions {
         if from <= now || matches!(attach.claim, Some(SessionClaim::Replay(_))) {
             return None;
         }
+
         let session = self.id_of(&attach.name).and_then(|id| self.get(id));
         let is_replayed = session.is_some_and(|session| session.claim == ClaimState::Replayed);
-        (is_replayed || self.claims.contains(&attach.name)).then(|| {
-            self.claims.delayed.entry(Box::from(&attach.name[..])).or_default().push(conn);
-            from
-        })
+        if !is_replayed && !self.claims.contains(&attach.name) {
+            return None;
+        }
+
+        self.claims.delayed.entry(Box::from(&attach.name[..])).or_default().push(conn);
+        Some(from)
     }
 
     /// Cancels the delayed attaches that have arrived before an accepted one, which they must not displace.
     pub(crate) fn cancel_earlier_attaches(&mut self, conn: ConnId, name: &[u8]) {
         if let Some(delayed) = self.claims.delayed.get_mut(name) {
-            delayed.drain(..delayed.iter().position(|it| *it == conn).unwrap_or(delayed.len()));
+            let earlier = delayed.iter().position(|other| *other == conn).unwrap_or(delayed.len());
+            delayed.drain(..earlier);
         }
     }
 
@@ -153,6 +166,7 @@ impl Sessions {
         if session.is_some_and(|session| session.owner.is_some()) {
             return Err(RequestError::Locked);
         }
+
         let is_durable = session.is_some_and(|session| session.expiry.is_durable());
         let is_intact = self.claims.by_name.get(&attach.name[..]) == Some(&number)
             && is_durable == attach.expiry.is_durable()
@@ -173,12 +187,15 @@ impl Sessions {
     ) -> Option<u64> {
         let session = self.map.get_mut(&id)?;
         let was_claimed = self.claims.by_name.remove(&session.name).is_some();
+
         let (state, number) = match (claim, number) {
+            // The row of a replayed claim is already stored.
             (Some(SessionClaim::Replay(number)), _) => (ClaimState::Replayed, Some(number)),
             (Some(SessionClaim::New), Some(number)) if session.name.len() <= NAME_BYTES_MAX => {
                 ops.push(put_op(&session.name, Bytes::copy_from_slice(&number.to_be_bytes())));
                 (ClaimState::New, Some(number))
             }
+            // No new row replaces that of an earlier connection, so it must be removed.
             (Some(SessionClaim::New) | None, _) => {
                 let is_stored = || cx.engine().get(table::CLAIMS, &session.name).is_some();
                 if was_claimed || (claim.is_some() && is_stored()) {
@@ -187,13 +204,17 @@ impl Sessions {
                 (ClaimState::Absent, None)
             }
         };
+
         session.claim = state;
         number
     }
 
     /// Removes the claim of a connection that has detached.
     pub(crate) fn release_claim(&mut self, cx: &impl Context, id: SessionId) {
-        let Some(session) = self.map.get_mut(&id) else { return };
+        let Some(session) = self.map.get_mut(&id) else {
+            debug_assert!(false, "a claim is released before its session ends");
+            return;
+        };
         let mut ops = match std::mem::take(&mut session.claim) {
             ClaimState::Absent => return,
             // A write that only removes rows could overtake the one that stores the claim.

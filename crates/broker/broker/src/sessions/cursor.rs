@@ -25,7 +25,7 @@ pub(crate) struct SessionCursor {
     pub(super) caught_up: bool,
     /// The last read found few matching records, or there has been no read yet.
     pub(super) is_sparse: bool,
-    pub(super) pending: VecDeque<(u64, Arc<Message>, Matched)>,
+    pub(super) pending: VecDeque<BufferedRecord>,
     pub(super) pending_bytes: usize,
     /// The state that was last written.
     pub(super) persisted: Option<CursorState>,
@@ -44,10 +44,28 @@ pub(crate) struct SessionCursor {
     pub(super) flushing: u16,
 }
 
-/// Transient messages in delivery order, each with the offset that it precedes and its size.
+/// A matching record that waits in memory until the session can take it.
+#[derive(Debug)]
+pub(super) struct BufferedRecord {
+    pub(super) offset: u64,
+    pub(super) message: Arc<Message>,
+    /// The matching subscriptions.
+    pub(super) numbers: Matched,
+}
+
+/// A transient message that waits behind the backlog.
+#[derive(Debug)]
+pub(super) struct WaitingMessage {
+    /// The offset of the record that it precedes.
+    offset: u64,
+    delivery: Delivery,
+    bytes: usize,
+}
+
+/// Transient messages in delivery order.
 #[derive(Debug)]
 pub(super) struct WaitingMessages {
-    pub(super) messages: VecDeque<(u64, Delivery, usize)>,
+    pub(super) messages: VecDeque<WaitingMessage>,
     pub(super) bytes: usize,
     /// The bytes of all cursors.
     pub(super) total: Arc<AtomicUsize>,
@@ -58,20 +76,22 @@ impl WaitingMessages {
         self.bytes += bytes;
         self.total.fetch_add(bytes, Ordering::Relaxed);
         // A broadcast can arrive after messages with later positions.
-        let index = self.messages.partition_point(|(at, ..)| *at <= offset);
-        self.messages.insert(index, (offset, delivery, bytes));
+        let index = self.messages.partition_point(|waiting| waiting.offset <= offset);
+        self.messages.insert(index, WaitingMessage { offset, delivery, bytes });
     }
 
     /// Drops the messages that are not `allowed`.
     pub(super) fn retain(&mut self, allowed: impl Fn(&Message) -> bool) {
-        self.messages.retain(|(_, delivery, _)| allowed(&delivery.message));
-        let left = self.messages.iter().map(|(.., bytes)| bytes).sum();
-        self.total.fetch_sub(std::mem::replace(&mut self.bytes, left) - left, Ordering::Relaxed);
+        self.messages.retain(|waiting| allowed(&waiting.delivery.message));
+        let kept_bytes: usize = self.messages.iter().map(|waiting| waiting.bytes).sum();
+        self.total.fetch_sub(self.bytes - kept_bytes, Ordering::Relaxed);
+        self.bytes = kept_bytes;
     }
 
     /// Takes the first message if it precedes the record at `offset`.
     pub(super) fn pop_before(&mut self, offset: u64) -> Option<Delivery> {
-        let (_, delivery, bytes) = self.messages.pop_front_if(|(at, ..)| *at <= offset)?;
+        let WaitingMessage { delivery, bytes, .. } =
+            self.messages.pop_front_if(|waiting| waiting.offset <= offset)?;
         self.bytes -= bytes;
         self.total.fetch_sub(bytes, Ordering::Relaxed);
         Some(delivery)
@@ -98,7 +118,7 @@ impl SessionCursor {
     /// Returns the first offset that may have to be delivered, or `u64::MAX` if there is none.
     pub(super) fn first_undelivered(&self) -> u64 {
         let unread = if self.caught_up { u64::MAX } else { self.next };
-        self.pending.front().map_or(unread, |(offset, ..)| *offset)
+        self.pending.front().map_or(unread, |record| record.offset)
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {
@@ -130,7 +150,7 @@ impl SessionCursor {
 
     /// Returns the state of a record that matches the session.
     pub(super) fn state_of(&self, offset: u64, processed: u64) -> RecordState {
-        let is_buffered = || self.pending.iter().any(|(own, ..)| *own == offset);
+        let is_buffered = || self.pending.iter().any(|record| record.offset == offset);
         let is_passed = offset < self.position(processed) || ranges::contains(&self.done, offset);
         if self.inflight.contains(&offset) || self.returned.contains(&offset) {
             RecordState::Unacked
@@ -164,7 +184,7 @@ impl SessionCursor {
     pub(super) fn outstanding(&self, end: u64) -> (u64, Vec<Range<u64>>) {
         let next = if self.caught_up { u64::MAX } else { self.next };
         let is_buffered = |offset: &u64| *offset < next && !self.returned.contains(offset);
-        let buffered = self.pending.iter().map(|(offset, ..)| *offset).filter(is_buffered);
+        let buffered = self.pending.iter().map(|record| record.offset).filter(is_buffered);
         let delivered = self.inflight.range(..next).chain(self.returned.range(..next));
         let unread = if next < end { ranges::gaps(&(next..end), &self.done) } else { Vec::new() };
         ((delivered.count() + buffered.count()) as u64, unread)
@@ -172,7 +192,7 @@ impl SessionCursor {
 
     /// Returns the offsets that are in flight, buffered or awaiting redelivery.
     pub(crate) fn open(&self) -> impl Iterator<Item = u64> {
-        let pending = self.pending.iter().map(|(offset, ..)| *offset);
+        let pending = self.pending.iter().map(|record| record.offset);
         self.inflight.iter().chain(&self.returned).copied().chain(pending)
     }
 
@@ -182,6 +202,7 @@ impl SessionCursor {
         open.sort_unstable();
         let open = open.into_iter().map(|offset| offset..offset + 1);
         let open: Vec<_> = std::iter::once(0..from).chain(open).collect();
+
         let mut done = self.done.clone();
         let position = self.position(processed);
         if from < position {
@@ -197,16 +218,22 @@ impl SessionCursor {
         }
     }
 
+    /// Ends the delivery of records as they commit. The session reads the log from `offset` on.
+    #[inline]
+    pub(super) fn start_catch_up(&mut self, offset: u64) {
+        self.caught_up = false;
+        self.next = offset;
+    }
+
     /// Moves the cursor back to the first record that is neither in flight nor acknowledged.
     pub(super) fn rewind_to_unsettled(&mut self, processed: u64) {
         let returned = self.returned.first().copied();
-        let pending = self.pending.front().map(|(offset, ..)| *offset);
+        let pending = self.pending.front().map(|record| record.offset);
         let waits = returned.into_iter().chain(pending);
         let first = waits.fold(self.position(processed), u64::min);
         self.done = self.settled(first, processed);
         self.clear_pending();
-        self.next = first;
-        self.caught_up = false;
+        self.start_catch_up(first);
     }
 
     /// Skips all records below `to`. Returns the offsets that were unacknowledged, and how many of
@@ -217,14 +244,16 @@ impl SessionCursor {
             return (Vec::new(), 0);
         }
         let lost = ranges::gaps(&(floor..to), &self.settled(floor, processed));
+
         let before = self.inflight.len();
         self.inflight = self.inflight.split_off(&to);
-        let with_owner = u32::try_from(before - self.inflight.len()).unwrap_or(u32::MAX);
+        let lost_in_flight = u32::try_from(before - self.inflight.len()).unwrap_or(u32::MAX);
         self.returned = self.returned.split_off(&to);
-        self.pending.retain(|(offset, ..)| *offset >= to);
-        self.pending_bytes = self.pending.iter().map(|(_, m, _)| m.record.size()).sum();
+        self.pending.retain(|record| record.offset >= to);
+        self.pending_bytes =
+            self.pending.iter().map(|buffered| buffered.message.record.size()).sum();
         self.next = self.next.max(to);
-        (lost, with_owner)
+        (lost, lost_in_flight)
     }
 
     /// Returns `true` if the session has yet to read this offset.
@@ -245,8 +274,10 @@ impl SessionCursor {
     /// Acknowledges a buffered record that an earlier broker has delivered. Returns `false` if the
     /// record is not buffered.
     pub(super) fn remove_pending(&mut self, offset: u64) -> bool {
-        let index = self.pending.iter().position(|(own, ..)| *own == offset);
-        let Some((_, message, _)) = index.and_then(|index| self.pending.remove(index)) else {
+        let index = self.pending.iter().position(|record| record.offset == offset);
+        let Some(BufferedRecord { message, .. }) =
+            index.and_then(|index| self.pending.remove(index))
+        else {
             return false;
         };
         self.pending_bytes = self.pending_bytes.saturating_sub(message.record.size());
@@ -254,9 +285,20 @@ impl SessionCursor {
         true
     }
 
-    pub(super) fn take_pending(&mut self) -> Option<(u64, Arc<Message>, Matched)> {
+    /// Buffers a record, and moves the cursor past it.
+    #[inline]
+    pub(super) fn push_pending(&mut self, buffered: BufferedRecord) {
+        debug_assert!(buffered.offset >= self.next, "records are buffered in offset order");
+        self.next = buffered.offset + 1;
+        self.pending_bytes += buffered.message.record.size();
+        self.pending.push_back(buffered);
+    }
+
+    pub(super) fn take_pending(&mut self) -> Option<BufferedRecord> {
         let first = self.pending.pop_front()?;
-        self.pending_bytes = self.pending_bytes.saturating_sub(first.1.record.size());
+        let bytes = first.message.record.size();
+        debug_assert!(bytes <= self.pending_bytes, "every buffered record is counted");
+        self.pending_bytes = self.pending_bytes.saturating_sub(bytes);
         Some(first)
     }
 

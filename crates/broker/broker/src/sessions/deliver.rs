@@ -5,7 +5,7 @@ use std::sync::Arc;
 use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message, Settlement};
 use storage::LogId;
 
-use super::cursor::SessionCursor;
+use super::cursor::{BufferedRecord, SessionCursor};
 use super::waiting::{LogPosition, flush_senders, release_waiting};
 use super::{Session, SessionEvent, Sessions};
 use crate::connections::ConnectionStates;
@@ -36,79 +36,90 @@ impl Sessions {
         position: LogPosition,
         from: Option<SessionId>,
     ) -> u32 {
-        let persistent = message.record.is_persistent();
-        let stored = (persistent && position.is_stored).then_some((position.log, position.offset));
-        let Self { map, dirty, offline, waiting_bytes, resuming, .. } = self;
-        let offline = offline.skip_set(stored.map(|(log, _)| log));
+        let LogPosition { log, offset, is_stored } = position;
+        let uses_cursor = message.record.is_persistent() && is_stored;
+        // The offline sessions for which such a message changes nothing. This loop adds to them.
+        let skipped = self.offline.skip_set(uses_cursor.then_some(log));
+
         for (id, numbers) in &route.sessions {
-            if offline.contains(id.0) && from != Some(*id) {
+            // The publisher's session is always visited, because No Local can apply to it.
+            if skipped.contains(id.0) && from != Some(*id) {
                 continue;
             }
-            let Some(session) = map.get_mut(id) else { continue };
+            // The session can have ended since the route was computed.
+            let Some(session) = self.map.get_mut(id) else { continue };
             let is_offline = session.owner.is_none();
-            let mut mark_offline = || is_offline && offline.insert(id.0);
-            let is_own = from == Some(*id) || session.is_owned_by(message.publisher);
-            let numbers = session.without_no_local(numbers, is_own);
-            let owner = session.owner.filter(|_| session.attached);
-            let Some((log, offset)) = stored else {
+            let is_publisher = from == Some(*id) || session.is_owned_by(message.publisher);
+            let numbers = session.without_no_local(numbers, is_publisher);
+            let owner = session.attached_owner();
+
+            if !uses_cursor {
                 if let (Some(owner), Some(numbers)) = (owner, numbers) {
                     cx.counters().add_deliveries(message, 1);
-                    let delivery = delivery(message, numbers, None, false);
-                    session.deliver_behind(cx, waiting_bytes, owner, position, delivery);
+                    let delivery = Delivery::live(message.clone(), numbers);
+                    session.deliver_behind(cx, &self.waiting_bytes, owner, position, delivery);
                 }
-                mark_offline();
+                if is_offline {
+                    skipped.insert(id.0);
+                }
                 continue;
-            };
+            }
+
+            let has_credit = session.has_credit();
             let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(offset));
             if numbers.is_none() {
                 // No Local: acknowledge the record now, because the log does not record its
                 // publisher.
                 cursor.settle(offset);
-                dirty.insert(*id);
+                self.dirty.insert(*id);
             }
             if !cursor.caught_up {
-                mark_offline();
+                // The session will read the record from the log.
+                if is_offline {
+                    skipped.insert(id.0);
+                }
                 continue;
             }
             if offset < cursor.next {
                 continue;
             }
-            dirty.insert(*id);
+
+            self.dirty.insert(*id);
             let Some(owner) = owner else {
-                cursor.caught_up = false;
-                cursor.next = offset;
-                mark_offline();
+                cursor.start_catch_up(offset);
+                if is_offline {
+                    skipped.insert(id.0);
+                }
                 continue;
             };
             let Some(numbers) = numbers else {
                 cursor.next = offset + 1;
                 continue;
             };
+
             // Only the connection's own worker delivers, because two paths could reorder
             // deliveries.
-            let elsewhere = owner.worker != cx.worker();
-            if !elsewhere
+            let is_on_this_worker = owner.worker == cx.worker();
+            let can_deliver_now = is_on_this_worker
                 && !cursor.has_backlog()
-                && session.outstanding < session.window
-                && connections.is_ready(owner)
-            {
+                && has_credit
+                && connections.is_ready(owner);
+            if can_deliver_now {
                 cursor.next = offset + 1;
                 cursor.inflight.insert(offset);
                 session.outstanding += 1;
-                let tag = DeliveryTag { source: log.0, offset };
-                cx.sink().deliver(owner, delivery(message, numbers, Some(tag), false));
+                cx.sink().deliver(owner, tagged_delivery(message, numbers, log, offset));
                 cx.counters().add_deliveries(message, 1);
-            } else if cursor.pending.len() < PENDING_MAX && cursor.pending_bytes < PENDING_BYTES {
-                cursor.next = offset + 1;
-                cursor.pending_bytes += message.record.size();
-                cursor.pending.push_back((offset, message.clone(), numbers));
             } else {
-                cursor.caught_up = false;
-                cursor.next = offset;
+                buffer_or_catch_up(cursor, offset, message, numbers);
             }
-            // One event delivers everything that is buffered when it arrives.
-            if elsewhere && resuming.insert(*id) {
-                cx.post(owner.worker, SessionEvent::Resume(*id));
+
+            if !is_on_this_worker {
+                // One event delivers everything that is buffered when it arrives.
+                let needs_event = self.resuming.insert(*id);
+                if needs_event {
+                    cx.post(owner.worker, SessionEvent::Resume(*id));
+                }
             }
         }
         u32::try_from(route.sessions.len()).unwrap_or(u32::MAX)
@@ -123,12 +134,18 @@ impl Sessions {
         route: &Route,
         LogPosition { log, offset, is_stored }: LogPosition,
     ) {
-        let Some(from) = commits.catch_up_from(log, offset).filter(|_| is_stored) else { return };
+        if !is_stored {
+            return;
+        }
+        // Usually no records were kept back, and this one can be delivered directly.
+        let Some(from) = commits.catch_up_from(log, offset) else { return };
+
         for (id, _) in &route.sessions {
+            // The session can have ended since the route was computed.
             let Some(session) = self.map.get_mut(id) else { continue };
             let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(from));
             if cursor.caught_up && offset >= cursor.next {
-                (cursor.caught_up, cursor.next) = (false, cursor.next.max(from));
+                cursor.start_catch_up(cursor.next.max(from));
                 self.dirty.insert(*id);
                 if let Some(owner) = session.owner {
                     cx.post(owner.worker, SessionEvent::Resume(*id));
@@ -149,46 +166,37 @@ impl Sessions {
         outcome: Settlement,
     ) -> bool {
         let Some(session) = self.map.get_mut(&id) else { return false };
-        let processed = |log| commits.get(LogId(log));
-        let mut all = true;
+
+        let mut are_all_known = true;
         for tag in tags {
-            let Some(cursor) = session.cursors.get_mut(&LogId(tag.source)) else {
-                all = false;
+            let log = LogId(tag.source);
+            let Some(cursor) = session.cursors.get_mut(&log) else {
+                are_all_known = false;
                 continue;
             };
-            let open = cursor.inflight.remove(&tag.offset);
-            if !open && outcome == Settlement::Ack && cursor.remove_pending(tag.offset) {
+
+            let was_in_flight = cursor.inflight.remove(&tag.offset);
+            if was_in_flight {
+                session.outstanding = session.outstanding.saturating_sub(1);
+            } else if outcome != Settlement::RequeueUndelivered {
+                are_all_known &= settle_earlier_delivery(cursor, tag.offset, outcome);
                 continue;
             }
-            session.outstanding = session.outstanding.saturating_sub(u32::from(open));
+
             match outcome {
-                // A delivery to an earlier connection can be acknowledged before it is redelivered.
-                Settlement::Ack | Settlement::Unsubscribed
-                    if !open && cursor.is_ahead(tag.offset) =>
-                {
-                    cursor.returned.remove(&tag.offset);
-                    cursor.settle(tag.offset);
-                }
-                Settlement::Ack
-                | Settlement::Unsubscribed
-                | Settlement::Reject
-                | Settlement::Requeue
-                    if !open =>
-                {
-                    all = false
-                }
                 Settlement::Ack | Settlement::Unsubscribed | Settlement::Reject => {
                     cursor.settle(tag.offset)
                 }
                 Settlement::Requeue | Settlement::RequeueUndelivered => {
                     cursor.returned.insert(tag.offset);
-                    cursor.rewind_to_unsettled(processed(tag.source));
+                    cursor.rewind_to_unsettled(commits.get(log));
                 }
             }
         }
+
         self.dirty.insert(id);
         timers.flush_soon(cx);
-        all
+        are_all_known
     }
 
     /// Drops a session's buffered messages, so that they are read from the log and authorized
@@ -201,6 +209,7 @@ impl Sessions {
         id: SessionId,
         allowed: impl Fn(&Message) -> bool,
     ) {
+        // A session that has ended has no buffered messages.
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
             if let Some(waiting) = &mut cursor.waiting {
@@ -232,14 +241,19 @@ impl Sessions {
         connections: &ConnectionStates,
         id: SessionId,
     ) {
+        // The session can have ended or lost its connection since it was asked to resume.
         let Some(session) = self.map.get_mut(&id) else { return };
-        let Some(owner) = session.owner.filter(|_| session.attached) else { return };
+        let Some(owner) = session.attached_owner() else { return };
         if owner.worker != cx.worker() {
-            return cx.post(owner.worker, SessionEvent::Resume(id));
+            cx.post(owner.worker, SessionEvent::Resume(id));
+            return;
         }
         if !connections.is_ready(owner) {
             return;
         }
+
+        // Buffered messages must not overtake the transient ones that other workers have sent.
+        // Those workers are asked to flush their output, and the log waits until they have.
         let mut logs = Vec::new();
         for (log, cursor) in session.cursors.iter_mut() {
             flush_senders(cx, id, *log, cursor);
@@ -248,24 +262,65 @@ impl Sessions {
                 logs.push(*log);
             }
         }
+
         for log in logs {
             while session.has_credit() {
                 let cursor = session
                     .cursors
                     .get_mut(&log)
                     .expect("the log was taken from the cursors above");
-                let Some((offset, message, numbers)) = cursor.take_pending() else { break };
+                let Some(BufferedRecord { offset, message, numbers }) = cursor.take_pending()
+                else {
+                    break;
+                };
                 deliver_record(cx, session, owner, log, offset, message, numbers);
             }
             let cursor = session.cursors.get_mut(&log).expect("the log has a cursor");
             release_waiting(cx, cursor, owner, cursor.first_undelivered());
         }
+
         if session.has_credit() && session.cursors.values().any(SessionCursor::is_behind) {
             cx.deferred().lagging_sessions.push(id);
         }
     }
 }
 
+/// Buffers a record that cannot be delivered now. If the buffer is full, the session reads it from
+/// the log later.
+#[inline]
+fn buffer_or_catch_up(
+    cursor: &mut SessionCursor,
+    offset: u64,
+    message: &Arc<Message>,
+    numbers: Matched,
+) {
+    if cursor.pending.len() < PENDING_MAX && cursor.pending_bytes < PENDING_BYTES {
+        cursor.push_pending(BufferedRecord { offset, message: message.clone(), numbers });
+    } else {
+        cursor.start_catch_up(offset);
+    }
+}
+
+/// Settles a record that is not in flight. A delivery to an earlier connection can be acknowledged
+/// before it is redelivered. Returns `false` for any other settlement.
+fn settle_earlier_delivery(cursor: &mut SessionCursor, offset: u64, outcome: Settlement) -> bool {
+    if outcome == Settlement::Ack {
+        let was_buffered = cursor.remove_pending(offset);
+        if was_buffered {
+            return true;
+        }
+    }
+
+    let is_acknowledged = matches!(outcome, Settlement::Ack | Settlement::Unsubscribed);
+    if !is_acknowledged || !cursor.is_ahead(offset) {
+        return false;
+    }
+    cursor.returned.remove(&offset);
+    cursor.settle(offset);
+    true
+}
+
+/// Delivers a record after the transient messages that precede it.
 pub(super) fn deliver_record(
     cx: &mut impl Context,
     session: &mut Session,
@@ -275,21 +330,21 @@ pub(super) fn deliver_record(
     message: Arc<Message>,
     numbers: Matched,
 ) {
+    debug_assert!(session.has_credit(), "a delivery needs room in the receive window");
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
     release_waiting(cx, cursor, owner, offset);
+
     let redelivered = cursor.returned.remove(&offset);
     cursor.inflight.insert(offset);
     session.outstanding += 1;
-    let tag = DeliveryTag { source: log.0, offset };
-    cx.sink().deliver(owner, delivery(&message, numbers, Some(tag), redelivered));
+    let delivery = Delivery { redelivered, ..tagged_delivery(&message, numbers, log, offset) };
+    cx.sink().deliver(owner, delivery);
     cx.counters().add_deliveries(&message, 1);
 }
 
-fn delivery(
-    message: &Arc<Message>,
-    matched: Matched,
-    tag: Option<DeliveryTag>,
-    redelivered: bool,
-) -> Delivery {
-    Delivery { tag, redelivered, ..Delivery::live(message.clone(), matched) }
+/// Returns the delivery of a record that the session must acknowledge.
+#[inline]
+fn tagged_delivery(message: &Arc<Message>, matched: Matched, log: LogId, offset: u64) -> Delivery {
+    let tag = DeliveryTag { source: log.0, offset };
+    Delivery { tag: Some(tag), ..Delivery::live(message.clone(), matched) }
 }

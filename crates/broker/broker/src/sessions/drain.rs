@@ -45,11 +45,14 @@ impl Sessions {
         let Some(drain) = self.draining.get_mut(name) else { return Vec::new() };
         if drain.connections > 1 {
             drain.connections -= 1;
-        } else if !drain.wills.is_empty() {
+            return Vec::new();
+        }
+        if !drain.wills.is_empty() {
             return std::mem::take(&mut drain.wills);
-        } else if let Some((worker, event)) =
-            self.draining.remove(name).and_then(|draining| draining.attach)
-        {
+        }
+
+        let finished = self.draining.remove(name);
+        if let Some((worker, event)) = finished.and_then(|drain| drain.attach) {
             cx.post(worker, event);
         }
         Vec::new()

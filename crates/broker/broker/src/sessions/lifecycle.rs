@@ -16,8 +16,10 @@ use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
 use crate::streams::commits::CommitOffsets;
 
-/// Initial and maximum page size for reading a session's state rows.
-const STATE_PAGE: (usize, usize) = (16, 4096);
+/// Initial and maximum page size for reading a session's state rows, and its growth per page.
+const STATE_PAGE_MIN: usize = 16;
+const STATE_PAGE_MAX: usize = 4096;
+const STATE_PAGE_GROWTH: usize = 16;
 /// Maximum number of offline sessions that one tick checks against a new limit on the expiry.
 const LIMITED_PER_TICK: usize = 2_048;
 
@@ -39,11 +41,15 @@ impl Sessions {
         reply_to: ReplyTo,
         attach: AttachSession,
     ) {
-        let Some(session) = self.get_mut(id) else { return };
-        let Some(owner) = session.owner else { return };
-        cx.sink().notice(owner, Notice::SessionTakenOver);
-        if let Some(waiting) = session.waiting.replace(Box::new((reply_to, attach))) {
-            cx.sink().notice(waiting.0.conn, Notice::SessionTakenOver);
+        let Some(Session { owner: Some(owner), waiting, .. }) = self.get_mut(id) else {
+            debug_assert!(false, "only a session with an owner is taken over");
+            return;
+        };
+
+        cx.sink().notice(*owner, Notice::SessionTakenOver);
+        if let Some(earlier) = waiting.replace(Box::new((reply_to, attach))) {
+            let (earlier_reply_to, _) = &*earlier;
+            cx.sink().notice(earlier_reply_to.conn, Notice::SessionTakenOver);
         }
     }
 
@@ -69,6 +75,7 @@ impl Sessions {
         session.persisted |= attach.expiry.is_durable();
         session.expiry = attach.expiry;
         session.window = attach.window;
+
         self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         session.owner = Some(conn);
         session.attached = false;
@@ -77,6 +84,7 @@ impl Sessions {
         if session.persisted && !keeps_row {
             ops.push(session_row(id, session, None));
         }
+
         let subscriptions = session.subscriptions.iter().map(|(number, s)| DurableSubscription {
             number: *number,
             filter: s.filter.clone(),
@@ -102,8 +110,9 @@ impl Sessions {
             return false;
         }
         session.attached = true;
-        let Some(left) = session.handover.take() else { return true };
-        let (epoch, handover) = *left;
+
+        let Some(previous) = session.handover.take() else { return true };
+        let (epoch, handover) = *previous;
         self.memory.adjust(handover.memory(), 0);
 
         // The protocol sends these messages without a further check. They were authorized under the
@@ -135,19 +144,23 @@ impl Sessions {
         else {
             return false;
         };
+
         session.owner = None;
         session.outstanding = 0;
+        // A connection that was never confirmed has not taken the earlier handover, which stays.
         if session.attached {
             let before = session.attachment_memory();
             session.handover = handover;
             self.memory.adjust(before, session.attachment_memory());
         }
+
         if let Some(expiry) = expiry {
             session.expiry = expiry;
         }
         if session.deleted {
             session.expiry = Expiry::After(0);
         }
+
         for (log, cursor) in session.cursors.iter_mut() {
             cursor.rewind(commits.get(*log));
         }
@@ -164,7 +177,10 @@ impl Sessions {
         id: SessionId,
         clock_ms: i64,
     ) {
-        let Some(session) = self.map.get_mut(&id) else { return };
+        let Some(session) = self.map.get_mut(&id) else {
+            debug_assert!(false, "the caller has found the session to be durable");
+            return;
+        };
         session.start_expiry(clock_ms, self.max_expiry_ms);
         let rows =
             std::iter::once(session.row(id)).chain(session.will_row(id, authorizer)).collect();
@@ -178,18 +194,27 @@ impl Sessions {
         cx: &impl EventContext<DeadlineEvent>,
         max_ms: Option<u64>,
     ) {
-        if std::mem::replace(&mut self.max_expiry_ms, max_ms) != max_ms {
+        if self.max_expiry_ms != max_ms {
+            self.max_expiry_ms = max_ms;
             self.unlimited = self.map.slots().iter().map(|(id, _)| *id).collect();
         }
+
         let clock_ms = cx.engine().clock_ms();
         let latest_ms = add_ms(clock_ms, max_ms.unwrap_or(u64::MAX));
         let mut rows = Vec::new();
         let mut deadlines = Vec::new();
-        for id in self.unlimited.split_off(self.unlimited.len().saturating_sub(LIMITED_PER_TICK)) {
-            let is_offline = |it: &&mut Session| it.owner.is_none() && it.expiry.is_durable();
-            let Some(session) = self.map.get_mut(&id).filter(is_offline) else { continue };
+        let remaining = self.unlimited.len().saturating_sub(LIMITED_PER_TICK);
+        for id in self.unlimited.split_off(remaining) {
+            // The session can have ended since the limit changed.
+            let Some(session) = self.map.get_mut(&id) else { continue };
+            // A connected session gets the limit when it goes offline.
+            if session.owner.is_some() || !session.expiry.is_durable() {
+                continue;
+            }
+
             if session.expires_ms().unwrap_or(i64::MAX) > latest_ms {
-                // After a failover, the client of a claimed session can still be connected.
+                // After a failover, the client of a claimed session can still be connected. Its
+                // timers are stored only when the claim expires.
                 if self.claims.contains(&session.name) {
                     session.start_expiry(clock_ms, max_ms);
                 } else {
@@ -201,6 +226,7 @@ impl Sessions {
             }
             self.map.pack(id);
         }
+
         self.unlimited.shrink_to_fit();
         if !rows.is_empty() {
             store_deadlines(cx, rows, deadlines);
@@ -256,22 +282,26 @@ pub(crate) fn schedule_state_removal(cx: &impl EventContext<SessionEvent>, id: S
     });
 }
 
+/// Returns the state rows of a session, without the session id that starts their keys.
 pub(crate) fn read_session_state(cx: &impl Context, id: SessionId) -> Vec<(Bytes, Bytes)> {
     let prefix = id.to_be_bytes();
-    let (mut size, limit) = STATE_PAGE;
+    // A page can reach into the rows of other sessions, so the first one is small.
+    let mut page_size = STATE_PAGE_MIN;
     let mut from = prefix.to_vec();
     let mut rows = Vec::new();
     loop {
-        let page = cx.engine().scan(table::SESSION_STATE, &from, size);
-        let whole = page.len() < size;
-        let last = page.last().map(|(key, _)| key.clone());
-        let before = rows.len();
-        let own = page.into_iter().take_while(|(key, _)| key.starts_with(&prefix));
-        rows.extend(own.map(|(key, value)| (key.slice(prefix.len()..), value)));
-        let Some(last) = last.filter(|_| !whole && rows.len() == before + size) else {
-            return rows;
-        };
-        from = [&last[..], &[0]].concat();
-        size = limit.min(size * 16);
+        let page = cx.engine().scan(table::SESSION_STATE, &from, page_size);
+        let last_key = page.last().map(|(key, _)| key.clone());
+        let rows_before = rows.len();
+        let of_session = page.into_iter().take_while(|(key, _)| key.starts_with(&prefix));
+        rows.extend(of_session.map(|(key, value)| (key.slice(prefix.len()..), value)));
+
+        let has_filled_page = rows.len() == rows_before + page_size;
+        match last_key {
+            // Appending a NUL gives the lowest key that follows.
+            Some(key) if has_filled_page => from = [&key[..], &[0]].concat(),
+            Some(_) | None => return rows,
+        }
+        page_size = STATE_PAGE_MAX.min(page_size * STATE_PAGE_GROWTH);
     }
 }

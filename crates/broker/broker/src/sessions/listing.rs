@@ -131,6 +131,7 @@ impl Session {
             taken += passed;
             self.add_unread(*log, state, &gaps, &mut unread);
         }
+
         SessionStatus {
             id: id.0,
             name: Bytes::copy_from_slice(&self.name),
@@ -153,23 +154,33 @@ impl Session {
         gaps: &[Range<u64>],
         unread: &mut Vec<UnreadRange>,
     ) {
+        // Without a gap, the session has read the whole log.
         let Some(first) = gaps.first() else { return };
-        let since = self.subscriptions.values().filter_map(|one| {
-            Some(one.since[one.since.binary_search_by_key(&log, |(own, _)| *own).ok()?].1)
-        });
-        let later = since.filter(|at| (first.start..end).contains(at));
-        let mut starts: Vec<u64> = later.chain([first.start, end]).collect();
-        starts.sort_unstable();
-        starts.dedup();
-        let is_estimate = starts.len() > PARTS_MAX + 1;
+
+        let starts =
+            self.subscriptions.values().filter_map(|subscription| subscription.start_in(log));
+        let inner_starts = starts.filter(|start| (first.start..end).contains(start));
+        let mut boundaries: Vec<u64> = inner_starts.chain([first.start, end]).collect();
+        boundaries.sort_unstable();
+        boundaries.dedup();
+        let is_estimate = boundaries.len() > PARTS_MAX + 1;
         if is_estimate {
-            starts = vec![first.start, end];
+            boundaries = vec![first.start, end];
         }
-        for part in starts.windows(2) {
-            let applying = self.subscriptions.values().filter(|one| one.wants(log, part[1] - 1));
-            let filters: Arc<[Filter]> = applying.map(|one| one.filter.clone()).collect();
-            let inside = gaps.iter().map(|gap| gap.start.max(part[0])..gap.end.min(part[1]));
-            for offsets in inside.filter(|offsets| !offsets.is_empty() && !filters.is_empty()) {
+
+        for part in boundaries.windows(2).map(|pair| pair[0]..pair[1]) {
+            let applying = self
+                .subscriptions
+                .values()
+                .filter(|subscription| subscription.wants(log, part.end - 1));
+            let filters: Arc<[Filter]> =
+                applying.map(|subscription| subscription.filter.clone()).collect();
+            if filters.is_empty() {
+                continue;
+            }
+
+            let overlaps = gaps.iter().map(|gap| gap.start.max(part.start)..gap.end.min(part.end));
+            for offsets in overlaps.filter(|offsets| !offsets.is_empty()) {
                 let filters = filters.clone();
                 unread.push(UnreadRange { log, offsets, filters, has_transform, is_estimate });
             }

@@ -105,6 +105,7 @@ impl Sessions {
         let memory = &mut self.memory;
         let begin = || Sweep { attachments_before: memory.attachments, ..Sweep::default() };
         let mut sweep = memory.sweep.take().unwrap_or_else(begin);
+
         let mut visited = 0;
         let mut offline = Vec::new();
         while visited < SWEEP_SESSIONS
@@ -117,7 +118,9 @@ impl Sessions {
                 sweep.attachments += summary.attachments;
                 sweep.buffered += summary.buffered;
                 if slot.owner().is_none() {
-                    offline.extend((!slot.is_packed()).then_some(*id));
+                    if !slot.is_packed() {
+                        offline.push(*id);
+                    }
                 } else if summary.has_cursors {
                     self.dirty.insert(*id);
                 }
@@ -126,10 +129,12 @@ impl Sessions {
         for id in offline {
             self.map.pack(id);
         }
+
         if self.map.slots().shard(sweep.next_shard).is_some() {
             memory.sweep = Some(sweep);
             return true;
         }
+
         // The growth during the sweep may be in sessions that it had already visited.
         let growth = memory.attachments.saturating_sub(sweep.attachments_before);
         memory.attachments = sweep.attachments + growth;

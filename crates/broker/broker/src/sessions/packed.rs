@@ -56,30 +56,36 @@ impl PackedSession {
     /// Packs a session, which must then be dropped. Returns `None` and leaves it unchanged if it is
     /// in use or large.
     pub(super) fn take(session: &mut Session) -> Option<Self> {
-        if session.owner.is_some()
-            || session.waiting.is_some()
-            || session.will.is_some()
-            || session.subscriptions.len() + session.cursors.len() > ENTRIES_MAX
-            || session.handover.as_ref().is_some_and(|it| it.1.memory() > DELIVERY_STATE_BYTES_MAX)
-        {
+        let is_in_use =
+            session.owner.is_some() || session.waiting.is_some() || session.will.is_some();
+        if is_in_use {
+            return None;
+        }
+        let entries = session.subscriptions.len() + session.cursors.len();
+        let handover_bytes =
+            session.handover.as_deref().map_or(0, |(_, handover)| handover.memory());
+        if entries > ENTRIES_MAX || handover_bytes > DELIVERY_STATE_BYTES_MAX {
             return None;
         }
         let summary = SessionSummary::of(session);
         if summary.buffered > DELIVERY_STATE_BYTES_MAX || !session.cursors.values().all(is_idle) {
             return None;
         }
-        let mut handover = None;
-        if let Some(left) = session.handover.take() {
-            let epoch = left.0;
-            let (state, messages) = left.1.into_parts();
+
+        let mut handover_state = None;
+        if let Some(boxed) = session.handover.take() {
+            let (epoch, handover) = *boxed;
+            let (state, messages) = handover.into_parts();
             if !messages.is_empty() {
+                // Messages cannot be packed, so the handover is put back.
                 session.handover = Some(Box::new((epoch, Handover::new(state, messages))));
                 return None;
             }
-            handover = Some((epoch, state));
+            handover_state = Some((epoch, state));
         }
+
         let mut out = Writer(Vec::with_capacity(256));
-        out.session(session, summary, handover);
+        out.session(session, summary, handover_state);
         Some(Self(Box::from(&out.0[..])))
     }
 
@@ -99,7 +105,9 @@ impl PackedSession {
 
     pub(super) fn unpack(&self) -> Session {
         let mut input = Reader(&self.0);
-        let mut session = Session::new(Box::from(input.header().0), Expiry::Never);
+        let (name, _) = input.header();
+        let mut session = Session::new(Box::from(name), Expiry::Never);
+
         for _ in 0..input.number() {
             let (log, cursor) = input.cursor();
             session.cursors.insert(log, cursor);
@@ -107,6 +115,7 @@ impl PackedSession {
         for _ in 0..input.number() {
             session.subscriptions.insert(input.small(), input.subscription());
         }
+
         [session.attached, session.persisted, session.deleted] = input.flags();
         session.user = input.optional(|input| input.text().into());
         session.expiry = input.optional(Reader::number).map_or(Expiry::Never, Expiry::After);
@@ -189,17 +198,22 @@ impl Writer {
             handover: _,
             will: _,
         } = session;
+
         self.slice(name);
         self.length(summary.attachments);
         self.length(summary.buffered);
         self.flags(&[summary.has_cursors, summary.needs_expiry]);
+
         self.length(cursors.len());
-        cursors.iter().for_each(|(log, cursor)| self.cursor(*log, cursor));
+        for (log, cursor) in cursors.iter() {
+            self.cursor(*log, cursor);
+        }
         self.length(subscriptions.len());
         for (number, subscription) in subscriptions.iter() {
             self.number(*number);
             self.subscription(subscription);
         }
+
         self.flags(&[*attached, *persisted, *deleted]);
         self.optional(user.as_deref().map(str::as_bytes), Self::slice);
         let interval_ms = match expiry {
@@ -217,6 +231,7 @@ impl Writer {
         });
     }
 
+    /// Encodes an idle cursor, in which the omitted fields are empty. See [`is_idle`].
     fn cursor(&mut self, log: LogId, cursor: &SessionCursor) {
         let SessionCursor {
             next,
@@ -233,11 +248,13 @@ impl Writer {
             inflight: _,
             waiting: _,
         } = cursor;
+
         self.number(log.0);
         self.flags(&[*caught_up, *is_sparse]);
         self.number(*next);
         self.number(*flush);
         self.number(*flushing);
+
         self.optional(persisted.as_ref(), |out, stored| {
             out.number(stored.floor);
             out.ranges(&stored.acked);
@@ -263,11 +280,13 @@ impl Writer {
             exclusive,
             since,
         } = subscription;
+
         let (name, is_share) = match group {
             Some(SubscriptionGroup::Named(name)) => (Some(&name[..]), false),
             Some(SubscriptionGroup::Share(name)) => (Some(&name[..]), true),
             Some(SubscriptionGroup::Queue) | None => (None, false),
         };
+
         self.flags(&[*no_local, *exclusive, group.is_some(), is_share]);
         self.optional(name, Self::slice);
         self.optional(exchange.name().map(str::as_bytes), Self::slice);
@@ -289,6 +308,7 @@ impl<'a> Reader<'a> {
         take_varint(&mut self.0)
     }
 
+    /// Reads a number that was written from a type other than `u64`.
     fn small<T: TryFrom<u64> + Default>(&mut self) -> T {
         T::try_from(self.number()).unwrap_or_default()
     }
@@ -407,7 +427,8 @@ mod tests {
         cursor.persisted = Some(stored);
         cursor.flush = 5;
         cursor.flushing = 1;
-        (cursor.returned, cursor.senders) = ([200, 201].into(), vec![2]);
+        cursor.returned = [200, 201].into();
+        cursor.senders = vec![2];
         session.cursors.insert(LogId(7), cursor);
         session.cursors.insert(LogId(8), SessionCursor::at(u64::MAX));
         let expected = format!("{session:?}");

@@ -25,8 +25,10 @@ impl Sessions {
                 && subscription.wants(log, offset)
                 && subjects.iter().any(|subject| subscription.filter.matches(subject))
         };
+
         self.map.slots().get(&id)?.inspect(|session| {
             let state = session.cursors.get(&log)?.state_of(offset, processed);
+            // A started delivery is completed even if its subscription no longer exists.
             let is_wanted =
                 state == RecordState::Unacked || session.subscriptions.values().any(wants);
             Some(if is_wanted { state } else { RecordState::Skipped })

@@ -9,7 +9,7 @@ use storage::{Engine, LogId, Op};
 
 use super::Sessions;
 use super::cursor::SessionCursor;
-use super::subscription::read_subscription;
+use super::subscription::{SubscriptionRow, read_subscription};
 use super::table::SessionSlot;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
 use crate::context::ids::SessionId;
@@ -52,6 +52,7 @@ impl Sessions {
         each_row(engine, table::SESSIONS, |key, value| {
             let id = key[..].try_into().map(SessionId::from_be_bytes);
             let (Ok(id), Some(mut stored)) = (id, StoredSession::read(value)) else { return false };
+
             // An expiry without a timer row is stale: the session was attached while storage was
             // full, and was still connected when the server stopped.
             let is_stored = |at_ms: &i64| {
@@ -59,9 +60,10 @@ impl Sessions {
                     .is_stored(engine)
             };
             stored.expires_ms = stored.expires_ms.filter(is_stored);
-            if let Some(before) = self.restore(id, stored) {
-                orphan_ops
-                    .push(Op::Remove { table: table::SESSIONS, key: session_cursor_name(before) });
+
+            if let Some(older_generation) = self.restore(id, stored) {
+                let key = session_cursor_name(older_generation);
+                orphan_ops.push(Op::Remove { table: table::SESSIONS, key });
             }
             true
         })
@@ -77,17 +79,17 @@ impl Sessions {
     ) -> Result<HashMap<DeliveryTag, SessionId>, OpenError> {
         let mut sent = HashMap::new();
         each_row(engine, table::SESSION_STATE, |key, value| {
-            let Some((id, own)) = key.split_first_chunk() else { return false };
+            let Some((id, state_key)) = key.split_first_chunk() else { return false };
             let id = SessionId::from_be_bytes(*id);
             self.reserve_id(id);
             if !self.map.contains_key(&id) {
                 orphan_ops.push(Op::Remove { table: table::SESSION_STATE, key });
                 return true;
             }
-            let mut protocols = protocols.iter();
-            if let Some(tag) =
-                protocols.find_map(|protocol| protocol.inflight_delivery(own, &value))
-            {
+
+            let delivery =
+                protocols.iter().find_map(|protocol| protocol.inflight_delivery(state_key, &value));
+            if let Some(tag) = delivery {
                 sent.insert(tag, id);
             }
             true
@@ -95,6 +97,8 @@ impl Sessions {
         Ok(sent)
     }
 
+    /// Restores the durable subscriptions, and adds each to the router or to its group. The removal
+    /// of those without a session is added to `orphan_ops`.
     pub(crate) fn restore_subscriptions(
         &mut self,
         engine: &dyn Engine,
@@ -104,12 +108,14 @@ impl Sessions {
         orphan_ops: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
         each_row(engine, table::SUBSCRIPTIONS, |key, value| {
-            let Ok((id, number, durable)) = read_subscription(&key, value) else { return false };
+            let Ok(row) = read_subscription(&key, value) else { return false };
+            let SubscriptionRow { session: id, number, subscription: durable } = row;
             self.reserve_id(id);
             let Some(session) = self.map.restoring(id) else {
                 orphan_ops.push(Op::Remove { table: table::SUBSCRIPTIONS, key });
                 return true;
             };
+
             if let Some(queue) = durable.queue() {
                 groups.add_durable(&queue);
             } else {
@@ -123,6 +129,7 @@ impl Sessions {
                     (SubscriptionOwner::Session(id), number),
                 );
             }
+
             self.memory.exact += durable.memory();
             session.subscriptions.insert(number, durable);
             true
@@ -131,17 +138,17 @@ impl Sessions {
         Ok(())
     }
 
-    /// Restores the cursors of sessions. `on_cursor` sees every cursor, also those of shared
-    /// consumers.
+    /// Restores the cursors of sessions. The removal of those without a session is added to
+    /// `orphan_ops`.
     pub(crate) fn restore_cursors(&mut self, engine: &dyn Engine, orphan_ops: &mut Vec<Op>) {
         let mut from: Vec<u8> = Vec::new();
         let mut orphans: Vec<(Bytes, LogId)> = Vec::new();
         loop {
             let page = engine.cursors(&from, SCAN_PAGE_ROWS);
-            let Some((last, ..)) = page.last() else { break };
-            let next = last.to_vec();
+            let Some((last_name, ..)) = page.last() else { break };
             for (name, log, state) in &page {
-                let Some(id) = name[..].try_into().map(SessionId::from_be_bytes).ok() else {
+                // A cursor whose name is not a session id belongs to another kind of consumer.
+                let Ok(id) = name[..].try_into().map(SessionId::from_be_bytes) else {
                     continue;
                 };
                 self.reserve_id(id);
@@ -152,10 +159,11 @@ impl Sessions {
                     None => orphans.push((name.clone(), *log)),
                 }
             }
+
             // A page can end in the middle of one name's cursors, so the next page starts at that
-            // name.
-            let only_one_name = page.iter().all(|(name, ..)| name[..] == next[..]);
-            from = next;
+            // name. If the page has no other name, the next one starts after it to make progress.
+            let only_one_name = page.iter().all(|(name, ..)| name == last_name);
+            from = last_name.to_vec();
             if only_one_name {
                 from.push(0);
             }
@@ -163,6 +171,7 @@ impl Sessions {
                 break;
             }
         }
+
         orphans.dedup();
         let orphans = orphans.into_iter();
         orphan_ops.extend(orphans.map(|(name, log)| Op::Cursor { name, log, state: None }));
@@ -180,6 +189,7 @@ impl Sessions {
         let needs_expiry = |slot: &SessionSlot| slot.summary().needs_expiry;
         self.map.update(needs_expiry, |id, session| {
             session.start_expiry(clock_ms, None);
+            // The timers of a claimed session are stored only when its claim expires.
             if !self.claims.contains(&session.name) {
                 rows.push(session.row(id));
                 deadlines.extend(session.deadlines(id));

@@ -40,32 +40,38 @@ pub(crate) fn store_unacknowledged(engine: &dyn Engine, value: Bytes) -> impl Fn
 impl Sessions {
     /// Encodes the deliveries that clients have received and not acknowledged.
     pub(crate) fn unacknowledged_row(&self) -> Bytes {
-        let mut all = Vec::new();
+        let mut deliveries = Vec::new();
         for (id, slot) in self.map.slots().iter() {
             slot.for_each_cursor(|log, cursor| {
                 let offsets = cursor.inflight.iter().chain(&cursor.returned);
-                all.extend(offsets.map(|offset| [id.0, log.0, *offset]));
+                deliveries.extend(offsets.map(|offset| [id.0, log.0, *offset]));
             });
         }
-        if all.len() > UNACKNOWLEDGED_MAX {
+
+        if deliveries.len() > UNACKNOWLEDGED_MAX {
             tracing::warn!(
                 "sessions have {} unacknowledged deliveries at shutdown; those beyond \
                  {UNACKNOWLEDGED_MAX} will be repeated without the DUP flag",
-                all.len()
+                deliveries.len()
             );
         }
-        all.sort_unstable();
-        all.truncate(UNACKNOWLEDGED_MAX);
-        let mut row = BytesMut::with_capacity(all.len() * ENTRY_BYTES);
-        all.into_iter().flatten().for_each(|number| row.put_u64(number));
+        deliveries.sort_unstable();
+        deliveries.truncate(UNACKNOWLEDGED_MAX);
+
+        let mut row = BytesMut::with_capacity(deliveries.len() * ENTRY_BYTES);
+        for number in deliveries.into_iter().flatten() {
+            row.put_u64(number);
+        }
         row.freeze()
     }
 
     /// Marks the deliveries in the row as awaiting redelivery, after the cursors were restored. The
     /// operation that removes the row is added to `orphan_ops`.
     pub(super) fn restore_unacknowledged(&mut self, engine: &dyn Engine, orphan_ops: &mut Vec<Op>) {
+        // There is no row after a crash, or if every delivery was acknowledged.
         let Some(row) = engine.get(table::NODE, &KEY) else { return };
         orphan_ops.push(Op::Remove { table: table::NODE, key: KEY });
+
         let (numbers, _) = row.as_chunks::<8>();
         let (entries, _) = numbers.as_chunks::<3>();
         for [id, log, offset] in entries.iter().map(|entry| entry.map(u64::from_be_bytes)) {

@@ -42,9 +42,17 @@ impl StoredSubscription {
         subscription_memory(filter, group.as_ref(), options_blob.len(), since.len())
     }
 
+    /// Returns the offset from which the subscription applies in a log, or `None` for all offsets.
+    #[inline]
+    pub(super) fn start_in(&self, log: LogId) -> Option<u64> {
+        let index = self.since.binary_search_by_key(&log, |(entry_log, _)| *entry_log).ok()?;
+        let (_, start) = self.since[index];
+        Some(start)
+    }
+
+    /// Returns `true` if the subscription applies at an offset. A shared one reads no log.
     pub(super) fn wants(&self, log: LogId, offset: u64) -> bool {
-        let index = self.since.binary_search_by_key(&log, |(entry_log, _)| *entry_log).ok();
-        self.group.is_none() && index.is_none_or(|index| self.since[index].1 <= offset)
+        self.group.is_none() && self.start_in(log).is_none_or(|start| start <= offset)
     }
 }
 
@@ -63,7 +71,8 @@ impl Sessions {
     }
 
     /// Creates cursors at the start of a new stream for the sessions whose filters overlap it. They
-    /// are stored with the stream, so a crash right after its first message loses nothing.
+    /// are stored with the stream, so a crash right after its first message loses nothing. Once
+    /// `ops` has `limit` entries, the remaining cursors are left to a flush.
     pub(crate) fn open_cursors(
         &mut self,
         stream: &Stream,
@@ -73,14 +82,13 @@ impl Sessions {
         ops: &mut Vec<Op>,
     ) {
         for &id in sessions {
+            // A session that has ended needs no cursors.
             let Some(session) = self.map.get_mut(&id) else { continue };
             let before = session.attachment_memory();
-            for log in &stream.logs {
-                let at = || SessionCursor::at(first);
-                let cursor = session.cursors.get_or_insert_with(LogId(*log), at);
+            for log in stream.logs.iter().copied().map(LogId) {
+                let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(first));
                 if ops.len() < limit {
                     let name = session_cursor_name(id);
-                    let log = LogId(*log);
                     ops.push(Op::Cursor { name, log, state: Some(cursor.state(0)) });
                 }
             }
@@ -100,6 +108,7 @@ pub(crate) fn subscription_row(
         Some(SubscriptionGroup::Named(name) | SubscriptionGroup::Share(name)) => &name[..],
         Some(SubscriptionGroup::Queue) | None => b"",
     };
+
     let mut row = catalog::row::Writer::default()
         .bytes(subscription.exchange.name().unwrap_or_default().as_bytes())
         .bytes(&subscription.filter.to_bytes())
@@ -117,15 +126,23 @@ pub(crate) fn remove_subscription_op(session: SessionId, number: u32) -> Op {
     Op::Remove { table: table::SUBSCRIPTIONS, key }
 }
 
-/// Decodes a row into the session id, the subscription number and the subscription.
+/// The decoded row of a durable subscription.
+pub(crate) struct SubscriptionRow {
+    pub(crate) session: SessionId,
+    pub(crate) number: u32,
+    pub(crate) subscription: StoredSubscription,
+}
+
+/// Reverses [`subscription_row`].
 pub(crate) fn read_subscription(
     key: &[u8],
     value: Bytes,
-) -> Result<(SessionId, u32, StoredSubscription), catalog::row::DecodeError> {
+) -> Result<SubscriptionRow, catalog::row::DecodeError> {
     use catalog::row::{DecodeError, Reader};
     let (id, number) = key.split_at_checked(8).ok_or(DecodeError)?;
     let id = SessionId::from_be_bytes(id.try_into().map_err(|_| DecodeError)?);
     let number = u32::from_be_bytes(number.try_into().map_err(|_| DecodeError)?);
+
     let mut row = Reader::new(value)?;
     let exchange = row.bytes()?;
     let exchange = match std::str::from_utf8(&exchange).map_err(|_| DecodeError)? {
@@ -141,14 +158,14 @@ pub(crate) fn read_subscription(
         false => None,
     };
     let options_blob = row.bytes()?;
+
     let mut since = Vec::new();
     while !row.is_done() {
         since.push((LogId(row.number()?), row.number()?));
     }
     since.sort_unstable();
-    Ok((
-        id,
-        number,
-        StoredSubscription { exchange, filter, group, options_blob, no_local, exclusive, since },
-    ))
+
+    let subscription =
+        StoredSubscription { exchange, filter, group, options_blob, no_local, exclusive, since };
+    Ok(SubscriptionRow { session: id, number, subscription })
 }

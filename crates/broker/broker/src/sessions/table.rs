@@ -59,7 +59,10 @@ impl SessionSlot {
     }
 
     pub(super) fn summary(&self) -> SessionSummary {
-        self.unpacked.get().map_or_else(|| self.packed().summary(), |one| SessionSummary::of(one))
+        match self.unpacked.get() {
+            Some(session) => SessionSummary::of(session),
+            None => self.packed().summary(),
+        }
     }
 
     /// Reads the session without leaving it unpacked.
@@ -73,7 +76,7 @@ impl SessionSlot {
     pub(super) fn has_cursor(&self, log: LogId) -> bool {
         match self.unpacked.get() {
             Some(session) => session.cursors.contains_key(&log),
-            None => self.packed().cursors().any(|(own, _)| own == log),
+            None => self.packed().cursors().any(|(cursor_log, _)| cursor_log == log),
         }
     }
 
@@ -129,6 +132,7 @@ impl SessionTable {
 
     pub(super) fn remove(&mut self, id: SessionId) -> Option<Box<Session>> {
         let mut slot = self.slots.remove(&id)?;
+        // The call unpacks the session.
         slot.get_mut();
         slot.unpacked.into_inner()
     }

@@ -40,7 +40,8 @@ pub(crate) struct LogPosition {
 }
 
 impl Sessions {
-    /// Sends a delivery without a tag to the connection of a session, after its backlog.
+    /// Sends a delivery without a tag to the connection of a session, after its backlog. A session
+    /// that has ended gets nothing.
     pub(crate) fn deliver_behind(
         &mut self,
         cx: &mut impl Context,
@@ -72,14 +73,18 @@ impl Session {
         delivery: Delivery,
     ) {
         let Some(cursor) = self.cursors.get_mut(&position.log) else {
-            return cx.sink().deliver(owner, delivery);
+            cx.sink().deliver(owner, delivery);
+            return;
         };
         if !cursor.has_backlog() {
+            // This worker must flush its output before a later backlog is delivered.
             if cx.worker() != owner.worker && !cursor.senders.contains(&cx.worker()) {
                 cursor.senders.push(cx.worker());
             }
-            return cx.sink().deliver(owner, delivery);
+            cx.sink().deliver(owner, delivery);
+            return;
         }
+
         let waiting = cursor.waiting.get_or_insert_with(|| {
             let messages = VecDeque::new();
             let total = total.clone();
@@ -92,8 +97,10 @@ impl Session {
         if is_full {
             let reason = "too many transient messages wait behind its backlog; consume faster, or \
                           publish them as persistent messages";
-            return count_drops(cx, DropKind::NoMemory, 1, DropSite::Session(&self.name), reason);
+            count_drops(cx, DropKind::NoMemory, 1, DropSite::Session(&self.name), reason);
+            return;
         }
+
         let bytes = OVERHEAD + delivery.message.record.size();
         let delivery = Delivery { message: detached(&delivery.message), ..delivery };
         waiting.push(position.offset, delivery, bytes);

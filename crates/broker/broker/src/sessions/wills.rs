@@ -87,7 +87,7 @@ impl Sessions {
         self.id_of(name).and_then(|id| self.get(id)?.will.as_ref()?.timer_ms()).is_some()
     }
 
-    /// Queues the will of a session for immediate publication.
+    /// Queues the will of a session for immediate publication, if the session exists and has one.
     pub(crate) fn make_will_due(&mut self, id: SessionId) {
         let Some(session) = self.map.get_mut(&id) else { return };
         let before = session.attachment_memory();
@@ -98,11 +98,18 @@ impl Sessions {
     /// Cancels the will of a session's previous connection, or publishes it if it is already due.
     pub(crate) fn cancel_will(&mut self, id: SessionId, clock_ms: i64, ops: &mut Vec<Op>) {
         let Some(will) = self.get(id).and_then(|session| session.will.as_ref()) else { return };
-        ops.extend(will.timer_ms().map(|at_ms| will_deadline(id, at_ms).remove()));
-        if matches!(will.state, WillState::Scheduled { due_ms } if due_ms <= clock_ms) {
-            return self.make_will_due(id);
+        if let Some(at_ms) = will.timer_ms() {
+            ops.push(will_deadline(id, at_ms).remove());
         }
-        ops.extend(self.replace_will(id, None).and_then(|will| will.row).map(remove_will_op));
+        if matches!(will.state, WillState::Scheduled { due_ms } if due_ms <= clock_ms) {
+            self.make_will_due(id);
+            return;
+        }
+
+        let removed = self.replace_will(id, None);
+        if let Some(row) = removed.and_then(|will| will.row) {
+            ops.push(remove_will_op(row));
+        }
     }
 
     /// Makes the will of a session due, unless the deadline is stale.
@@ -123,20 +130,24 @@ impl Sessions {
         ops: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
         let engine = cx.engine();
+        // The closure returns `false` for a row that cannot be decoded.
         each_row(engine, table::WILLS, |key, value| {
             let Ok(id) = key[..].try_into().map(SessionId::from_be_bytes) else { return false };
             self.reserve_id(id);
             let Some(WillRow { mut will, session, name }) = WillRow::read(id, value) else {
                 return false;
             };
-            let name = will.delay_ms().is_some().then_some(name);
+
+            let was_connected = will.delay_ms().is_some();
+            let name = was_connected.then_some(name);
             let Some(owner) = self.owner_of_will(id, session, name) else {
-                if will.delay_ms().is_some() {
+                if was_connected {
                     will.schedule(engine.clock_ms(), cx.now().unix_ms, 0, 0);
                 }
                 self.wills.push(due_will(will, None));
                 return true;
             };
+
             ops.extend(self.restore_will(cx, deadlines, authorizer, owner, will));
             true
         })
@@ -155,9 +166,11 @@ impl Sessions {
         if self.map.contains_key(&session) {
             return Some(session);
         }
+
         let name = name?;
         match self.id_of(&name) {
-            Some(other) => self.get(other).filter(|other| !other.persisted).map(|_| other),
+            Some(other) if self.get(other)?.persisted => None,
+            Some(other) => Some(other),
             None => {
                 self.insert(row, Session::new(Box::from(&name[..]), Expiry::After(0)));
                 Some(row)
@@ -177,12 +190,15 @@ impl Sessions {
     ) -> Option<Op> {
         // Rows are read in the order of their connections, so an earlier will was already due.
         self.make_will_due(id);
+
         let engine = cx.engine();
         let session = self.map.get_mut(&id)?;
         let is_claimed = self.claims.contains(&session.name);
         let grace_ms = if is_claimed { CLAIM_GRACE_MS } else { RECOVERY_GRACE_MS };
+
         let mut row = None;
-        if let Some(delay_ms) = will.delay_ms().map(|delay_ms| session.cap_will_delay(delay_ms)) {
+        if let Some(requested_delay_ms) = will.delay_ms() {
+            let delay_ms = session.cap_will_delay(requested_delay_ms);
             let clock_ms = engine.clock_ms();
             let unix_ms = cx.now().unix_ms;
             will.schedule(clock_ms, unix_ms, delay_ms, delay_ms.max(grace_ms));
@@ -190,13 +206,17 @@ impl Sessions {
             if delay_ms > grace_ms && !is_claimed {
                 row = will.put_op(id, &session.name, authorizer);
             }
+            // A session that is not durable lasts only until its will is published.
             if !session.expiry.is_durable() {
                 session.expires_ms = NonZero::new(will.will.at_ms);
-                let end = session.expires_ms().filter(|_| !is_claimed);
+                let end = if is_claimed { None } else { session.expires_ms() };
                 deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, end);
             }
         }
-        deadlines.expect(engine, DeadlineKind::Will, id.0, will.timer_ms().filter(|_| !is_claimed));
+
+        // The timers of a claimed session are stored only when its claim expires.
+        let timer_ms = if is_claimed { None } else { will.timer_ms() };
+        deadlines.expect(engine, DeadlineKind::Will, id.0, timer_ms);
         self.replace_will(id, Some(Box::new(will)));
         row
     }

@@ -76,6 +76,13 @@ pub(crate) struct MetaUpdate {
     pub(crate) is_stored: bool,
 }
 
+/// The state that the queries of one [`Shards::query_all`] share.
+struct GatheredAnswers<F> {
+    /// The results so far, each with the index of its query.
+    results: Vec<(usize, Result<Answer, RequestError>)>,
+    then: Option<F>,
+}
+
 /// The shards of one tenant, as one kernel sees them.
 #[derive(Debug)]
 pub(crate) struct Shards {
@@ -96,17 +103,16 @@ pub(crate) struct Shards {
 
 impl Shards {
     pub(crate) fn new(shard_channels: Arc<ShardChannels>, tenant: u32, home: ShardId) -> Arc<Self> {
-        let (logs, has_spread_streams, reports, report_lock) = Default::default();
         Arc::new(Self {
             tenant,
             home,
             shard_channels,
-            logs,
-            has_spread_streams,
+            logs: RwLock::default(),
+            has_spread_streams: AtomicBool::new(false),
             seals: Seals::default(),
             aliases: Arc::default(),
-            reports,
-            report_lock,
+            reports: Mutex::default(),
+            report_lock: Mutex::default(),
         })
     }
 
@@ -144,8 +150,10 @@ impl Shards {
     /// Returns the shard of a log, if it is a partition of a spread stream.
     #[inline]
     pub(crate) fn spread_shard(&self, log: LogId) -> Option<ShardId> {
-        let find = || self.logs.read().unwrap_or_else(PoisonError::into_inner).get(&log).copied();
-        self.has_spread_streams().then(find)?
+        if !self.has_spread_streams() {
+            return None;
+        }
+        self.logs.read().unwrap_or_else(PoisonError::into_inner).get(&log).copied()
     }
 
     /// Returns the distinct shards of the partitions of spread streams.
@@ -196,18 +204,25 @@ impl Shards {
         if !HAS_SHARDS || stream.shards.is_empty() {
             return;
         }
+
         let mut logs = self.logs.write().unwrap_or_else(PoisonError::into_inner);
-        let mut former = Vec::new();
+        let mut former_shards = Vec::new();
         for (&log, &shard) in stream.logs.iter().zip(&stream.shards) {
-            if let Some(done) = stream.moves.completed(log).filter(|_| shard == self.own()) {
-                self.aliases.set(LogId(log), LogId(done.copy));
+            // A partition that has moved here is stored under the id of its copy.
+            if let Some(completed) = stream.moves.completed(log)
+                && shard == self.own()
+            {
+                self.aliases.set(LogId(log), LogId(completed.copy));
             }
-            former.extend(logs.insert(LogId(log), shard));
+            if let Some(former) = logs.insert(LogId(log), shard) {
+                former_shards.push(former);
+            }
         }
         self.has_spread_streams.store(true, Ordering::Release);
         drop(logs);
-        self.shard_channels.count_partitions(&stream.shards, true);
-        self.shard_channels.count_partitions(&former, false);
+
+        self.shard_channels.count_added_partitions(&stream.shards);
+        self.shard_channels.count_removed_partitions(&former_shards);
     }
 
     /// Reverses [`Self::add_stream`] for a deleted stream.
@@ -215,17 +230,21 @@ impl Shards {
         if !HAS_SHARDS || stream.shards.is_empty() {
             return;
         }
+
         let mut logs = self.logs.write().unwrap_or_else(PoisonError::into_inner);
         let removed: Vec<_> =
             stream.logs.iter().filter_map(|log| logs.remove(&LogId(*log))).collect();
         self.has_spread_streams.store(!logs.is_empty(), Ordering::Release);
         drop(logs);
-        self.shard_channels.count_partitions(&removed, false);
+
+        self.shard_channels.count_removed_partitions(&removed);
         self.reports().forget_logs(&stream.logs);
-        for moved in
-            stream.moves.all().iter().filter(|moved| self.seals.is_paused(LogId(moved.log)))
-        {
-            self.seals.set(LogId(moved.log), Some(Seal::Left));
+
+        // Requests must not wait for the move of a deleted partition.
+        for log in stream.moves.all().iter().map(|moved| LogId(moved.log)) {
+            if self.seals.is_paused(log) {
+                self.seals.set(log, Some(Seal::Left));
+            }
         }
     }
 
@@ -234,7 +253,7 @@ impl Shards {
         let logs = self.logs.read().unwrap_or_else(PoisonError::into_inner);
         let removed: Vec<ShardId> = logs.values().copied().collect();
         drop(logs);
-        self.shard_channels.count_partitions(&removed, false);
+        self.shard_channels.count_removed_partitions(&removed);
         self.shard_channels.forget(self.tenant);
     }
 
@@ -261,8 +280,9 @@ impl Shards {
     /// Returns the timestamp at an offset of a remote partition if it is known, and otherwise asks for
     /// it, for the next call.
     pub(crate) fn known_timestamp(self: &Arc<Self>, log: LogId, offset: u64) -> Option<u64> {
-        let (known, shards) = (self.reports().timestamp((log, offset)), Arc::downgrade(self));
+        let known = self.reports().timestamp((log, offset));
         if known.is_none() {
+            let shards = Arc::downgrade(self);
             self.query(self.shard_of(log), Query::TimestampAt(log.0, offset), move |answer| {
                 if let (Ok(Answer::Number(timestamp)), Some(shards)) = (answer, shards.upgrade()) {
                     shards.reports().set_timestamp((log, offset), timestamp);
@@ -322,11 +342,13 @@ impl Shards {
         then: impl FnOnce(Result<Answer, RequestError>) + Send + 'static,
     ) {
         let Some(channel) = self.channel(peer) else {
-            return then(Err(RequestError::ShardUnavailable));
+            then(Err(RequestError::ShardUnavailable));
+            return;
         };
-        if let Some(id) =
-            self.shard_channels.begin_query(self.shard_channel_of(channel), Box::new(then))
-        {
+
+        // If the shard channel has ended meanwhile, this passes the error to `then`.
+        let id = self.shard_channels.begin_query(self.shard_channel_of(channel), Box::new(then));
+        if let Some(id) = id {
             self.send_message(channel, TenantMessage::Query(id, query));
         }
     }
@@ -338,24 +360,31 @@ impl Shards {
         then: impl FnOnce(Vec<Result<Answer, RequestError>>) + Send + 'static,
     ) {
         if queries.is_empty() {
-            return then(Vec::new());
+            then(Vec::new());
+            return;
         }
+
         let count = queries.len();
-        let gathered = Arc::new(Mutex::new((Vec::with_capacity(count), Some(then))));
+        let gathered = GatheredAnswers { results: Vec::with_capacity(count), then: Some(then) };
+        let gathered = Arc::new(Mutex::new(gathered));
         for (index, (peer, query)) in queries.into_iter().enumerate() {
             let gathered = gathered.clone();
             self.query(peer, query, move |result| {
                 let mut guard = gathered.lock().unwrap_or_else(PoisonError::into_inner);
-                guard.0.push((index, result));
-                if guard.0.len() == count {
-                    let mut results = std::mem::take(&mut guard.0);
-                    let then = guard.1.take();
-                    drop(guard);
-                    results.sort_unstable_by_key(|(index, _)| *index);
-                    if let Some(then) = then {
-                        then(results.into_iter().map(|(_, result)| result).collect());
-                    }
+                guard.results.push((index, result));
+                if guard.results.len() < count {
+                    return;
                 }
+
+                let mut results = std::mem::take(&mut guard.results);
+                let Some(then) = guard.then.take() else {
+                    debug_assert!(false, "only one answer is the last");
+                    return;
+                };
+                drop(guard);
+
+                results.sort_unstable_by_key(|(index, _)| *index);
+                then(results.into_iter().map(|(_, result)| result).collect());
             });
         }
     }

@@ -63,6 +63,7 @@ impl SharedState {
         for ops in self.audit.trim(unix_ms).chunks(SCAN_PAGE_ROWS) {
             self.submit(ops.to_vec(), WriteMode::Async, 0, |_| EventKind::Noop);
         }
+
         if let dropped @ 1.. = self.audit.take_dropped() {
             add(&self.counters.audit_events_dropped, dropped);
             tracing::warn!(
@@ -81,9 +82,13 @@ impl SharedState {
     /// Handles the events that another shard has sent.
     pub(crate) fn receive_audit(self: &Arc<Self>, events: Vec<AuditEvent>) {
         if self.stores_audit() {
-            return events.into_iter().for_each(|event| self.record_audit(event));
+            for event in events {
+                self.record_audit(event);
+            }
+            return;
         }
-        for of_kind in events.chunk_by(|one, next| one.kind == next.kind) {
+
+        for of_kind in events.chunk_by(|event, next| event.kind == next.kind) {
             let kind = of_kind[0].kind;
             let batch = AuditBatch { kind, events: of_kind.to_vec(), log: self.audit.log_of(kind) };
             match batch.log {
@@ -112,10 +117,11 @@ impl SharedState {
         if self.closed.load(Ordering::Relaxed) {
             return;
         }
-        if !self.stores_audit() {
-            return self.forward_audit(batch);
+        if self.stores_audit() {
+            self.submit_audit(batch.events.iter().map(AuditEvent::row).collect(), batch);
+        } else {
+            self.forward_audit(batch);
         }
-        self.submit_audit(batch.events.iter().map(AuditEvent::row).collect(), batch);
     }
 
     /// Writes `ops` together with the batch's records for the audit stream.
@@ -123,11 +129,13 @@ impl SharedState {
         if let Some(log) = batch.log {
             ops.extend(batch.events.chunks(BATCH_RECORDS_MAX).map(|events| append(log, events)));
         }
+
         let worker = batch.log.map_or(0, |log| self.worker_of(log));
         self.submit(ops, WriteMode::Async, worker, move |result| {
             let event = match result {
-                Ok(done) => {
-                    AuthEvent::AuditStored(batch.into(), done.appended.last().map(|it| it.last))
+                Ok(committed) => {
+                    let last_offset = committed.appended.last().map(|appended| appended.last);
+                    AuthEvent::AuditStored(batch.into(), last_offset)
                 }
                 Err(_) => AuthEvent::AuditNotStored(batch.into()),
             };
@@ -135,6 +143,7 @@ impl SharedState {
         });
     }
 
+    /// Sends events to shard 0, or keeps them for another attempt.
     fn forward_audit(&self, batch: AuditBatch) {
         // Shard 0 has already counted the first occurrence of a repeated event.
         let unnumbered = |event: &AuditEvent| AuditEvent {

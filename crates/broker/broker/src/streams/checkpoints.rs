@@ -56,12 +56,14 @@ impl CheckpointWrite {
             Some(value) => Op::Put { table, key: entry_key(&key, name), value },
             None => Op::Remove { table, key: entry_key(&key, name) },
         }));
+
         let Some(value) = &checkpoint.value else {
             ops.push(Op::Remove { table, key });
             return ops;
         };
         let mut row = Bytes::from([&self.version.to_be_bytes()[..], value].concat());
         if checkpoint.is_on_disk {
+            // The value goes to the log, and the row keeps only the version and a placeholder.
             let log = CHECKPOINT_VALUES;
             ops.extend(reserved_logs::create_op(engine, log));
             ops.push(reserved_logs::append_op(log, key.clone(), row.clone()));
@@ -84,23 +86,31 @@ impl Checkpoints {
         let row = row_key(log, &checkpoint.key);
         let stored = engine.get(table::CHECKPOINTS, &row).and_then(decode);
         let version = stored.as_ref().map_or(0, |stored| stored.version);
-        if checkpoint.expected_version.is_some_and(|expected| expected != version)
-            || !self.in_flight.insert(row.clone())
-        {
+        let is_wrong_version =
+            checkpoint.expected_version.is_some_and(|expected| expected != version);
+        if is_wrong_version {
             return Err(RequestError::Stream(StreamViolation::WrongCheckpoint));
         }
-        let size = |value: Option<&Bytes>| value.map_or(0, |value| row.len() + value.len());
-        let mut old = size(stored.as_ref().map(|stored| &stored.value));
-        let new = checkpoint.value.as_ref();
-        // A value on disk needs a second row in place of its own memory.
-        let mut new = size(new.map(|value| if checkpoint.is_on_disk { &row } else { value }));
+        let is_only_write = self.in_flight.insert(row.clone());
+        if !is_only_write {
+            return Err(RequestError::Stream(StreamViolation::WrongCheckpoint));
+        }
+
+        let mut old_bytes = stored.as_ref().map_or(0, |stored| row.len() + stored.value.len());
+        let mut new_bytes = match &checkpoint.value {
+            // A value on disk needs a second row in place of its own memory.
+            Some(_) if checkpoint.is_on_disk => 2 * row.len(),
+            Some(value) => row.len() + value.len(),
+            None => 0,
+        };
         for (name, value) in &checkpoint.entries {
             let key = entry_key(&row, name);
             let size = |value: &Bytes| ENTRY_BYTES + key.len() + value.len();
-            old += engine.get(table::CHECKPOINTS, &key).as_ref().map_or(0, size);
-            new += value.as_ref().map_or(0, size);
+            old_bytes += engine.get(table::CHECKPOINTS, &key).as_ref().map_or(0, size);
+            new_bytes += value.as_ref().map_or(0, size);
         }
-        let growth = new.saturating_sub(old);
+
+        let growth = new_bytes.saturating_sub(old_bytes);
         let version = if checkpoint.value.is_some() { version + 1 } else { 0 };
         Ok(CheckpointWrite { row, version, growth })
     }
@@ -120,11 +130,13 @@ impl Checkpoints {
             let page = engine.scan(table::CHECKPOINTS, &from, PAGE_ROWS).into_iter();
             let before = keys.len();
             keys.extend(page.map(|(key, _)| key).take_while(|key| key.starts_with(&prefix)));
-            match keys.last().filter(|_| keys.len() == before + PAGE_ROWS) {
-                Some(last) => from = [&last[..], &[0]].concat(),
-                None => break,
+            let is_page_full = keys.len() == before + PAGE_ROWS;
+            match keys.last() {
+                Some(last) if is_page_full => from = key_after(last),
+                Some(_) | None => break,
             }
         }
+
         // An entry or a value on disk whose write is still in flight is removed at the next start.
         ops.extend(keys.iter().flat_map(|key| remove_value_ops(engine, key)));
         ops.extend(keys.into_iter().map(|key| Op::Remove { table: table::CHECKPOINTS, key }));
@@ -153,7 +165,7 @@ pub(crate) fn read(
     }
 }
 
-/// Returns a page of a checkpoint's entries.
+/// Returns a page of a checkpoint's entries from the name `from` on, without its value and version.
 pub(crate) fn read_entries(
     engine: &dyn Engine,
     log: LogId,
@@ -162,12 +174,13 @@ pub(crate) fn read_entries(
 ) -> StoredCheckpoint {
     let prefix = entry_key(&row_key(log, key), &[]);
     let mut from = [&prefix[..], from].concat();
+
     let mut entries = Vec::new();
     let mut bytes = 0;
     'page: loop {
         let rows = engine.scan(table::CHECKPOINTS, &from, PAGE_ROWS);
         let Some((last, _)) = rows.last() else { break };
-        from = [&last[..], &[0]].concat();
+        from = key_after(last);
         for (key, value) in rows {
             if !key.starts_with(&prefix) || bytes >= PAGE_BYTES {
                 break 'page;
@@ -209,6 +222,11 @@ pub(crate) fn remove_volatile(engine: &dyn Engine, catalog: &Catalog) -> Vec<Op>
     let values = lost(table::CHECKPOINT_ENDS).flat_map(|key| remove_value_ops(engine, &key));
     let rows = lost(table::CHECKPOINTS).map(|key| Op::Remove { table: table::CHECKPOINTS, key });
     values.chain(rows).collect()
+}
+
+/// Returns the smallest key that is greater than `key`.
+fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
 }
 
 fn row_key(log: LogId, key: &[u8]) -> Bytes {

@@ -187,6 +187,7 @@ impl Compactor {
                 break;
             }
         }
+
         if self.running || self.waiting.is_empty() {
             return;
         }
@@ -230,7 +231,8 @@ impl Compactor {
         let (log, stream, due) = loop {
             let log = self.round.pop()?;
             // The stream can have been altered or deleted while the log was waiting.
-            if let Some(stream) = self.waiting.get(&log).and_then(|it| catalog.stream(&it.stream))
+            if let Some(waiting) = self.waiting.get(&log)
+                && let Some(stream) = catalog.stream(&waiting.stream)
                 && stream.retention.cleanup.compacts()
                 && stream.logs.contains(&log.0)
                 && let Some(due) = self.plan(cx, stream, log)
@@ -239,24 +241,29 @@ impl Compactor {
             }
             self.waiting.remove(&log);
         };
+
         let secret = (random.next_u64(), random.next_u64());
-        let limit = cx.budget().share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
-        let (stage, at) = match due.dirty_percent {
+        let keys_max = cx.budget().share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
+        let (stage, next_offset) = match due.dirty_percent {
             Some(_) => (CompactionStage::BuildOffsetMap, due.checkpoint.cleaned),
+            // A run that only removes expired tombstones needs no offset map.
             None => (CompactionStage::CleanOlder, due.checkpoint.keyless),
         };
-        let older = stream.predecessor.zip(stream.single_subject());
+        let older = stream.predecessor.zip(stream.single_subject()).map(|(older, subject)| {
+            OlderRecords { log: LogId(older.log), end: older.end_offset, subject }
+        });
+
         Some(Box::new(CompactionRun {
             log,
             compaction: stream.retention.compaction,
             rest_ms: REST_MAX_MS.min(self.spared_ms(stream) / 4),
-            at,
+            next_offset,
             stage,
             checkpoint: due.checkpoint,
-            keys: OffsetMap { newest: HashMap::new(), capacity: limit.max(1), secret },
+            keys: OffsetMap { newest: HashMap::new(), capacity: keys_max.max(1), secret },
             upper: due.upper,
             tombstones_upto: due.tombstones_upto,
-            older: older.map(|(older, subject)| (LogId(older.log), older.end_offset, subject)),
+            older,
             deleted: Vec::new(),
             has_tombstones: false,
             has_skipped: false,
@@ -275,8 +282,12 @@ impl Compactor {
     fn plan(&mut self, cx: &impl Context, stream: &Stream, log: LogId) -> Option<DueLog> {
         let engine = cx.engine();
         let compaction = stream.retention.compaction;
-        let bounds = engine.bounds(log).filter(|_| cx.is_local(log))?;
-        let mut spared_ms = self.spared_ms(stream);
+        let bounds = engine.bounds(log)?;
+        if !cx.is_local(log) {
+            return None;
+        }
+
+        let spared_ms = self.spared_ms(stream);
         let LogProgress { checkpoint, idle_at, .. } = self.logs.entry(log).or_insert_with(|| {
             let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
             let checkpoint = row.and_then(CleanerCheckpoint::read).unwrap_or_default();
@@ -285,38 +296,22 @@ impl Compactor {
         let cleaned = checkpoint.cleaned.max(bounds.first);
         let tombstones_upto =
             checkpoint.tombstones_upto(engine.clock_ms(), retention_ms(compaction)).min(cleaned);
-        if *idle_at != Some((bounds.end, compaction)) {
-            let mut min_percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
-            let mut depends_on_time = compaction.max_lag_ms.is_some() && cleaned < bounds.end;
-            if let Some(lag) = compaction.max_lag_ms
-                && cx.loader().older_than(log, lag) > cleaned
-            {
-                // If the whole lag were spared, a busy log would be overdue again at once.
-                min_percent = 0;
-                spared_ms = spared_ms.min(lag / 2);
-                depends_on_time = false;
+
+        let idle_state = (bounds.end, compaction);
+        if *idle_at != Some(idle_state) {
+            match check_dirty_range(cx, stream, log, &bounds, cleaned, spared_ms) {
+                DirtyRange::Due { upper } => {
+                    let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
+                    let dirty_percent = Some(dirty_percent(&bounds, cleaned..upper));
+                    return Some(DueLog { checkpoint, upper, tombstones_upto, dirty_percent });
+                }
+                DirtyRange::AwaitsTime => *idle_at = None,
+                DirtyRange::AwaitsRecords => *idle_at = Some(idle_state),
             }
-            let enough = |upper: u64| {
-                upper > cleaned && dirty_percent(&bounds, cleaned..upper) >= u64::from(min_percent)
-            };
-            let mut upper = bounds.end;
-            if enough(upper) {
-                upper = cleanable_end(cx, stream, log, &bounds, spared_ms);
-                depends_on_time |= upper < bounds.end;
-            }
-            if enough(upper) {
-                let newest = cx.loader().look_up(log, Lookup::NewestBatch);
-                upper = upper.min(newest.value.unwrap_or(0));
-                depends_on_time |= !newest.is_current;
-            }
-            if enough(upper) {
-                let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
-                let dirty_percent = Some(dirty_percent(&bounds, cleaned..upper));
-                return Some(DueLog { checkpoint, upper, tombstones_upto, dirty_percent });
-            }
-            *idle_at = (!depends_on_time).then_some((bounds.end, compaction));
         }
-        (tombstones_upto > bounds.first).then(|| DueLog {
+
+        let has_expired_tombstones = tombstones_upto > bounds.first;
+        has_expired_tombstones.then(|| DueLog {
             checkpoint: checkpoint.clone(),
             upper: checkpoint.cleaned,
             tombstones_upto,
@@ -332,6 +327,7 @@ impl Compactor {
             Some(run) => self.finish(cx, &run),
             None => {}
         }
+
         self.running = self.run.is_some() || !self.round.is_empty();
         if self.running {
             let interval = if self.waiting.len() > 1 { SHORT_STEP_INTERVAL } else { STEP_INTERVAL };
@@ -340,12 +336,14 @@ impl Compactor {
     }
 
     fn finish(&mut self, cx: &impl Context, run: &CompactionRun) {
+        // The log can have been deleted during the run.
         let Some(progress) = self.logs.get_mut(&run.log) else { return };
         let now_ms = cx.engine().clock_ms();
         progress.checkpoint = run.final_checkpoint(now_ms);
         progress.idle_at = None;
         // If this write is lost, the log is only cleaned again after the next restart.
         cx.submit_detached(vec![progress.checkpoint.op(run.log)], WriteMode::Async);
+
         // A run with a full map has left dirty records, so its log keeps waiting.
         if run.keys.newest.len() < run.keys.capacity {
             progress.paused_until_ms = add_ms(now_ms, run.rest_ms);
@@ -379,7 +377,7 @@ impl Compactor {
         run
     }
 
-    /// Returns a run after a step, and submits the deletions that the step found.
+    /// Takes a run back after a step, and submits the deletions that the step found.
     ///
     /// `result` is `None` if the log is gone or unreadable. A later round then starts over.
     pub(crate) fn end_step(
@@ -390,17 +388,21 @@ impl Compactor {
         result: Option<StepResult>,
     ) {
         let log = run.log;
-        let Some(StepResult { log: from, deleted, done }) = result else {
+        let Some(StepResult { log: examined_log, deleted, done }) = result else {
             self.pause(cx, log, FAILED_PAUSE_MS);
-            return self.resume(cx, timers);
+            self.resume(cx, timers);
+            return;
         };
+
         run.done = done;
         self.run = Some(run);
         if deleted.is_empty() {
-            return self.resume(cx, timers);
+            self.resume(cx, timers);
+            return;
         }
+
         add(&cx.counters().compacted, deleted.len());
-        let ops = vec![Op::Delete { log: from, ranges: ranges::of(deleted) }];
+        let ops = vec![Op::Delete { log: examined_log, ranges: ranges::of(deleted) }];
         // The engine holds an asynchronous deletion back for a while, which adds up in a long round.
         let mode =
             if self.round.len() >= LONG_ROUND_LOGS { WriteMode::Durable } else { WriteMode::Async };
@@ -425,6 +427,15 @@ impl Compactor {
     }
 }
 
+/// The records that a promoted stream has in its predecessor log.
+#[derive(Debug)]
+struct OlderRecords {
+    log: LogId,
+    /// The offset at which the stream's own log continues.
+    end: u64,
+    subject: Subject,
+}
+
 /// One compaction run over one log.
 #[derive(Debug)]
 pub(crate) struct CompactionRun {
@@ -438,11 +449,10 @@ pub(crate) struct CompactionRun {
     upper: u64,
     /// Tombstones below this offset are deleted.
     tombstones_upto: u64,
-    /// The predecessor log of a promoted stream, the end offset there, and the subject.
-    older: Option<(LogId, u64, Subject)>,
+    older: Option<OlderRecords>,
     stage: CompactionStage,
     /// The offset of the next record to examine.
-    at: u64,
+    next_offset: u64,
     /// The ascending offsets whose deletion has not been submitted.
     deleted: Vec<u64>,
     /// At least one tombstone remains.
@@ -465,68 +475,90 @@ impl CompactionRun {
                 return Ok(result);
             }
             self.stage = CompactionStage::Clean;
-            self.at = 0;
+            self.next_offset = 0;
         }
-        self.at = self.at.max(bounds.first);
+
+        self.next_offset = self.next_offset.max(bounds.first);
         self.skip_lost(engine);
+        if self.next_offset < self.upper {
+            let deleted = self.examine_batches(engine, counters)?;
+            self.deleted.extend(deleted);
+        }
+
+        let is_stage_complete = self.next_offset >= self.upper;
+        let done = is_stage_complete && self.stage == CompactionStage::Clean;
+        if is_stage_complete && self.stage == CompactionStage::BuildOffsetMap {
+            self.begin_clean_older();
+        }
+
+        let must_write = done || self.deleted.len() >= WRITE_OFFSETS;
+        let deleted = if must_write { std::mem::take(&mut self.deleted) } else { Vec::new() };
+        Ok(StepResult { log: self.log, deleted, done })
+    }
+
+    /// Examines the next batches of the run's own log. Returns the ascending offsets to delete.
+    fn examine_batches(
+        &mut self,
+        engine: &dyn Engine,
+        counters: &Counters,
+    ) -> Result<Vec<u64>, ReadError> {
+        let from = self.next_offset;
+        let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
+        let batches = engine.read(self.log, from, limits)?;
+        if batches.is_empty() {
+            self.next_offset = self.upper;
+        }
+
         let mut deleted = Vec::new();
-        if self.at < self.upper {
-            let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
-            let batches = engine.read(self.log, self.at, limits)?;
-            let mut full = false;
-            let from = self.at;
-            for stored in &batches {
-                if stored.base >= self.upper && !full {
-                    // Only markers and aborted records are left.
-                    self.at = self.upper;
-                }
-                if stored.base >= self.upper || full {
+        for stored in &batches {
+            if stored.base >= self.upper {
+                // Only markers and aborted records are left.
+                self.next_offset = self.upper;
+                break;
+            }
+            if let Ok(records) = batch::records(&stored.bytes) {
+                let is_map_full = self.process_batch(&records, &mut deleted);
+                if is_map_full {
+                    // A later run handles the rest.
+                    self.upper = self.next_offset;
                     break;
                 }
-                match batch::records(&stored.bytes) {
-                    Ok(records) => full = self.process_batch(&records, &mut deleted),
-                    Err(_) => add(&counters.undecodable, 1),
+            } else {
+                add(&counters.undecodable, 1);
+            }
+            self.next_offset = self.next_offset.max(stored.last.saturating_add(1));
+        }
+
+        if self.stage == CompactionStage::Clean {
+            let examined = from..self.next_offset.min(self.upper);
+            match excluded_offsets(engine, self.log, examined, &batches) {
+                Ok(excluded) => deleted.extend(excluded),
+                Err(error) => {
+                    // The repetition of the step must find the same deletions again.
+                    self.next_offset = from;
+                    return Err(error);
                 }
-                if !full {
-                    self.at = self.at.max(stored.last.saturating_add(1));
-                }
             }
-            if full {
-                // The offset map is full. A later run handles the rest.
-                self.upper = self.at;
-            }
-            if batches.is_empty() {
-                self.at = self.upper;
-            }
-            if self.stage == CompactionStage::Clean {
-                let excluded =
-                    excluded_offsets(engine, self.log, from..self.at.min(self.upper), &batches);
-                // The repetition of the step must find the same deletions again.
-                deleted.extend(excluded.inspect_err(|_| self.at = from)?);
-                deleted.sort_unstable();
-            }
+            deleted.sort_unstable();
         }
-        let is_through = self.at >= self.upper;
-        let done = is_through && self.stage == CompactionStage::Clean;
-        if is_through && !done {
-            let of_all = self.older.as_ref().map(|(.., subject)| render::dotted::to_bytes(subject));
-            let any_goes = of_all.is_some_and(|key| self.keys.is_superseded(&key, 0));
-            (self.stage, self.at) =
-                (CompactionStage::CleanOlder, if any_goes { 0 } else { self.checkpoint.keyless });
-        }
-        self.deleted.append(&mut deleted);
-        if done || self.deleted.len() >= WRITE_OFFSETS {
-            deleted = std::mem::take(&mut self.deleted);
-        }
-        Ok(StepResult { log: self.log, deleted, done })
+        Ok(deleted)
+    }
+
+    /// Starts to clean the predecessor log. Its records without a key of their own are skipped,
+    /// unless a newer record has their subject name as its key.
+    fn begin_clean_older(&mut self) {
+        let subject_key = self.older.as_ref().map(|older| render::dotted::to_bytes(&older.subject));
+        let supersedes_keyless = subject_key.is_some_and(|key| self.keys.is_superseded(&key, 0));
+        self.stage = CompactionStage::CleanOlder;
+        self.next_offset = if supersedes_keyless { 0 } else { self.checkpoint.keyless };
     }
 
     /// Continues after the records of a lost object. All later tombstones stay, because the object
     /// can come back with older values of their keys.
     fn skip_lost(&mut self, engine: &dyn Engine) {
         for (log, offsets) in engine.lost_offsets() {
-            if log == self.log && offsets.contains(&self.at) {
-                self.at = offsets.end;
+            if log == self.log && offsets.contains(&self.next_offset) {
+                self.next_offset = offsets.end;
                 self.has_skipped = true;
             }
         }
@@ -534,51 +566,57 @@ impl CompactionRun {
 
     /// Cleans the next records in the predecessor log. Returns `None` if none are left.
     fn clean_older(&mut self, engine: &dyn Engine) -> Result<Option<StepResult>, ReadError> {
-        let Some((log, until, subject)) = &self.older else { return Ok(None) };
+        let Some(OlderRecords { log, end, subject }) = &self.older else { return Ok(None) };
         let log = *log;
-        let Some((batches, next)) = views::step(engine, log, subject, self.at..*until)? else {
+        let Some((batches, next)) = views::step(engine, log, subject, self.next_offset..*end)?
+        else {
             return Ok(None);
         };
-        let of_all = render::dotted::to_bytes(subject);
+
+        let subject_key = render::dotted::to_bytes(subject);
         let mut deleted = Vec::new();
         let mut keyless = true;
         for records in batches.iter().filter_map(|batch| batch::records(batch).ok()) {
             keyless &= records.iter().all(|record| {
-                record.value.is_some() && record.key.as_ref().is_none_or(|key| *key == of_all)
+                record.value.is_some() && record.key.as_ref().is_none_or(|key| *key == subject_key)
             });
             self.process_batch(&records, &mut deleted);
         }
+
         // Later runs skip these records unless the subject name occurs as a key.
-        if keyless && self.checkpoint.keyless == self.at {
+        if keyless && self.checkpoint.keyless == self.next_offset {
             self.checkpoint.keyless = next;
         }
-        self.at = next;
+        self.next_offset = next;
         Ok(Some(StepResult { log, deleted, done: false }))
     }
 
     /// Examines the records of a batch. Returns `true` if the offset map filled up at the record at
-    /// `self.at`.
+    /// `self.next_offset`.
     fn process_batch(&mut self, records: &[batch::RecordView], deleted: &mut Vec<u64>) -> bool {
         for record in records {
-            if record.offset < self.at || record.offset >= self.upper {
+            if record.offset < self.next_offset || record.offset >= self.upper {
                 continue;
             }
+            // A record without a key is always kept.
             let Some(key) = &record.key else { continue };
+
             match self.stage {
                 CompactionStage::BuildOffsetMap => {
-                    if !self.keys.put(key, record.offset) {
-                        self.at = record.offset;
+                    let has_room = self.keys.put(key, record.offset);
+                    if !has_room {
+                        self.next_offset = record.offset;
                         return true;
                     }
                 }
                 CompactionStage::CleanOlder | CompactionStage::Clean => {
-                    let tombstone = record.value.is_none();
-                    if self.keys.is_superseded(key, record.offset)
-                        || (tombstone && !self.has_skipped && record.offset < self.tombstones_upto)
-                    {
+                    let is_tombstone = record.value.is_none();
+                    let is_expired_tombstone =
+                        is_tombstone && !self.has_skipped && record.offset < self.tombstones_upto;
+                    if self.keys.is_superseded(key, record.offset) || is_expired_tombstone {
                         deleted.push(record.offset);
-                    } else {
-                        self.has_tombstones |= tombstone;
+                    } else if is_tombstone {
+                        self.has_tombstones = true;
                     }
                 }
             }
@@ -600,6 +638,7 @@ impl CompactionRun {
     }
 }
 
+/// The stages of a run, in their order. `CleanOlder` cleans the predecessor log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CompactionStage {
     BuildOffsetMap,
@@ -654,6 +693,63 @@ struct DueLog {
     dirty_percent: Option<u64>,
 }
 
+/// Whether the dirty records of a log justify a run.
+enum DirtyRange {
+    /// A run should clean the log up to this offset.
+    Due { upper: u64 },
+    /// The log can become due without further records.
+    AwaitsTime,
+    /// Only new records or settings can make the log due.
+    AwaitsRecords,
+}
+
+/// Decides whether enough records from the offset `cleaned` on can be cleaned now.
+fn check_dirty_range(
+    cx: &impl Context,
+    stream: &Stream,
+    log: LogId,
+    bounds: &Bounds,
+    cleaned: u64,
+    mut spared_ms: u64,
+) -> DirtyRange {
+    let compaction = stream.retention.compaction;
+    let mut min_percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
+    let mut depends_on_time = compaction.max_lag_ms.is_some() && cleaned < bounds.end;
+    // A dirty record that is older than the maximum lag makes the log overdue.
+    if let Some(lag_ms) = compaction.max_lag_ms
+        && cx.loader().older_than(log, lag_ms) > cleaned
+    {
+        min_percent = 0;
+        // If the whole lag were spared, a busy log would be overdue again at once.
+        spared_ms = spared_ms.min(lag_ms / 2);
+        depends_on_time = false;
+    }
+
+    // Recent records and the newest batch are not cleaned. Finding them needs lookups, which are
+    // made only while the range is still large enough.
+    let is_dirty_enough = |upper: u64| {
+        upper > cleaned && dirty_percent(bounds, cleaned..upper) >= u64::from(min_percent)
+    };
+    let mut upper = bounds.end;
+    if is_dirty_enough(upper) {
+        upper = cleanable_end(cx, stream, log, bounds, spared_ms);
+        depends_on_time |= upper < bounds.end;
+    }
+    if is_dirty_enough(upper) {
+        let newest_batch = cx.loader().look_up(log, Lookup::NewestBatch);
+        upper = upper.min(newest_batch.value.unwrap_or(0));
+        depends_on_time |= !newest_batch.is_current;
+    }
+
+    if is_dirty_enough(upper) {
+        DirtyRange::Due { upper }
+    } else if depends_on_time {
+        DirtyRange::AwaitsTime
+    } else {
+        DirtyRange::AwaitsRecords
+    }
+}
+
 /// The result of one step.
 #[derive(Debug)]
 pub(crate) struct StepResult {
@@ -671,6 +767,7 @@ fn excluded_offsets(
     range: std::ops::Range<u64>,
     committed: &[storage::StoredBatch],
 ) -> Result<Vec<u64>, ReadError> {
+    // If the committed batches cover the whole range, no second read is needed.
     let spanned: u64 = committed
         .iter()
         .filter(|batch| batch.base < range.end)
@@ -679,6 +776,7 @@ fn excluded_offsets(
     if spanned >= range.end.saturating_sub(range.start) {
         return Ok(Vec::new());
     }
+
     let all =
         engine.read_isolated(log, range.start, 4 * STEP_BYTES, storage::Isolation::Uncommitted)?;
     let is_excluded = |batch: &&storage::StoredBatch| {
@@ -720,14 +818,19 @@ fn cleanable_end(
         0 => bounds.end,
         _ => cx.loader().older_than(log, age_ms).min(bounds.end),
     };
+
     let spared_bytes = stream.retention.rules.as_ref().and_then(|rules| rules.spared_bytes);
+    // The average record size converts the spared bytes to a number of records.
     let spared_records = spared_bytes
         .and_then(|bytes| bytes.saturating_mul(bounds.records).checked_div(bounds.bytes));
     // The offsets of a small log can be far apart, because a crash leaves a gap.
     let spared_records = spared_records.filter(|records| *records < bounds.records);
-    let spared_from = bounds.end.saturating_sub(spared_records.unwrap_or(u64::MAX));
+    let spared_by_size = bounds.end.saturating_sub(spared_records.unwrap_or(u64::MAX));
+
+    // A record is spared only while it is within both the size and the time.
+    let spared_from = spared_by_size.max(older_than(spared_ms));
     let min_lag_ms = stream.retention.compaction.min_lag_ms.unwrap_or(0);
-    spared_from.max(older_than(spared_ms)).min(older_than(min_lag_ms))
+    spared_from.min(older_than(min_lag_ms))
 }
 
 #[cfg(test)]

@@ -48,6 +48,7 @@ pub(crate) fn fill_contents(
         contents.first = contents.end;
         return Ok(());
     }
+
     let all = Filter::everything(WildcardScope::All);
     contents.subject_count = without_wait_limit(|| engine.subject_count(log))?;
     let last = without_wait_limit(|| engine.last(log, &all))?.unwrap_or(contents.first);
@@ -59,6 +60,7 @@ pub(crate) fn fill_contents(
     };
     contents.first_timestamp_ms = time_of(contents.first)?;
     contents.last_timestamp_ms = time_of(last)?;
+
     if let Some((filter, skip)) = subjects {
         let mut page = Vec::new();
         each_subject(engine, log, filter, |subject, span| {
@@ -69,6 +71,7 @@ pub(crate) fn fill_contents(
         })?;
         contents.subjects = without_wait_limit(|| count_records(engine, log, page))?;
     }
+
     if *deleted {
         contents.deleted = gaps(engine, log, contents.first..contents.end)?;
     }
@@ -94,6 +97,7 @@ fn each_subject(
     try_each_subject(engine, log, filter, visit).map(drop)
 }
 
+/// Like [`each_subject`], but stops when `visit` breaks, and then returns `Break`.
 fn try_each_subject(
     engine: &dyn Engine,
     log: LogId,
@@ -103,9 +107,13 @@ fn try_each_subject(
     let mut after = None;
     loop {
         let page = engine.subjects(log, filter, after.as_ref(), PAGE)?;
-        after = page.last().filter(|_| page.len() == PAGE).map(|(subject, _)| subject.clone());
+        let is_last_page = page.len() != PAGE;
+        if !is_last_page {
+            after = page.last().map(|(subject, _)| subject.clone());
+        }
+
         let flow = page.into_iter().try_for_each(|(subject, span)| visit(subject, span));
-        if flow.is_break() || after.is_none() {
+        if flow.is_break() || is_last_page {
             return Ok(flow);
         }
     }
@@ -135,6 +143,7 @@ pub(crate) fn each_subject_of_any(
         };
         return try_each_subject(engine, log, &all, visit_matching).map(drop);
     }
+
     for filter in filters {
         if try_each_subject(engine, log, filter, &mut visit)?.is_break() {
             break;
@@ -149,36 +158,52 @@ fn count_records(
     log: LogId,
     spans: Vec<(Subject, SubjectSpan)>,
 ) -> Result<Vec<(Subject, u64)>, ReadError> {
-    let several = || spans.iter().filter(|(_, span)| span.first < span.last);
-    let mut counts: BTreeMap<&Subject, u64> = several().map(|(subject, _)| (subject, 0)).collect();
+    // A subject whose span is a single offset has one record, and needs no counting.
+    let uncounted = || spans.iter().filter(|(_, span)| span.first < span.last);
+    let mut counts: BTreeMap<&Subject, u64> =
+        uncounted().map(|(subject, _)| (subject, 0)).collect();
     if counts.len() <= SEARCHES_MAX {
-        for (subject, span) in several() {
+        for (subject, span) in uncounted() {
             let count = engine.count(log, &Filter::literal(subject), span.first..span.last + 1)?;
             counts.insert(subject, count);
         }
     } else {
-        let mut from = several().map(|(_, span)| span.first).min().unwrap_or(0);
-        let last = several().map(|(_, span)| span.last).max().unwrap_or(0);
-        let limits = ReadLimits { max_bytes: READ_BYTES, include_pinned: false };
-        while from <= last {
-            let batches = read_available(engine, log, from, limits)?;
-            for stored in &batches {
-                let records = batch::records(&stored.bytes).unwrap_or_default();
-                for record in records.iter().filter(|record| (from..=last).contains(&record.offset))
-                {
-                    let index = usize::try_from(record.offset - stored.base).unwrap_or(usize::MAX);
-                    if let Some(count) =
-                        stored.subjects.of(index).and_then(|subject| counts.get_mut(subject))
-                    {
-                        *count += 1;
-                    }
-                }
-            }
-            from = batches.last().map_or(last, |stored| stored.last) + 1;
-        }
+        let first = uncounted().map(|(_, span)| span.first).min().unwrap_or(0);
+        let last = uncounted().map(|(_, span)| span.last).max().unwrap_or(0);
+        count_in_one_pass(engine, log, first, last, &mut counts)?;
     }
+
     let count_of = |subject| counts.get(subject).copied().unwrap_or(1);
     Ok(spans.iter().map(|(subject, _)| (subject.clone(), count_of(subject))).collect())
+}
+
+/// Reads the records in `from..=last`, and counts those whose subjects are in `counts`.
+fn count_in_one_pass(
+    engine: &dyn Engine,
+    log: LogId,
+    mut from: u64,
+    last: u64,
+    counts: &mut BTreeMap<&Subject, u64>,
+) -> Result<(), ReadError> {
+    let limits = ReadLimits { max_bytes: READ_BYTES, include_pinned: false };
+    while from <= last {
+        let batches = read_available(engine, log, from, limits)?;
+        for stored in &batches {
+            let records = batch::records(&stored.bytes).unwrap_or_default();
+            for record in records.iter().filter(|record| (from..=last).contains(&record.offset)) {
+                let index = usize::try_from(record.offset - stored.base).unwrap_or(usize::MAX);
+                if let Some(subject) = stored.subjects.of(index)
+                    && let Some(count) = counts.get_mut(subject)
+                {
+                    *count += 1;
+                }
+            }
+        }
+
+        let Some(last_batch) = batches.last() else { break };
+        from = last_batch.last + 1;
+    }
+    Ok(())
 }
 
 /// Returns the first ranges of offsets without a record. It bisects with record counts, which the
@@ -186,18 +211,26 @@ fn count_records(
 fn gaps(engine: &dyn Engine, log: LogId, range: Range<u64>) -> Result<Vec<Range<u64>>, ReadError> {
     let all = Filter::everything(WildcardScope::All);
     let mut gaps = Vec::<Range<u64>>::new();
-    let mut open = vec![range];
-    while let Some(range) = open.pop().filter(|_| gaps.len() < LISTED_MAX) {
+    let mut unexamined = vec![range];
+    while gaps.len() < LISTED_MAX
+        && let Some(range) = unexamined.pop()
+    {
         let records = engine.count(log, &all, range.clone())?;
         let length = range.end - range.start;
-        match gaps.last_mut() {
-            _ if records >= length => {}
-            Some(gap) if records == 0 && gap.end == range.start => gap.end = range.end,
-            _ if records == 0 => gaps.push(range),
-            _ => {
-                let middle = range.start + length / 2;
-                open.extend([middle..range.end, range.start..middle]);
-            }
+        if records >= length {
+            continue;
+        }
+
+        if records > 0 {
+            // The lower half is examined first, so the gaps are found in ascending order.
+            let middle = range.start + length / 2;
+            unexamined.extend([middle..range.end, range.start..middle]);
+        } else if let Some(previous) = gaps.last_mut()
+            && previous.end == range.start
+        {
+            previous.end = range.end;
+        } else {
+            gaps.push(range);
         }
     }
     Ok(gaps)

@@ -120,7 +120,10 @@ impl DelayedFetches {
     ) -> Option<DelayedFetch> {
         let fetch = self.map.remove(&id)?;
         self.by_conn.remove(&(fetch.conn, id));
-        self.memory -= fetch_memory(&fetch.items);
+        let memory = fetch_memory(&fetch.items);
+        debug_assert!(self.memory >= memory, "the total includes every fetch");
+        self.memory -= memory;
+
         timers.cancel(fetch.timer);
         for log in fetch.logs() {
             self.partitions.update(log, |state| state.fetches.remove(&id));
@@ -184,6 +187,7 @@ impl DelayedFetches {
     ) -> u64 {
         let id = self.next;
         self.next += 1;
+
         let timer = timers.schedule(cx, until, StreamTimer::Fetch(id));
         let missing = MissingBytes::new(min_bytes);
         self.insert(

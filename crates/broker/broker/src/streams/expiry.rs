@@ -42,7 +42,10 @@ use crate::routing::target::{TargetStream, target_stream_of};
 /// milliseconds. It bounds the number of passes on a busy log.
 const INTERVAL_MS: u64 = 100;
 /// The shortest and the longest duration of a timer, in milliseconds.
-const WAIT_MS: (u64, u64) = (20, 3_600_000);
+const WAIT_MIN_MS: u64 = 20;
+const WAIT_MAX_MS: u64 = 3_600_000;
+/// A deadline that has always passed.
+const OVERDUE: i64 = i64::MIN;
 /// The estimated memory of a log without indexed records, in bytes.
 const LOG_BYTES: usize = 384;
 /// Maximum number of indexed records per log. The latest ones beyond it are found by reading the
@@ -124,6 +127,28 @@ impl DeadlineRules {
 }
 
 impl ExpiryIndex {
+    /// Adapts the index to changed settings of its stream.
+    fn change_rules(&mut self, engine: &dyn Engine, log: LogId, rules: DeadlineRules) {
+        if rules.has_ttl && !self.rules.has_ttl {
+            // The earlier passes have ignored the TTLs.
+            self.end = 0;
+        }
+        let has_records = engine.bounds(log).is_some_and(|bounds| bounds.records > 0);
+        let must_check_age = rules.max_age_ms.is_some() && has_records;
+        self.age_due_ms = must_check_age.then_some(OVERDUE);
+        self.rules = rules;
+    }
+
+    /// Adds the expiry time of a record. A full index keeps the earliest times.
+    fn add_entry(&mut self, expires_ms: i64, offset: u64) {
+        if self.incomplete_from.is_none_or(|from_ms| expires_ms < from_ms) {
+            self.entries.insert((expires_ms, offset));
+        }
+        if self.entries.len() > INDEXED_MAX {
+            self.incomplete_from = self.entries.pop_last().map(|(latest_ms, _)| latest_ms);
+        }
+    }
+
     /// Returns `true` if a new record can have an earlier deadline than the known ones.
     fn awaits_records(&self) -> bool {
         self.rules.reads_records() || self.age_due_ms.is_none()
@@ -193,6 +218,7 @@ impl RecordExpiry {
             self.forget_log(timers, log);
             return None;
         }
+
         let engine = cx.engine();
         let unix_ms = cx.now().unix_ms;
         let rules = DeadlineRules::of(stream);
@@ -209,20 +235,20 @@ impl RecordExpiry {
                 memory: LOG_BYTES,
             })
         });
+
+        // A running pass has taken the index.
         let index = state.index.as_mut()?;
         if index.rules != rules {
-            if rules.has_ttl && !index.rules.has_ttl {
-                index.end = 0;
-            }
-            let has_records = engine.bounds(log).is_some_and(|bounds| bounds.records > 0);
-            index.age_due_ms = rules.max_age_ms.filter(|_| has_records).map(|_| i64::MIN);
-            index.rules = rules;
+            index.change_rules(engine, log, rules);
         }
-        if !index.is_behind(engine, log) && index.wait_ms(engine.clock_ms(), unix_ms) != Some(0) {
+        let has_work =
+            index.is_behind(engine, log) || index.wait_ms(engine.clock_ms(), unix_ms) == Some(0);
+        if !has_work {
             state.busy_since_ms = None;
             self.arm(cx, timers, log);
             return None;
         }
+
         let index = state.index.take()?;
         state.busy_since_ms.get_or_insert_with(|| engine.clock_ms());
         self.partitions.update(log, |partition| partition.awaits_deadline = false);
@@ -251,19 +277,25 @@ impl RecordExpiry {
         mut pass: ExpiryPass,
         is_deleted: bool,
     ) {
+        // The log can have been deleted, or have lost its deadlines, during the pass.
         let Some(state) = self.logs.get_mut(&pass.log) else { return };
         let index = &mut pass.index;
         if !is_deleted {
-            index.entries.extend(pass.due.iter().map(|offset| (i64::MIN, *offset)));
+            index.entries.extend(pass.due.iter().map(|offset| (OVERDUE, *offset)));
         }
+
         let entries = index.entries.len() + index.schedules.len();
         let memory = LOG_BYTES + entries * ENTRY_BYTES + index.permanent.serialized_size();
+        debug_assert!(self.memory >= state.memory, "the total includes every log");
         self.memory = self.memory - state.memory + memory;
         state.index = Some(pass.index);
         state.memory = memory;
+
         // After a failure, a timer would cause a busy loop. The next sweep tries again.
         if is_deleted && !pass.has_failed {
-            state.busy_since_ms.take_if(|_| !pass.has_more);
+            if !pass.has_more {
+                state.busy_since_ms = None;
+            }
             self.arm(cx, timers, pass.log);
         }
     }
@@ -271,8 +303,10 @@ impl RecordExpiry {
     /// Sets the timer for the next deadline of a log, and asks to be told of its next commit.
     fn arm(&mut self, cx: &impl Context, timers: &mut Timers<impl From<StreamTimer>>, log: LogId) {
         let Some(index) = self.logs.get(&log).and_then(|state| state.index.as_ref()) else {
+            debug_assert!(false, "a timer is armed only while the log has its index");
             return;
         };
+
         // The registration precedes the check for new records, so no commit can be missed.
         self.partitions.update(log, |state| state.awaits_deadline = index.awaits_records());
         let for_records = index.is_behind(cx.engine(), log).then_some(INTERVAL_MS);
@@ -290,10 +324,13 @@ impl RecordExpiry {
         log: LogId,
         wait_ms: u64,
     ) {
+        // A commit can be reported after its log was forgotten.
         let Some(state) = self.logs.get_mut(&log) else { return };
-        let at = cx.now().instant + Duration::from_millis(wait_ms.clamp(WAIT_MS.0, WAIT_MS.1));
+        let at = cx.now().instant + Duration::from_millis(wait_ms.clamp(WAIT_MIN_MS, WAIT_MAX_MS));
         if state.timer.is_none_or(|(armed, _)| armed > at) {
-            state.timer.into_iter().for_each(|timer| timers.cancel(timer));
+            if let Some(later_timer) = state.timer {
+                timers.cancel(later_timer);
+            }
             state.timer = Some(timers.schedule(cx, at, StreamTimer::Expire(log)));
         }
     }
@@ -316,11 +353,14 @@ impl RecordExpiry {
         Some(state.stream.clone())
     }
 
-    /// Removes the state of a log that was deleted or has no deadlines.
+    /// Removes the state, if any, of a log that was deleted or has no deadlines.
     pub(crate) fn forget_log<T>(&mut self, timers: &mut Timers<T>, log: LogId) {
         let Some(state) = self.logs.remove(&log) else { return };
+        debug_assert!(self.memory >= state.memory, "the total includes every log");
         self.memory -= state.memory;
-        state.timer.into_iter().for_each(|timer| timers.cancel(timer));
+        if let Some(timer) = state.timer {
+            timers.cancel(timer);
+        }
         self.partitions.update(log, |partition| partition.awaits_deadline = false);
     }
 
@@ -378,17 +418,21 @@ impl ExpiryPass {
         let log = self.log;
         let started_ms = self.started_ms;
         let reader = ScheduleReader { engine, cache, protocols, stream: &stream, log, started_ms };
+
         if self.select(&reader, unix_ms).is_err() {
-            self.index.entries.extend(self.due.drain(..).map(|offset| (i64::MIN, offset)));
+            // The next pass must select these records again.
+            self.index.entries.extend(self.due.drain(..).map(|offset| (OVERDUE, offset)));
             self.markers = Vec::new();
             self.has_more = false;
             self.has_failed = true;
         }
     }
 
+    /// Does the work of [`Self::run`], up to the first read that fails.
     fn select(&mut self, reader: &ScheduleReader<'_>, unix_ms: i64) -> Result<(), ReadError> {
         let engine = reader.engine;
         let index = &mut self.index;
+        // The log is read again when a record that did not fit into the index is due.
         if index.entries.is_empty() && index.incomplete_from.is_some_and(|at| at <= unix_ms) {
             index.end = 0;
             index.incomplete_from = None;
@@ -396,6 +440,7 @@ impl ExpiryPass {
         if index.rules.reads_records() {
             self.index_new_records(reader)?;
         }
+
         // A record that has not been read yet could stop a schedule, so the first passes after a
         // restart run none.
         self.index.has_caught_up |= !self.has_more;
@@ -404,24 +449,41 @@ impl ExpiryPass {
             self.has_more |=
                 self.index.schedules.run_due(reader, unix_ms, stopped, &mut self.scheduled)?;
         }
-        let all = Filter::everything(WildcardScope::All);
-        for popped in 1..=PASS_RECORDS {
-            let Some(&(at, offset)) = self.index.entries.first().filter(|(at, _)| *at <= unix_ms)
-            else {
-                break;
-            };
-            if engine.count(self.log, &all, offset..offset + 1)? > 0 {
-                self.due.push(offset);
-            }
-            self.index.entries.remove(&(at, offset));
-            self.has_more |= popped == PASS_RECORDS;
-        }
+
+        self.select_expired(engine, unix_ms)?;
         if let Some(age_ms) = self.index.rules.max_age_ms {
             self.select_old(engine, age_ms)?;
         }
         self.due.sort_unstable();
         self.due.dedup();
+        self.create_markers(reader, unix_ms)
+    }
+
+    /// Selects the indexed records whose TTL has ended.
+    fn select_expired(&mut self, engine: &dyn Engine, unix_ms: i64) -> Result<(), ReadError> {
+        let all = Filter::everything(WildcardScope::All);
+        for _ in 0..PASS_RECORDS {
+            let due = self.index.entries.first().filter(|(expires_ms, _)| *expires_ms <= unix_ms);
+            let Some(&(expires_ms, offset)) = due else { return Ok(()) };
+            let still_exists = engine.count(self.log, &all, offset..offset + 1)? > 0;
+            if still_exists {
+                self.due.push(offset);
+            }
+            self.index.entries.remove(&(expires_ms, offset));
+        }
+
+        self.has_more = true;
+        Ok(())
+    }
+
+    /// Creates a marker for each subject that loses its last record, if the stream has markers.
+    fn create_markers(
+        &mut self,
+        reader: &ScheduleReader<'_>,
+        unix_ms: i64,
+    ) -> Result<(), ReadError> {
         let Some(markers) = reader.stream.options.markers.as_deref() else { return Ok(()) };
+        let engine = reader.engine;
         let mut records = RecordReader::new(engine, reader.cache, self.log);
         for offset in &self.due {
             if let Some(found) = records.record(*offset)?
@@ -439,38 +501,56 @@ impl ExpiryPass {
         let log = self.log;
         let clock_ms = engine.clock_ms();
         let bounds = engine.bounds(log).ok_or(ReadError::NoLog)?;
-        let young_after = |wait_ms: u64| {
+        // Returns the first offset that is still below the age limit after a wait.
+        let first_young_after = |wait_ms: u64| {
             engine.appended_since(log, add_ms(clock_ms, wait_ms).saturating_sub_unsigned(age_ms))
         };
-        let index = &mut self.index;
+
         // A record that has not been read yet could be permanent.
-        let known = if index.rules.has_ttl { index.end } else { u64::MAX };
-        let young = young_after(0)?.min(known).max(bounds.first);
-        index.permanent.remove_range(..bounds.first);
-        if self.has_markers || index.permanent.min().is_some_and(|first| first < young) {
-            let all = Filter::everything(WildcardScope::All);
-            let from = index.aged_end.min(young);
-            let old = engine.offsets(log, &all, from..young, PASS_RECORDS)?;
-            let last = old.get(PASS_RECORDS - 1);
-            index.aged_end = last.map_or(young, |last| last + 1);
-            self.has_more |= last.is_some();
-            self.aged.extend(old.iter().filter(|offset| !index.permanent.contains(**offset)));
-            self.due.extend(&self.aged);
-        } else if young > bounds.first {
-            self.trim = Some(young);
+        let known_end = if self.index.rules.has_ttl { self.index.end } else { u64::MAX };
+        let first_young = first_young_after(0)?.min(known_end).max(bounds.first);
+
+        // A trim would leave no markers, and would remove permanent records too.
+        self.index.permanent.remove_range(..bounds.first);
+        let has_old_permanent = self.index.permanent.min().is_some_and(|first| first < first_young);
+        if self.has_markers || has_old_permanent {
+            self.select_each_below(engine, first_young)?;
+        } else if first_young > bounds.first {
+            self.trim = Some(first_young);
         }
+
         // The engine does not tell the time of an append, so the wait doubles while no further
         // record expires within it.
+        let has_young = first_young < bounds.end;
         let mut wait_ms = INTERVAL_MS;
-        while young < bounds.end && wait_ms < WAIT_MS.1 && young_after(2 * wait_ms)? <= young {
+        while has_young && wait_ms < WAIT_MAX_MS && first_young_after(2 * wait_ms)? <= first_young {
             wait_ms *= 2;
         }
-        let is_settled = young >= bounds.end && !self.has_more && !self.index.permanent.is_empty();
-        self.index.age_due_ms =
-            (bounds.records > 0 && !is_settled).then(|| add_ms(clock_ms, wait_ms));
+
+        let keeps_only_permanent = !has_young && !self.has_more && !self.index.permanent.is_empty();
+        let needs_timer = bounds.records > 0 && !keeps_only_permanent;
+        self.index.age_due_ms = needs_timer.then(|| add_ms(clock_ms, wait_ms));
         Ok(())
     }
 
+    /// Selects the next records below `end` for their age, except for the permanent ones.
+    fn select_each_below(&mut self, engine: &dyn Engine, end: u64) -> Result<(), ReadError> {
+        let index = &mut self.index;
+        let all = Filter::everything(WildcardScope::All);
+        let old = engine.offsets(self.log, &all, index.aged_end.min(end)..end, PASS_RECORDS)?;
+        if let Some(last_of_full_page) = old.get(PASS_RECORDS - 1) {
+            index.aged_end = last_of_full_page + 1;
+            self.has_more = true;
+        } else {
+            index.aged_end = end;
+        }
+
+        self.aged.extend(old.iter().filter(|offset| !index.permanent.contains(**offset)));
+        self.due.extend(&self.aged);
+        Ok(())
+    }
+
+    /// Reads the next records of the log, and adds their schedules and TTLs to the index.
     fn index_new_records(&mut self, reader: &ScheduleReader<'_>) -> Result<(), ReadError> {
         let engine = reader.engine;
         let cache = reader.cache;
@@ -483,30 +563,35 @@ impl ExpiryPass {
             index.end,
             StepLimits { records: usize::MAX, bytes: PASS_BYTES },
         );
-        // A record with history stays as long as a marker, so that no watcher misses it (NATS ADR-43).
-        let markers = self.stream.options.markers.as_ref().filter(|_| self.keeps_history);
+
         for (offset, message) in &step.messages {
             let record = &message.record;
             if index.rules.has_schedules {
-                self.due.extend(index.schedules.add(reader, *offset, message)?);
+                let stopped_schedule = index.schedules.add(reader, *offset, message)?;
+                self.due.extend(stopped_schedule);
             }
-            if index.rules.has_ttl
-                && reader.protocols.iter().any(|protocol| protocol.never_expires(record))
-            {
+            if !index.rules.has_ttl {
+                continue;
+            }
+
+            if reader.protocols.iter().any(|protocol| protocol.never_expires(record)) {
                 index.permanent.insert(*offset);
             }
-            let at = record.properties.as_ref().and_then(|properties| properties.expires_at_ms);
-            let Some(at) = at.filter(|_| index.rules.has_ttl) else { continue };
-            let earliest =
-                markers.map(|markers| record.timestamp_ms.saturating_add_unsigned(markers.ttl_ms));
-            let at = at.max(earliest.unwrap_or(at));
-            if index.incomplete_from.is_none_or(|from| at < from) {
-                index.entries.insert((at, *offset));
-            }
-            if index.entries.len() > INDEXED_MAX {
-                index.incomplete_from = index.entries.pop_last().map(|(at, _)| at);
+            if let Some(properties) = &record.properties
+                && let Some(mut expires_ms) = properties.expires_at_ms
+            {
+                // A record with history stays as long as a marker, so that no watcher misses it
+                // (NATS ADR-43).
+                if self.keeps_history
+                    && let Some(markers) = &self.stream.options.markers
+                {
+                    let earliest_ms = record.timestamp_ms.saturating_add_unsigned(markers.ttl_ms);
+                    expires_ms = expires_ms.max(earliest_ms);
+                }
+                index.add_entry(expires_ms, *offset);
             }
         }
+
         index.end = step.next.unwrap_or(end).max(index.end);
         self.has_more = index.end < end;
         Ok(())
@@ -544,6 +629,7 @@ fn marker(
     unix_ms: i64,
 ) -> Option<Publish> {
     let filter = stream.filters.iter().find(|filter| filter.matches(&last.subject))?;
+
     let header =
         |(name, value): &(Bytes, Bytes)| Header { name: name.clone(), value: Some(value.clone()) };
     let mut record = Record {
@@ -552,6 +638,7 @@ fn marker(
         ..Record::default()
     };
     record.properties_mut().expires_at_ms = Some(unix_ms.saturating_add_unsigned(markers.ttl_ms));
+
     let write = StreamWrite {
         expected_stream: Some((stream.name.clone(), 0)),
         expected_subject_end: Some((Filter::literal(&last.subject), last.offset + 1)),

@@ -41,15 +41,18 @@ pub(crate) fn read(
         record.headers.retain(|(name, _)| name != SUBJECT_HEADER);
         record.headers.push((Bytes::from_static(SUBJECT_HEADER), Some(subject.bytes().clone())));
     };
+
     let mut out = Vec::new();
     let mut bytes = 0;
     for _ in 0..STEPS_MAX {
-        let found = match candidates(engine, log, filter, from) {
+        let page = match candidates(engine, log, filter, from) {
+            // The batches so far are returned instead of waiting for the disk.
             Err(ReadError::NotResident) if !out.is_empty() => break,
-            found => found?,
+            result => result?,
         };
-        let Some((stored, next)) = found else { break };
-        for part in stored.iter().filter_map(|one| matching(one, filter, add_header)) {
+        let Some((batches, next)) = page else { break };
+
+        for part in batches.iter().filter_map(|stored| matching(stored, filter, add_header)) {
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);
             }
@@ -99,7 +102,9 @@ fn matching(
     let keep = |record: &mut RecordView| {
         let index = usize::try_from(record.offset.wrapping_sub(stored.base)).unwrap_or(usize::MAX);
         let subject = stored.subjects.of(index).filter(|subject| filter.matches(subject));
-        subject.inspect(|subject| edit(record, subject)).is_some()
+        let Some(subject) = subject else { return false };
+        edit(record, subject);
+        true
     };
     batch::rewritten(&stored.bytes, keep).ok().flatten()
 }

@@ -19,7 +19,7 @@ use super::origins::{belongs_to_queue, denies_inputs, has_ancestor};
 use super::registry::stream_name;
 use crate::auth::denies::{self, overlapping_deny};
 use crate::auth::permissions::{
-    MatchedBytes, PermissionChecks, STREAM_ACTIONS, describe_permission, symbols,
+    DeniedSubjects, MatchedBytes, PermissionChecks, STREAM_ACTIONS, describe_permission, symbols,
 };
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::routing::target::{is_queue_stream, subject_of_stream};
@@ -113,36 +113,33 @@ pub(crate) fn authorize<'a>(
     access: Access<'_>,
 ) -> Result<Permit<'a>, Denied> {
     let Some(name) = stream_name(catalog, stream) else { return Ok(Permit(stream)) };
-    let whole = |action| can_access_stream(catalog, permissions, action, name);
-    let part = |is_covered| can_read_part(catalog, permissions, name, is_covered);
-    let can_subscribe = |filter, whole| permissions.can_subscribe(&Exchange::SHARED, filter, whole);
+    let allows_whole = |action| can_access_stream(catalog, permissions, action, name);
+
     let (action, is_allowed) = match access {
-        Access::Whole(action) => (action, whole(action)),
+        Access::Whole(action) => (action, allows_whole(action)),
         Access::Read(filters) => {
-            let is_denied =
-                |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
-            let is_allowed = whole(Action::Consume)
-                || (!filters.is_empty()
-                    && !filters.iter().any(is_denied)
-                    && part(filters.iter().all(|filter| can_subscribe(filter, true))));
+            let is_allowed = allows_whole(Action::Consume)
+                || can_read_filters(catalog, permissions, name, filters);
             (Action::Consume, is_allowed)
         }
         Access::Replay(filter) => {
             denies::check_subscription(permissions, filter, None).map_err(Denied)?;
-            let is_covered = || {
-                can_subscribe(filter, false)
-                    || can_receive_all(permissions, name, catalog.stream(name), false)
-            };
-            (Action::Consume, whole(Action::Consume) || part(is_covered()))
+            let is_allowed =
+                allows_whole(Action::Consume) || can_replay(catalog, permissions, name, filter);
+            (Action::Consume, is_allowed)
         }
-        Access::Browse => (Action::Consume, part(true)),
+        Access::Browse => {
+            // The reader checks the grants for each subject that it returns.
+            let is_covered = true;
+            (Action::Consume, can_read_part(catalog, permissions, name, is_covered))
+        }
         Access::Copy(origin, subjects) => {
             for subject in subjects {
                 check_copy(permissions, catalog.stream(name), origin, subject)?;
             }
             // The creator of a source has altered the stream, and needs no further grant for it.
             let is_allowed = match origin {
-                CopyOrigin::Client => whole(Action::Publish),
+                CopyOrigin::Client => allows_whole(Action::Publish),
                 CopyOrigin::LocalSource | CopyOrigin::ExternalSource => {
                     !permissions.denies(Action::Publish, ResourceKind::Stream, name)
                         && !security::is_service_stream(name)
@@ -151,10 +148,36 @@ pub(crate) fn authorize<'a>(
             (Action::Publish, is_allowed)
         }
     };
+
     match is_allowed {
         true => Ok(Permit(stream)),
         false => Err(Denied(describe_permission((action, ResourceKind::Stream, name)))),
     }
+}
+
+/// Returns `true` if every record of a stream that matches one of the filters can be read.
+fn can_read_filters(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    name: &[u8],
+    filters: &[Filter],
+) -> bool {
+    let is_denied = |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
+    if filters.is_empty() || filters.iter().any(is_denied) {
+        return false;
+    }
+
+    let is_covered = filters
+        .iter()
+        .all(|filter| permissions.can_subscribe(&Exchange::SHARED, filter, DeniedSubjects::Reject));
+    can_read_part(catalog, permissions, name, is_covered)
+}
+
+/// Returns `true` if the records that match a filter can be read, apart from denied subjects.
+fn can_replay(catalog: &Catalog, permissions: &Permissions, name: &[u8], filter: &Filter) -> bool {
+    let is_covered = permissions.can_subscribe(&Exchange::SHARED, filter, DeniedSubjects::Skip)
+        || can_receive_all(permissions, name, catalog.stream(name), DeniedSubjects::Skip);
+    can_read_part(catalog, permissions, name, is_covered)
 }
 
 /// Returns `true` if the permissions allow an action on the whole of a stream or view. It needs a
@@ -177,30 +200,36 @@ pub(crate) fn can_access_stream(
     if is_hidden(permissions, name) {
         return false;
     }
+
     if permissions.allows_all_streams(action) {
         return true;
     }
     if let Some(view) = catalog.filter_view(name) {
         return can_access_filter_view(catalog, permissions, action, view);
     }
+
     let stream = catalog.stream(name);
     if is_denied_under_other_name(catalog, permissions, action, name)
         || contents_deny(permissions, action, name, stream).is_some()
     {
         return false;
     }
+
     match (permissions.decide(action, ResourceKind::Stream, name), action) {
         // The records reach the subscribers of the one subject that the stream captures.
         (Decision::Allowed, Publish) => {
             stream.and_then(Stream::single_subject).is_none_or(|subject| {
-                subject_of_stream(name, None).as_ref() == Some(&subject)
-                    || can_publish(permissions, &subject)
+                let is_named_after_subject =
+                    subject_of_stream(name, None).as_ref() == Some(&subject);
+                is_named_after_subject || can_publish(permissions, &subject)
             })
         }
         (Decision::Allowed, _) => true,
         (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
+
+        // Without a grant for the stream, the grants for its subjects decide.
         (Decision::NoMatch, Consume) => {
-            can_receive_all(permissions, name, stream, true)
+            can_receive_all(permissions, name, stream, DeniedSubjects::Reject)
                 && Origin::of(catalog, name) == Origin::Subject
         }
         (Decision::NoMatch, Publish) => {
@@ -211,6 +240,7 @@ pub(crate) fn can_access_stream(
                 && stream.is_none_or(|stream| !stream.options.no_capture)
                 && subject_of_stream(name, stream).is_some_and(is_allowed)
         }
+        // The permission for another action implies the permission to describe.
         (Decision::NoMatch, Describe) => STREAM_ACTIONS
             .into_iter()
             .any(|action| can_access_stream(catalog, permissions, action, name)),
@@ -241,6 +271,7 @@ fn can_read_part(
         catalog.stream(name).is_none()
             && contents_deny(permissions, Action::Consume, name, None).is_some()
     };
+    // The audit stream, filter views and changelogs are authorized only as a whole.
     if name == AUDIT_STREAM.as_bytes()
         || catalog.filter_view(name).is_some()
         || is_hidden(permissions, name)
@@ -250,6 +281,7 @@ fn can_read_part(
     {
         return false;
     }
+
     match permissions.decide(Action::Consume, ResourceKind::Stream, name) {
         Decision::Allowed => true,
         Decision::Denied => false,
@@ -351,11 +383,13 @@ fn can_access_filter_view(
         };
         sources.chain([DEFAULT_STREAM]).any(is_denied)
     };
+
     match (permissions.decide(action, ResourceKind::Stream, &view.name), action) {
         (Decision::Denied, _) => false,
         (decision, Action::Consume) => {
-            (decision == Decision::Allowed
-                || permissions.can_subscribe(&Exchange::SHARED, filter, true))
+            let is_granted = decision == Decision::Allowed
+                || permissions.can_subscribe(&Exchange::SHARED, filter, DeniedSubjects::Reject);
+            is_granted
                 && overlapping_deny(permissions, action, filter).is_none()
                 && !(has_read_deny(permissions) && is_source_denied())
         }
@@ -382,14 +416,15 @@ pub(crate) fn matched_bytes<'a>(
     for name in names {
         matched.names += name.len();
         if let Some(view) = catalog.filter_view(name) {
-            matched.filters += view.filters.iter().map(|it| symbols(it).len()).sum::<usize>();
+            matched.filters +=
+                view.filters.iter().map(|filter| symbols(filter).len()).sum::<usize>();
         }
     }
     matched
 }
 
-/// Returns `true` if an action on the default stream is denied, and the named view or promoted
-/// stream has records there, or if consuming the originals of the named stream's copies is denied.
+/// Returns `true` if a deny for another resource covers the named stream or view: for its stream
+/// queue, for the originals of its copies, or for the default stream if that has its records.
 pub(crate) fn is_denied_under_other_name(
     catalog: &Catalog,
     permissions: &Permissions,
@@ -401,14 +436,18 @@ pub(crate) fn is_denied_under_other_name(
     {
         return true;
     }
+
     if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
         return false;
     }
-    // A promoted stream appends only to its own logs.
-    let predecessor = || catalog.stream(name)?.predecessor.filter(|_| action != Action::Publish);
-    let log = catalog.view(name).map(|view| view.log).or_else(|| Some(predecessor()?.log));
-    log.zip(catalog.stream(DEFAULT_STREAM))
-        .is_some_and(|(log, default)| default.logs.contains(&log))
+    let shared_log = match catalog.view(name) {
+        Some(view) => Some(view.log),
+        // A promoted stream appends only to its own logs.
+        None if action == Action::Publish => None,
+        None => catalog.stream(name).and_then(|stream| stream.predecessor).map(|older| older.log),
+    };
+    let Some(log) = shared_log else { return false };
+    catalog.stream(DEFAULT_STREAM).is_some_and(|default| default.logs.contains(&log))
 }
 
 /// Returns `true` if a stream belongs to a stream queue on which a grant denies the action.
@@ -433,15 +472,15 @@ fn is_denied_as_copy(catalog: &Catalog, permissions: &Permissions, name: &[u8]) 
         && (denies_inputs(catalog, permissions, name) || has_ancestor(catalog, name, is_denied))
 }
 
-/// Returns `true` if all subjects of a stream can be subscribed to. Without `whole`, denied subjects
+/// Returns `true` if all subjects of a stream can be subscribed to. With `Skip`, denied subjects
 /// are tolerated.
 fn can_receive_all(
     permissions: &Permissions,
     name: &[u8],
     stream: Option<&Stream>,
-    whole: bool,
+    denied: DeniedSubjects,
 ) -> bool {
-    let allowed = |filter: &Filter| permissions.can_subscribe(&Exchange::SHARED, filter, whole);
+    let allowed = |filter: &Filter| permissions.can_subscribe(&Exchange::SHARED, filter, denied);
     let captured = match stream {
         // The default stream can contain any subject.
         Some(stream) if stream.filters.is_empty() => {
@@ -450,6 +489,7 @@ fn can_receive_all(
         Some(stream) => &stream.filters[..],
         None => &[],
     };
+
     // The stream also contains the subject that producers write by its name, even if its
     // filters do not capture that subject.
     let Some(written) = subject_of_stream(name, stream) else { return false };

@@ -48,11 +48,14 @@ impl Measurement {
     pub(crate) fn resume(mut self: Box<Self>, cx: &impl EventContext<StreamEvent>) -> Option<Self> {
         if let Some((log, op)) = self.step.take() {
             cx.submit(vec![op], WriteMode::Async, cx.worker(), move |result| {
-                self.logs.extend(result.is_ok().then_some(log));
+                if result.is_ok() {
+                    self.logs.push_back(log);
+                }
                 StreamEvent::Measure(self)
             });
             return None;
         }
+
         let Some(log) = self.logs.pop_front() else { return Some(*self) };
         cx.load(RESULT_BYTES, move |engine, _| {
             self.step = storage::measure(engine, log).map(|op| (log, op));

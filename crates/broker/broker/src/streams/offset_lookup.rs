@@ -11,9 +11,12 @@ use broker_api::{Located, Position};
 use bytes::Bytes;
 use storage::{Engine, Isolation, LogId, ReadError, batch};
 
-use super::source::PartitionSource;
+use super::source::{PartitionSource, PredecessorPart};
 use crate::context::sink::ReplyTo;
 use crate::streams::{filter_views, views};
+
+/// The timestamp in the result of a lookup that does not search by time.
+const NO_TIMESTAMP: i64 = -1;
 
 /// The result of a step: `Break` with the answer, or `Continue`.
 pub(crate) type SearchStep = ControlFlow<Option<Located>>;
@@ -55,17 +58,18 @@ impl OffsetSearch {
             | PartitionSource::Filtered(log, _) = &self.source
         {
             // The first such record of the whole log is a lower bound for any one subject.
-            let log = self.source.older().map_or(*log, |(old, ..)| old);
+            let log = self.source.older().map_or(*log, |older| older.log);
             let found = seek(engine, log, time_ms, Isolation::Committed)?;
             self.from = found.map_or(u64::MAX, |found| found.offset);
         }
         self.is_started = true;
-        let end = |pick: fn((u64, u64)) -> u64| Ok(pick(self.source.bounds(engine)?));
-        let offset: Result<u64, ReadError> = match self.position {
-            Position::Earliest => end(|(start, _)| start),
-            Position::Latest => end(|(_, end)| end),
+
+        let offset = match self.position {
+            Position::Earliest => self.source.bounds(engine).map(|(start, _)| start)?,
+            Position::Latest => self.source.bounds(engine).map(|(_, end)| end)?,
             Position::HighWatermark => {
-                end(|(_, end)| end).map(|end| self.source.high_watermark(engine, end))
+                let (_, end) = self.source.bounds(engine)?;
+                self.source.high_watermark(engine, end)
             }
             Position::Time(_) | Position::MaxTimestamp => {
                 return self.search_timestamps(engine, Isolation::Committed);
@@ -74,7 +78,7 @@ impl OffsetSearch {
                 return self.search_timestamps(engine, Isolation::Uncommitted);
             }
         };
-        Ok(Break(Some(Located { offset: offset?, timestamp_ms: -1 })))
+        Ok(Break(Some(Located { offset, timestamp_ms: NO_TIMESTAMP })))
     }
 
     /// Returns the time to search for, unless the position is not a given time.
@@ -92,7 +96,8 @@ impl OffsetSearch {
         engine: &dyn Engine,
         isolation: Isolation,
     ) -> Result<SearchStep, ReadError> {
-        if let Some((old, until, subject)) = self.source.older() {
+        // The predecessor log has the lower offsets, so it is searched first.
+        if let Some(PredecessorPart { log: old, until, subject }) = self.source.older() {
             if let Some(page) = views::step(engine, old, subject, self.from..until)? {
                 return Ok(self.scan_records(page));
             }
@@ -100,6 +105,7 @@ impl OffsetSearch {
             self.source = self.source.clone().newer();
             return Ok(Continue(()));
         }
+
         match &self.source {
             PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => {
                 match self.time_ms() {
@@ -110,7 +116,8 @@ impl OffsetSearch {
             PartitionSource::Filtered(log, filter) => {
                 let page = filter_views::step(engine, *log, filter, self.from)?;
                 let Some((batches, next)) = page else { return Ok(Break(self.best)) };
-                Ok(self.scan_records((batches.into_iter().map(|one| one.bytes).collect(), next)))
+                let batches = batches.into_iter().map(|stored| stored.bytes).collect();
+                Ok(self.scan_records((batches, next)))
             }
             PartitionSource::View { log, subject, .. } => {
                 let page = views::step(engine, *log, subject, self.from..u64::MAX)?;
@@ -142,6 +149,7 @@ impl OffsetSearch {
         log: LogId,
         isolation: Isolation,
     ) -> Result<SearchStep, ReadError> {
+        // The highest timestamp is at least that of `best`, and below `before_ms`.
         let time_ms = match self.best {
             None => i64::MIN,
             Some(best) if best.timestamp_ms.saturating_add(1) >= self.before_ms => {
@@ -149,7 +157,9 @@ impl OffsetSearch {
             }
             Some(best) => best.timestamp_ms.midpoint(self.before_ms),
         };
+
         match seek(engine, log, time_ms, isolation)? {
+            // The log is empty.
             None if self.best.is_none() => return Ok(Break(None)),
             None => self.before_ms = time_ms,
             later => self.best = later,

@@ -7,7 +7,8 @@ use broker_api::{BindTarget, Message, OriginKind, StreamSources};
 use bytes::Bytes;
 use catalog::Catalog;
 use model::filter::{Filter, WildcardScope};
-use model::record::Address;
+use model::record::{Address, Exchange};
+use model::subject::Subject;
 use security::{Action, Permissions, ResourceKind};
 
 use crate::auth::denies::{self, overlapping_deny};
@@ -28,20 +29,24 @@ pub(super) fn has_ancestor(
     name: &[u8],
     mut test: impl FnMut(&[u8]) -> bool,
 ) -> bool {
-    let mut next = Vec::new();
+    let mut unexamined = Vec::new();
     let mut visited = hashbrown::HashSet::new();
     let mut steps = 0;
     let mut current = sources_of(catalog, name);
     loop {
-        for source in current.iter().flat_map(|own| &own.sources).filter(|it| it.is_local()) {
+        let sources = current.iter().flat_map(|settings| &settings.sources);
+        for source in sources.filter(|source| source.is_local()) {
             steps += 1;
             let is_new = visited.insert(&source.stream);
             if steps > ORIGINS_MAX || (is_new && test(&source.stream)) {
                 return true;
             }
-            next.extend(is_new.then_some(&source.stream));
+            if is_new {
+                unexamined.push(&source.stream);
+            }
         }
-        let Some(origin) = next.pop() else { return false };
+
+        let Some(origin) = unexamined.pop() else { return false };
         current = sources_of(catalog, origin);
     }
 }
@@ -58,30 +63,42 @@ pub(super) fn belongs_to_queue(catalog: &Catalog, name: &[u8]) -> bool {
 
 /// Returns `true` if a grant denies consuming what a stream remembers, or what is bound to its queue.
 pub(super) fn denies_inputs(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
+    if sources_of(catalog, name).is_some_and(|sources| denies_remembered(permissions, sources)) {
+        return true;
+    }
+    let Some(queue) = catalog.queue(name).map(|queue| &queue.declaration) else { return false };
+    queue.options().is_stream
+        && denies::check_queue_sources(catalog, permissions, &queue.name).is_err()
+}
+
+/// Returns `true` if a grant denies consuming a former origin or an original subject of a stream.
+fn denies_remembered(permissions: &Permissions, sources: &StreamSources) -> bool {
     use ResourceKind::{Exchange, Queue, Stream};
+
+    // A full list can lack origins, so any deny applies.
+    let is_full = sources.former_origins.len() >= FORMER_ORIGINS_MAX;
+    let has_deny = |kind| permissions.has_deny(Action::Consume, kind);
+    if is_full && [Stream, Queue, Exchange].into_iter().any(has_deny) {
+        return true;
+    }
+
     let denies_origin = |(origin, kind): &(Bytes, OriginKind)| match kind {
         OriginKind::Stream => permissions.denies(Action::Consume, Stream, origin),
         OriginKind::Queue => denies::check_queue(permissions, Action::Consume, origin).is_err(),
         OriginKind::Exchange => permissions.denies(Action::Consume, Exchange, origin),
     };
     let overlaps_deny = |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
-    let is_remembered = sources_of(catalog, name).is_some_and(|own| {
-        let has_any =
-            || [Stream, Queue, Exchange].map(|kind| permissions.has_deny(Action::Consume, kind));
-        (own.former_origins.len() >= FORMER_ORIGINS_MAX && has_any().contains(&true))
-            || own.former_origins.iter().any(denies_origin)
-            || own.renamed_filters.iter().any(overlaps_deny)
-    });
-    let queue = catalog.queue(name).map(|queue| &queue.declaration);
-    is_remembered
-        || queue.filter(|queue| queue.options().is_stream).is_some_and(|queue| {
-            denies::check_queue_sources(catalog, permissions, &queue.name).is_err()
-        })
+    sources.former_origins.iter().any(denies_origin)
+        || sources.renamed_filters.iter().any(overlaps_deny)
 }
 
-fn add_origin(own: &mut StreamSources, name: &[u8], kind: OriginKind) {
-    let known = &mut own.former_origins;
-    if known.len() < FORMER_ORIGINS_MAX && !known.iter().any(|it| it.0 == name && it.1 == kind) {
+fn contains_origin(origins: &[(Bytes, OriginKind)], name: &[u8], kind: OriginKind) -> bool {
+    origins.iter().any(|(known_name, known_kind)| *known_name == name && *known_kind == kind)
+}
+
+fn add_origin(sources: &mut StreamSources, name: &[u8], kind: OriginKind) {
+    let known = &mut sources.former_origins;
+    if known.len() < FORMER_ORIGINS_MAX && !contains_origin(known, name, kind) {
         known.push((Bytes::copy_from_slice(name), kind));
     }
 }
@@ -97,40 +114,55 @@ fn add_filter(own: &mut StreamSources, filter: &Filter) {
 
 /// Makes the denies of an origin and of its own origins outlast its connection to a copy.
 pub(super) fn remember_origin(catalog: &Catalog, copy: &mut StreamSources, origin: &[u8]) {
+    // The search serves to visit the ancestors, and stops when the list is full.
     let mut add = |name: &[u8]| {
-        add_origin(copy, name, OriginKind::Stream);
-        if belongs_to_queue(catalog, name) {
-            add_origin(copy, name, OriginKind::Queue);
-        }
-        if let Some(own) = sources_of(catalog, name) {
-            own.former_origins.iter().for_each(|(name, kind)| add_origin(copy, name, *kind));
-            for filter in &own.renamed_filters {
-                if !copy.renamed_filters.contains(filter) {
-                    add_filter(copy, filter);
-                }
-            }
-        }
+        add_stream_origin(catalog, copy, name);
         copy.former_origins.len() == FORMER_ORIGINS_MAX
     };
-    if !add(origin) {
+    let is_full = add(origin);
+    if !is_full {
         has_ancestor(catalog, origin, add);
+    }
+}
+
+/// Makes a copy remember a stream, and everything that this stream remembers.
+fn add_stream_origin(catalog: &Catalog, copy: &mut StreamSources, name: &[u8]) {
+    add_origin(copy, name, OriginKind::Stream);
+    if belongs_to_queue(catalog, name) {
+        add_origin(copy, name, OriginKind::Queue);
+    }
+
+    if let Some(inherited) = sources_of(catalog, name) {
+        for (origin, kind) in &inherited.former_origins {
+            add_origin(copy, origin, *kind);
+        }
+        for filter in &inherited.renamed_filters {
+            if !copy.renamed_filters.contains(filter) {
+                add_filter(copy, filter);
+            }
+        }
     }
 }
 
 /// Returns a queue and the declared exchanges that lead to it. A message does not record which of
 /// them it has passed. The list ends early if a stream could not remember more.
 fn upstream_of(catalog: &Catalog, queue: &[u8]) -> Vec<BindTarget> {
-    let mut all = vec![BindTarget::Queue(Bytes::copy_from_slice(queue))];
-    let mut at = 0;
-    while let Some(target) = all.get(at).filter(|_| all.len() <= FORMER_ORIGINS_MAX).cloned() {
+    let mut upstream = vec![BindTarget::Queue(Bytes::copy_from_slice(queue))];
+    let mut examined = 0;
+    while upstream.len() <= FORMER_ORIGINS_MAX
+        && let Some(target) = upstream.get(examined).cloned()
+    {
         for name in catalog.sources_of(&target).filter_map(declared_name).take(FORMER_ORIGINS_MAX) {
-            if !all.iter().any(|it| matches!(it, BindTarget::Exchange(known) if known == name)) {
-                all.push(BindTarget::Exchange(Bytes::copy_from_slice(name)));
+            let is_listed = upstream
+                .iter()
+                .any(|listed| matches!(listed, BindTarget::Exchange(known) if known == name));
+            if !is_listed {
+                upstream.push(BindTarget::Exchange(Bytes::copy_from_slice(name)));
             }
         }
-        at += 1;
+        examined += 1;
     }
-    all
+    upstream
 }
 
 /// Returns the new sources of a stream queue's stream, if a message can have passed a subject,
@@ -140,51 +172,74 @@ pub(crate) fn with_inputs_of(
     name: &[u8],
     message: &Message,
 ) -> Option<StreamSources> {
-    let old = sources_of(catalog, name);
-    let known = old.map_or(&[][..], |old| &old.former_origins);
-    let mut new: Option<StreamSources> = None;
     let upstream = match message.address {
         Address::Subject(..) => upstream_of(catalog, name),
         Address::Queue(_) => Vec::new(),
     };
+
+    // A dead-lettered message has also passed the queues and addresses of its deaths.
     let deaths = message.record.properties.iter().flat_map(|properties| &properties.deaths);
     let queues = deaths.clone().map(|death| (&death.queue[..], OriginKind::Queue));
     let addresses = deaths.map(|death| &death.address).chain([&message.address]);
-    let first = addresses.clone().filter_map(|address| match address {
+    let addressed_exchanges = addresses.clone().filter_map(|address| match address {
         Address::Subject(exchange, _) => declared_name(exchange),
         Address::Queue(_) => None,
     });
-    let later = upstream.iter().filter_map(|target| match target {
+    let bound_exchanges = upstream.iter().filter_map(|target| match target {
         BindTarget::Exchange(name) => Some(&name[..]),
         BindTarget::Queue(_) => None,
     });
-    let exchanges = first.chain(later).map(|name| (name, OriginKind::Exchange));
-    for (origin, kind) in queues.chain(exchanges).filter(|_| known.len() < FORMER_ORIGINS_MAX) {
-        if !known.iter().any(|it| it.0 == origin && it.1 == kind) {
-            add_origin(new.get_or_insert_with(|| old.cloned().unwrap_or_default()), origin, kind);
+    let exchanges =
+        addressed_exchanges.chain(bound_exchanges).map(|name| (name, OriginKind::Exchange));
+
+    // The old sources are cloned only if there is something to add.
+    let old = sources_of(catalog, name);
+    let clone_old = || old.cloned().unwrap_or_default();
+    let mut new: Option<StreamSources> = None;
+    let known_origins = old.map_or(&[][..], |old| &old.former_origins);
+    if known_origins.len() < FORMER_ORIGINS_MAX {
+        for (origin, kind) in queues.chain(exchanges) {
+            if !contains_origin(known_origins, origin, kind) {
+                add_origin(new.get_or_insert_with(clone_old), origin, kind);
+            }
         }
     }
+
+    let known_filters = old.map_or(&[][..], |old| &old.renamed_filters);
     for address in addresses {
-        let Address::Subject(exchange, subject) = address else { continue };
-        let known = old.map_or(&[][..], |old| &old.renamed_filters);
-        if known.iter().any(|it| it.matches(subject)) {
-            continue;
-        }
-        // The filter of a binding covers the later messages too.
-        let bindings = || upstream.iter().flat_map(|target| catalog.bindings_to(target));
-        let bound = bindings()
-            .take(FORMER_ORIGINS_MAX)
-            .find(|it| declared_name(&it.source).is_none() && it.filter.matches(subject));
-        // A binding that was not examined can lead from the shared exchange, which sorts first.
-        let is_shared = |target| catalog.sources_of(target).next().is_some_and(|it| it.is_shared());
-        let is_uncertain =
-            || upstream.iter().any(is_shared) && bindings().nth(FORMER_ORIGINS_MAX).is_some();
-        let literal = || {
-            (declared_name(exchange).is_none() || is_uncertain()).then(|| Filter::literal(subject))
-        };
-        if let Some(filter) = bound.map(|it| it.filter.clone()).or_else(literal) {
-            add_filter(new.get_or_insert_with(|| old.cloned().unwrap_or_default()), &filter);
+        if let Address::Subject(exchange, subject) = address
+            && !known_filters.iter().any(|filter| filter.matches(subject))
+            && let Some(filter) = input_filter(catalog, &upstream, exchange, subject)
+        {
+            add_filter(new.get_or_insert_with(clone_old), &filter);
         }
     }
     new.filter(|new| Some(new) != old)
+}
+
+/// Returns the filter by which a stream remembers the subject of a message, or `None` if the
+/// message has passed only declared exchanges, which are remembered by their names.
+fn input_filter(
+    catalog: &Catalog,
+    upstream: &[BindTarget],
+    exchange: &Exchange,
+    subject: &Subject,
+) -> Option<Filter> {
+    // The filter of a binding covers the later messages too.
+    let bindings = || upstream.iter().flat_map(|target| catalog.bindings_to(target));
+    for binding in bindings().take(FORMER_ORIGINS_MAX) {
+        if declared_name(&binding.source).is_none() && binding.filter.matches(subject) {
+            return Some(binding.filter.clone());
+        }
+    }
+    if declared_name(exchange).is_none() {
+        return Some(Filter::literal(subject));
+    }
+
+    // A binding that was not examined can lead from the shared exchange, which sorts first.
+    let has_shared_source = upstream
+        .iter()
+        .any(|target| catalog.sources_of(target).next().is_some_and(|source| source.is_shared()));
+    let is_uncertain = has_shared_source && bindings().nth(FORMER_ORIGINS_MAX).is_some();
+    is_uncertain.then(|| Filter::literal(subject))
 }

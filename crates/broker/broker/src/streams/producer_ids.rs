@@ -24,16 +24,20 @@ pub(crate) struct ProducerIds {
 }
 
 impl ProducerIds {
+    /// Replies with a new id. If the block is used up, the reply waits for the next reservation.
     pub(crate) fn allocate(&mut self, cx: &mut impl EventContext<StreamEvent>, reply_to: ReplyTo) {
         if self.next < self.upto {
             let id = self.next;
             self.next += 1;
-            return cx.reply(reply_to, Reply::ProducerId(id));
+            cx.reply(reply_to, Reply::ProducerId(id));
+            return;
         }
+
         self.waiting.push(reply_to);
         if self.reserving {
             return;
         }
+
         self.reserving = true;
         let upto = self.upto + PRODUCER_BLOCK;
         let op = Op::Put {
@@ -49,6 +53,7 @@ impl ProducerIds {
         });
     }
 
+    /// Answers the requests that have waited for the reservation of the ids below `upto`.
     pub(crate) fn on_reserved(
         &mut self,
         cx: &mut impl EventContext<StreamEvent>,
@@ -63,6 +68,7 @@ impl ProducerIds {
             }
             return;
         }
+
         self.upto = upto;
         for reply_to in waiting {
             self.allocate(cx, reply_to);

@@ -14,7 +14,7 @@ use storage::{Engine, LogId, Op, RemovalReason, WriteMode, ranges};
 
 use super::StreamEvent;
 use super::registry::StreamOrView;
-use super::source::{PartitionSource, read_error};
+use super::source::{OPTIONAL_READ_WAIT, PartitionSource, PredecessorPart, read_error};
 use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -46,30 +46,32 @@ impl PendingPurge {
         reply_to: ReplyTo,
         found: &StreamOrView,
     ) -> Self {
-        let (id, elsewhere): (_, Vec<_>) = match found {
+        let (id, end, subjects): (_, _, Vec<_>) = match found {
+            // The subject can be stored in another log now than when the view was created.
             StreamOrView::View(view) => {
                 let logs = [PartitionSource::of_view(router, view.clone()).log(), LogId(view.log)];
-                (view.id, logs.map(|log| (log, view.subject.clone(), u64::MAX)).into())
+                (view.id, u64::MAX, logs.map(|log| (log, view.subject.clone())).into())
             }
-            StreamOrView::Stream(stream) => {
-                let promoted = stream.predecessor.zip(stream.single_subject());
-                let older =
-                    promoted.map(|(old, subject)| (LogId(old.log), subject, old.end_offset));
-                (stream.id, older.into_iter().collect())
-            }
+            // Only a stream that was promoted from a view has records in another log.
+            StreamOrView::Stream(stream) => match stream.predecessor.zip(stream.single_subject()) {
+                Some((old, subject)) => {
+                    (stream.id, old.end_offset, vec![(LogId(old.log), subject)])
+                }
+                None => (stream.id, 0, Vec::new()),
+            },
         };
-        let subjects = elsewhere.iter().map(|(log, subject, _)| (*log, subject.clone())).collect();
-        let planned = elsewhere.is_empty().then_some(Ok(PurgePage::Done { first: 0 }));
-        let steps = elsewhere.into_iter().filter_map(|(log, subject, until)| {
-            let range = 0..engine.bounds(log)?.end.min(until);
-            Some(PurgeStep::Matching {
-                log,
-                filter: Filter::literal(&subject),
-                range,
-                left: u64::MAX,
-            })
-        });
-        let steps = steps.collect();
+
+        let mut steps = VecDeque::new();
+        for (log, subject) in &subjects {
+            if let Some(bounds) = engine.bounds(*log) {
+                let filter = Filter::literal(subject);
+                let range = 0..bounds.end.min(end);
+                steps.push_back(PurgeStep::Matching { log: *log, filter, range, limit: u64::MAX });
+            }
+        }
+
+        // Without such records, the purge needs no load.
+        let planned = subjects.is_empty().then_some(Ok(PurgePage::Done { first: 0 }));
         Self {
             reply_to,
             then: AfterPurge::Delete(id, subjects),
@@ -88,7 +90,7 @@ impl PendingPurge {
         reply_to: ReplyTo,
         reply: Reply,
     ) -> Self {
-        let steps = [PurgeStep::Matching { log, filter, range: 0..below, left: u64::MAX }].into();
+        let steps = [PurgeStep::Matching { log, filter, range: 0..below, limit: u64::MAX }].into();
         Self {
             reply_to,
             then: AfterPurge::Send(Box::new(reply)),
@@ -107,65 +109,63 @@ impl PendingPurge {
 
     /// Returns the next operation and the number of records that it deletes.
     fn next(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
-        let failed = |error| read_error(&error);
         if let Some(PurgedRange { log, subject, range }) = self.last_page.take() {
             engine.note_purged(log, &subject, range);
         }
+
         while let Some(step) = self.steps.pop_front() {
-            match step {
-                PurgeStep::Below { log, first } => {
-                    let bounds = engine.bounds(log).ok_or(RequestError::NotFound)?;
-                    if first <= bounds.first {
-                        continue;
-                    }
-                    let kept = engine.count(
-                        log,
-                        &Filter::everything(WildcardScope::All),
-                        first..bounds.end,
-                    );
-                    let removed = bounds.records.saturating_sub(kept.map_err(failed)?);
-                    return Ok(Some((Op::Trim { log, first }, removed)));
+            let write = match step {
+                PurgeStep::Below { log, first } => plan_trim(engine, log, first)?,
+                PurgeStep::Offsets { log, offsets } => plan_deletion(engine, log, offsets)?,
+                PurgeStep::Matching { log, filter, range, limit } => {
+                    self.plan_matching_page(engine, log, filter, range, limit)?
                 }
+                // The engine removes these records itself.
                 PurgeStep::Lost { log, below } => {
                     let purged = engine.purge_lost(log, below);
                     self.removed += purged.map_err(|error| write_error(&error))?;
+                    None
                 }
-                PurgeStep::Offsets { log, offsets } => {
-                    let mut removed = 0;
-                    let ranges = ranges::of(offsets);
-                    for range in ranges.clone() {
-                        let count =
-                            engine.count(log, &Filter::everything(WildcardScope::All), range);
-                        removed += count.map_err(failed)?;
-                    }
-                    if removed > 0 {
-                        return Ok(Some((Op::Delete { log, ranges }, removed)));
-                    }
-                }
-                PurgeStep::Matching { log, filter, range, left } => {
-                    let page = usize::try_from(left).unwrap_or(usize::MAX).min(PAGE);
-                    let found = match engine.offsets(log, &filter, range.clone(), page) {
-                        Ok(found) => found,
-                        Err(error) => {
-                            self.steps.push_front(PurgeStep::Matching { log, filter, range, left });
-                            return Err(failed(error));
-                        }
-                    };
-                    let Some(last) = found.last() else { continue };
-                    let removed = found.len() as u64;
-                    let range_of =
-                        |subject| PurgedRange { log, subject, range: range.start..last + 1 };
-                    self.last_page = filter.as_literal().map(range_of);
-                    let range = last + 1..range.end;
-                    let left = left.saturating_sub(removed);
-                    if left > 0 && !range.is_empty() {
-                        self.steps.push_front(PurgeStep::Matching { log, filter, range, left });
-                    }
-                    return Ok(Some((Op::Delete { log, ranges: ranges::of(found) }, removed)));
-                }
+            };
+            if write.is_some() {
+                return Ok(write);
             }
         }
         Ok(None)
+    }
+
+    /// Returns the deletion of the next page of a [`PurgeStep::Matching`] and its number of
+    /// records, or `None` if no record matches. The rest of the step is queued again.
+    fn plan_matching_page(
+        &mut self,
+        engine: &dyn Engine,
+        log: LogId,
+        filter: Filter,
+        range: Range<u64>,
+        limit: u64,
+    ) -> Result<Option<(Op, u64)>, RequestError> {
+        let page_size = usize::try_from(limit).unwrap_or(usize::MAX).min(PAGE);
+        let offsets = match engine.offsets(log, &filter, range.clone(), page_size) {
+            Ok(offsets) => offsets,
+            Err(error) => {
+                // A rollup repeats the step after it has answered its publisher.
+                self.steps.push_front(PurgeStep::Matching { log, filter, range, limit });
+                return Err(read_error(&error));
+            }
+        };
+        let Some(last) = offsets.last() else { return Ok(None) };
+
+        let removed = offsets.len() as u64;
+        let page = range.start..last + 1;
+        self.last_page =
+            filter.as_literal().map(|subject| PurgedRange { log, subject, range: page });
+
+        let rest = last + 1..range.end;
+        let limit = limit.saturating_sub(removed);
+        if limit > 0 && !rest.is_empty() {
+            self.steps.push_front(PurgeStep::Matching { log, filter, range: rest, limit });
+        }
+        Ok(Some((Op::Delete { log, ranges: ranges::of(offsets) }, removed)))
     }
 
     /// Plans the purge of the records that `selector` chooses in a partition. It can wait for the
@@ -196,16 +196,10 @@ impl PendingPurge {
     ) -> Option<PurgedStream> {
         let reply_to = self.reply_to;
         match self.planned.take() {
-            None => cx.load(PAGE * size_of::<Range<u64>>(), move |engine, _| {
-                self.planned = Some(match self.is_publisher_waiting() {
-                    true => storage::limit_remote_wait(super::source::OPTIONAL_READ_WAIT, || {
-                        self.plan_page(engine)
-                    }),
-                    false => self.plan_page(engine),
-                });
-                StreamEvent::Purge(Box::new(self))
-            }),
-            // The message is stored, so an unavailable object tier must not fail its publish.
+            None => self.load_page(cx),
+
+            // The message is stored, so an unavailable object tier must not fail its publish. The
+            // publisher gets its reply now, and the purge continues without a client.
             Some(Err(RequestError::StorageUnavailable)) if self.is_publisher_waiting() => {
                 let silent = AfterPurge::Send(Box::new(Reply::Done));
                 if let AfterPurge::Send(reply) = std::mem::replace(&mut self.then, silent) {
@@ -215,18 +209,8 @@ impl PendingPurge {
                 return self.advance(cx);
             }
             Some(Err(error)) => cx.reject(reply_to, error),
-            Some(Ok(PurgePage::Write(op, records))) => {
-                self.removed += records;
-                add(&cx.counters().purged, usize::try_from(records).unwrap_or(usize::MAX));
-                let is_requested = matches!(self.then, AfterPurge::Reply(_));
-                let reason = is_requested.then_some(Op::CountRemovals(RemovalReason::Purge));
-                let ops = reason.into_iter().chain([op]).collect();
-                cx.submit(ops, WriteMode::Durable, cx.worker(), move |result| {
-                    self.last_page.take_if(|_| result.is_err());
-                    self.planned = result.err().map(|error| Err(write_error(&error)));
-                    StreamEvent::Purge(Box::new(self))
-                });
-            }
+
+            Some(Ok(PurgePage::Write(op, records))) => self.submit_page(cx, op, records),
             Some(Ok(PurgePage::Done { first })) => match self.then {
                 AfterPurge::Delete(id, _) => {
                     return Some(PurgedStream { reply_to, stream: StreamRef::Id(id) });
@@ -241,6 +225,37 @@ impl PendingPurge {
         None
     }
 
+    /// Plans the next page on a reader thread.
+    fn load_page(mut self, cx: &impl EventContext<StreamEvent>) {
+        cx.load(PAGE * size_of::<Range<u64>>(), move |engine, _| {
+            let page = if self.is_publisher_waiting() {
+                storage::limit_remote_wait(OPTIONAL_READ_WAIT, || self.plan_page(engine))
+            } else {
+                self.plan_page(engine)
+            };
+            self.planned = Some(page);
+            StreamEvent::Purge(Box::new(self))
+        });
+    }
+
+    /// Writes an operation that deletes this number of records.
+    fn submit_page(mut self, cx: &impl EventContext<StreamEvent>, op: Op, records: u64) {
+        self.removed += records;
+        add(&cx.counters().purged, usize::try_from(records).unwrap_or(usize::MAX));
+
+        let is_requested = matches!(self.then, AfterPurge::Reply(_));
+        let ops =
+            if is_requested { vec![Op::CountRemovals(RemovalReason::Purge), op] } else { vec![op] };
+        cx.submit(ops, WriteMode::Durable, cx.worker(), move |result| {
+            if let Err(error) = result {
+                self.last_page = None;
+                self.planned = Some(Err(write_error(&error)));
+            }
+            StreamEvent::Purge(Box::new(self))
+        });
+    }
+
+    /// Returns `true` if this is an unfinished rollup whose publisher has not got its reply.
     fn is_publisher_waiting(&self) -> bool {
         matches!(self.then, AfterPurge::Send(_))
             && self.reply_to.request_id.is_some()
@@ -252,6 +267,7 @@ impl PendingPurge {
         if let Some((op, records)) = self.next(engine)? {
             return Ok(PurgePage::Write(op, records));
         }
+
         let first = match &self.then {
             AfterPurge::Reply(source) => source.bounds(engine).map_or(0, |(first, _)| first),
             AfterPurge::Send(_) => 0,
@@ -299,8 +315,8 @@ enum AfterPurge {
 /// A remaining part of a purge.
 #[derive(Debug)]
 enum PurgeStep {
-    /// The first `left` records in a range of a log that match a filter.
-    Matching { log: LogId, filter: Filter, range: Range<u64>, left: u64 },
+    /// The first `limit` records in a range of a log that match a filter.
+    Matching { log: LogId, filter: Filter, range: Range<u64>, limit: u64 },
     /// Individual offsets of a log.
     Offsets { log: LogId, offsets: Vec<u64> },
     /// All records of a log below an offset.
@@ -315,6 +331,40 @@ pub(crate) struct PurgedStream {
     pub(crate) stream: StreamRef,
 }
 
+/// Returns the trim of a log and its number of records, unless the log is already trimmed.
+fn plan_trim(
+    engine: &dyn Engine,
+    log: LogId,
+    first: u64,
+) -> Result<Option<(Op, u64)>, RequestError> {
+    let bounds = engine.bounds(log).ok_or(RequestError::NotFound)?;
+    if first <= bounds.first {
+        return Ok(None);
+    }
+
+    let kept = count_records(engine, log, first..bounds.end)?;
+    Ok(Some((Op::Trim { log, first }, bounds.records.saturating_sub(kept))))
+}
+
+/// Returns the deletion of offsets and its number of records, unless none of them has a record.
+fn plan_deletion(
+    engine: &dyn Engine,
+    log: LogId,
+    offsets: Vec<u64>,
+) -> Result<Option<(Op, u64)>, RequestError> {
+    let ranges = ranges::of(offsets);
+    let mut removed = 0;
+    for range in ranges.clone() {
+        removed += count_records(engine, log, range)?;
+    }
+    Ok((removed > 0).then_some((Op::Delete { log, ranges }, removed)))
+}
+
+fn count_records(engine: &dyn Engine, log: LogId, range: Range<u64>) -> Result<u64, RequestError> {
+    let all = Filter::everything(WildcardScope::All);
+    engine.count(log, &all, range).map_err(|error| read_error(&error))
+}
+
 /// Translates a purge of a partition into parts on its logs.
 fn plan_purge(
     engine: &dyn Engine,
@@ -322,19 +372,21 @@ fn plan_purge(
     selector: PurgeSelector,
 ) -> Result<VecDeque<PurgeStep>, RequestError> {
     let (first, end) = source.bounds(engine).map_err(|error| read_error(&error))?;
-    let below = |below: Option<u64>| match below {
+    let resolve_end = |below: Option<u64>| match below {
         None => Ok(end),
         Some(below) if below > source.high_watermark(engine, end) => Err(RequestError::OutOfRange),
         // The records of an open transaction, and those after them, stay until it has ended.
         Some(below) => Ok(below.min(end)),
     };
+
     match selector {
         PurgeSelector::Below(offset) => {
-            let upto = below(offset)?;
+            let upto = resolve_end(offset)?;
             let all = Filter::everything(WildcardScope::All);
             Ok(match source {
                 PartitionSource::Log(log) => [PurgeStep::Below { log: *log, first: upto }].into(),
                 PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
+                // A view shares its log with other subjects, so that log cannot be trimmed.
                 PartitionSource::View { .. } => matching(engine, source, &all, first..upto, 0)?,
                 PartitionSource::Promoted { log, until, .. } => {
                     let mut steps = matching(engine, source, &all, first..upto.min(*until), 0)?;
@@ -345,43 +397,53 @@ fn plan_purge(
         }
         PurgeSelector::Lost(offset) => Ok(match source {
             PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => {
-                [PurgeStep::Lost { log: *log, below: below(offset)? }].into()
+                [PurgeStep::Lost { log: *log, below: resolve_end(offset)? }].into()
             }
             // The log belongs to another stream, and the subjects of its lost records are unknown.
             PartitionSource::View { .. } | PartitionSource::Filtered(..) => VecDeque::new(),
         }),
         PurgeSelector::Matching { filter, below: offset, keep } => {
-            let upto = below(offset)?;
+            let upto = resolve_end(offset)?;
             matching(engine, source, &filter, first..upto, keep)
         }
         PurgeSelector::Offsets(offsets) if offsets.len() > OFFSETS_MAX => {
             Err(RequestError::Limit(Limit::OffsetsPerPurge))
         }
-        PurgeSelector::Offsets(mut offsets) => {
-            offsets.sort_unstable();
-            offsets.dedup();
-            let (log, subject) = match source {
-                PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
-                PartitionSource::Log(log) => {
-                    return Ok([PurgeStep::Offsets { log: *log, offsets }].into());
-                }
-                PartitionSource::View { log, subject, .. }
-                | PartitionSource::Promoted { log, subject, .. } => (*log, subject),
-            };
-            let filter = Filter::literal(subject);
-            let of_subject = |log, mut offsets: Vec<u64>| {
-                offsets.retain(|offset| {
-                    engine.count(log, &filter, *offset..offset.saturating_add(1)) == Ok(1)
-                });
-                PurgeStep::Offsets { log, offsets }
-            };
-            let Some((old, until, _)) = source.older() else {
-                return Ok([of_subject(log, offsets)].into());
-            };
-            let newer = offsets.split_off(offsets.partition_point(|offset| *offset < until));
-            Ok([of_subject(old, offsets), of_subject(log, newer)].into())
-        }
+        PurgeSelector::Offsets(offsets) => plan_offsets(engine, source, offsets),
     }
+}
+
+/// Plans the deletion of individual offsets of a partition.
+fn plan_offsets(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    mut offsets: Vec<u64>,
+) -> Result<VecDeque<PurgeStep>, RequestError> {
+    offsets.sort_unstable();
+    offsets.dedup();
+    let (log, subject) = match source {
+        PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
+        PartitionSource::Log(log) => {
+            return Ok([PurgeStep::Offsets { log: *log, offsets }].into());
+        }
+        PartitionSource::View { log, subject, .. }
+        | PartitionSource::Promoted { log, subject, .. } => (*log, subject),
+    };
+
+    // The log can have records of other subjects, which this partition must not delete.
+    let filter = Filter::literal(subject);
+    let of_subject = |log, mut offsets: Vec<u64>| {
+        offsets.retain(|offset| {
+            engine.count(log, &filter, *offset..offset.saturating_add(1)) == Ok(1)
+        });
+        PurgeStep::Offsets { log, offsets }
+    };
+
+    let Some(PredecessorPart { log: old, until, .. }) = source.older() else {
+        return Ok([of_subject(log, offsets)].into());
+    };
+    let newer = offsets.split_off(offsets.partition_point(|offset| *offset < until));
+    Ok([of_subject(old, offsets), of_subject(log, newer)].into())
 }
 
 /// Plans the deletion of the matching records in a range, except the newest `keep`.
@@ -395,7 +457,8 @@ fn matching(
     if range.is_empty() {
         return Ok(VecDeque::new());
     }
-    let segments: Vec<(LogId, Filter, Range<u64>)> = match source {
+
+    let mut segments: Vec<(LogId, Filter, Range<u64>)> = match source {
         PartitionSource::Log(log) => vec![(*log, filter.clone(), range)],
         PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
         // A view has one subject, so a filter matches all of its records or none.
@@ -409,40 +472,38 @@ fn matching(
             let filter = Filter::literal(subject);
             match source.older() {
                 None => vec![(*log, filter, range)],
-                Some((old, until, _)) => vec![
+                Some(PredecessorPart { log: old, until, .. }) => vec![
                     (old, filter.clone(), range.start..range.end.min(until)),
                     (*log, filter, range.start.max(until)..range.end),
                 ],
             }
         }
     };
+    segments.retain(|(.., range)| !range.is_empty());
+
     if keep == 0 {
         // Counting the records would search the log a second time.
         let step =
-            |(log, filter, range)| PurgeStep::Matching { log, filter, range, left: u64::MAX };
-        return Ok(segments
-            .into_iter()
-            .filter(|(.., range)| !range.is_empty())
-            .map(step)
-            .collect());
+            |(log, filter, range)| PurgeStep::Matching { log, filter, range, limit: u64::MAX };
+        return Ok(segments.into_iter().map(step).collect());
     }
+
     let mut counted = Vec::new();
     let mut total: u64 = 0;
     for (log, filter, range) in segments {
-        if range.is_empty() {
-            continue;
-        }
         let count = engine.count(log, &filter, range.clone()).map_err(|e| read_error(&e))?;
         total += count;
         counted.push((log, filter, range, count));
     }
-    let mut left = total.saturating_sub(keep);
+
+    // The older segment comes first, so the newest records are the ones that stay.
+    let mut to_delete = total.saturating_sub(keep);
     let mut steps = VecDeque::new();
     for (log, filter, range, count) in counted {
-        let here = left.min(count);
-        left -= here;
-        if here > 0 {
-            steps.push_back(PurgeStep::Matching { log, filter, range, left: here });
+        let limit = to_delete.min(count);
+        to_delete -= limit;
+        if limit > 0 {
+            steps.push_back(PurgeStep::Matching { log, filter, range, limit });
         }
     }
     Ok(steps)

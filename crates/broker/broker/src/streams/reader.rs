@@ -26,7 +26,15 @@ pub struct PartitionReader {
     source: PartitionSource,
     max_bytes: usize,
     /// Set if another shard stores the partition, and so executes the public methods.
-    remote: Option<Arc<(Arc<Shards>, StreamRef, u32)>>,
+    remote: Option<Arc<RemotePartition>>,
+}
+
+/// A partition that another shard stores.
+#[derive(Debug)]
+pub(super) struct RemotePartition {
+    pub(super) shards: Arc<Shards>,
+    pub(super) stream: StreamRef,
+    pub(super) partition: u32,
 }
 
 impl PartitionReader {
@@ -45,12 +53,12 @@ impl PartitionReader {
         stream: StreamRef,
         partition: u32,
     ) -> Self {
-        Self { remote: Some(Arc::new((shards, stream, partition))), ..self }
+        Self { remote: Some(Arc::new(RemotePartition { shards, stream, partition })), ..self }
     }
 
     /// Returns the way to the partition, if another shard stores it.
-    pub(super) fn remote(&self) -> Option<&(Arc<Shards>, StreamRef, u32)> {
-        self.remote.as_deref().filter(|_| HAS_SHARDS)
+    pub(super) fn remote(&self) -> Option<&RemotePartition> {
+        if HAS_SHARDS { self.remote.as_deref() } else { None }
     }
 
     pub(super) fn engine(&self) -> &dyn Engine {
@@ -67,16 +75,17 @@ impl PartitionReader {
         from: Option<u64>,
         limit: usize,
     ) -> Option<Result<RemoteRead, RequestError>> {
-        let (shards, stream, partition) = self.remote()?;
+        let RemotePartition { shards, stream, partition } = self.remote()?;
         let stream = stream.clone();
         let partition = *partition;
         let max_bytes = self.max_bytes;
         let query = Query::Records { stream, partition, from, limit, max_bytes };
+
         Some(shards.query_blocking(self.log(), query).and_then(|answer| {
             let Answer::Records { messages, next, bounds } = answer else {
                 return Err(RequestError::ShardUnavailable);
             };
-            Ok(((messages, next), bounds))
+            Ok(RemoteRead { messages, next, bounds })
         }))
     }
 
@@ -89,7 +98,7 @@ impl PartitionReader {
     /// Returns the start offset and the end offset.
     pub fn bounds(&self) -> (u64, u64) {
         match self.read_remote(Some(0), 0) {
-            Some(read) => read.map(|(_, bounds)| bounds).unwrap_or_default(),
+            Some(read) => read.map(|read| read.bounds).unwrap_or_default(),
             None => self.try_bounds().unwrap_or_default(),
         }
     }
@@ -109,11 +118,12 @@ impl PartitionReader {
     /// Fails if the log was deleted or cannot be read.
     pub fn read(&self, from: u64, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
         if let Some(read) = self.read_remote(Some(from), limit) {
-            return read.map(|(page, _)| page);
+            return read.map(|read| (read.messages, read.next));
         }
         self.read_some(from, limit, self.max_bytes).map_err(|error| read_error(&error))
     }
 
+    /// Like [`Self::read`], for a partition that this kernel stores.
     fn read_some(
         &self,
         from: u64,
@@ -122,6 +132,7 @@ impl PartitionReader {
     ) -> Result<(OffsetMessages, u64), ReadError> {
         let (first, end) = self.try_bounds()?;
         let mut from = from.max(first);
+
         let mut found = Vec::new();
         let mut bytes = 0;
         while from < end && found.len() < limit && bytes < bytes_max {
@@ -144,38 +155,44 @@ impl PartitionReader {
     /// Fails if the log was deleted or cannot be read.
     pub fn last(&self, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
         if let Some(read) = self.read_remote(None, limit) {
-            return read.map(|(page, _)| page);
+            return read.map(|read| (read.messages, read.next));
         }
         self.read_last(limit).map_err(|error| read_error(&error))
     }
 
+    /// Like [`Self::last`], for a partition that this kernel stores. A log is read only forward, so
+    /// this reads a window at its end, and doubles it until it has enough records.
     fn read_last(&self, limit: usize) -> Result<(OffsetMessages, u64), ReadError> {
         let (first, end) = self.try_bounds()?;
-        let mut newest = (Vec::new(), end);
-        let mut covered = 0;
-        let mut reach = 1_u64;
+
+        // These describe the largest window that could be read to its end.
+        let mut newest = Vec::new();
+        let mut newest_end = end;
+        let mut complete_window = 0;
+
+        let mut window = 1_u64;
         loop {
-            let from = end.saturating_sub(reach).max(first);
-            let (found, next) = self.read_some(from, usize::MAX, self.max_bytes)?;
+            let from = end.saturating_sub(window).max(first);
+            let (messages, next) = self.read_some(from, usize::MAX, self.max_bytes)?;
             if next >= end {
-                let is_enough = found.len() >= limit || from == first;
-                newest = (found, next);
-                covered = reach;
-                if is_enough {
+                newest = messages;
+                newest_end = next;
+                complete_window = window;
+                if newest.len() >= limit || from == first {
                     break;
                 }
-                reach = reach.saturating_mul(2);
-            } else if newest.0.is_empty() && reach - covered > 1 {
-                // Views and logs with deleted records have offset gaps. This range was too large to
-                // read to its end, so bisect towards the last range that was empty.
-                reach = covered + (reach - covered) / 2;
+                window = window.saturating_mul(2);
+            } else if newest.is_empty() && window - complete_window > 1 {
+                // Views and logs with deleted records have offset gaps. This window was too large
+                // to read to its end, so bisect toward the last window that was empty.
+                window = complete_window + (window - complete_window) / 2;
             } else {
                 break;
             }
         }
-        let (mut found, next) = newest;
-        found.drain(..found.len().saturating_sub(limit));
-        Ok((found, next))
+
+        newest.drain(..newest.len().saturating_sub(limit));
+        Ok((newest, newest_end))
     }
 
     /// Like [`Self::read`], but skips the records that do not match `filter`.
@@ -186,6 +203,7 @@ impl PartitionReader {
         limit: usize,
         bytes_max: usize,
     ) -> Result<(OffsetMessages, u64), ReadError> {
+        // In a whole log, the engine's index skips ahead to the first matching record.
         let from = match &self.source {
             PartitionSource::Log(log) => {
                 let (first, end) = self.try_bounds()?;
@@ -198,6 +216,7 @@ impl PartitionReader {
             | PartitionSource::Promoted { .. }
             | PartitionSource::Filtered(..) => from,
         };
+
         let (mut found, next) = self.read_some(from, limit, bytes_max)?;
         let matches = |message: &Message| message.subject().is_some_and(|s| filter.matches(s));
         found.retain(|(_, message)| matches(message));
@@ -240,6 +259,7 @@ impl PartitionReader {
         self.source.log()
     }
 
+    /// Reads the next batches of the partition, together with the subjects of their records.
     pub(super) fn batches(&self, from: u64) -> Result<Vec<StoredBatch>, ReadError> {
         let subject = match &self.source {
             PartitionSource::Log(log) => {
@@ -254,6 +274,8 @@ impl PartitionReader {
                 subject
             }
         };
+
+        // These sources return only the encoded batches, all of which have the one subject.
         let batches = self.source.read(&*self.engine, from, STEP_BYTES)?;
         let stored = batches.into_iter().filter_map(|bytes| {
             let header = BatchHeader::decode(&bytes).ok()?;
@@ -272,5 +294,11 @@ impl PartitionReader {
 /// Messages with their offsets.
 pub type OffsetMessages = Vec<(u64, Arc<Message>)>;
 
-/// Messages with the offset to continue from, and the start and end offsets of their partition.
-type RemoteRead = ((OffsetMessages, u64), (u64, u64));
+/// The answer of the shard that stores a partition.
+struct RemoteRead {
+    messages: OffsetMessages,
+    /// The offset to continue from.
+    next: u64,
+    /// The start and end offsets of the partition.
+    bounds: (u64, u64),
+}

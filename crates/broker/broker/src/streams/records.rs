@@ -53,16 +53,19 @@ impl RecordQuery {
     pub(crate) fn run(&self, engine: &dyn Engine, cache: &BatchCache) -> Outcome<FoundRecords> {
         let limit = self.batch.map_or(1, |batch| (batch as usize).clamp(1, RECORDS_MAX));
         for _ in 0..ATTEMPTS {
-            let end = engine.bounds(self.log).ok_or(ReadError::NoLog)?.end;
-            let (offsets, end) = match self.select(engine, end, limit)? {
+            let log_end = engine.bounds(self.log).ok_or(ReadError::NoLog)?.end;
+            let (offsets, end) = match self.select(engine, log_end, limit)? {
                 Ok(selected) => selected,
                 Err(error) => return Ok(Err(error)),
             };
             let Some(records) = self.read(engine, cache, &offsets[..limit.min(offsets.len())])?
             else {
+                // A selected record was removed meanwhile, so the search is repeated.
                 continue;
             };
+
             let remaining = match (&self.selector, records.last()) {
+                // This search has stopped at the limit, so the later records must be counted.
                 (RecordSelector::From(filter, _), Some(last)) if self.batch.is_some() => {
                     engine.count(self.log, filter, last.offset + 1..end)?
                 }
@@ -86,7 +89,9 @@ impl RecordQuery {
         for offset in offsets {
             match (reader.record(*offset)?, &self.selector) {
                 (Some(found), _) => records.push(found),
+                // Another search would select the same offset.
                 (None, RecordSelector::Offset(_)) => {}
+                // The records before the removed one are a valid, shorter result.
                 (None, RecordSelector::From(..)) if !records.is_empty() => break,
                 (None, _) => return Ok(None),
             }
@@ -102,10 +107,14 @@ impl RecordQuery {
         let log = self.log;
         let resolve = |bound: &RecordBound| match bound {
             RecordBound::Offset(offset) => Ok(end.min(*offset)),
-            RecordBound::Time(ms) => engine.seek(log, *ms).map(|at| at.map_or(end, |(at, _)| at)),
+            RecordBound::Time(time_ms) => {
+                engine.seek(log, *time_ms).map(|first| first.map_or(end, |(offset, _)| offset))
+            }
         };
+
         let offsets = match &self.selector {
-            RecordSelector::Offset(offset) => Vec::from_iter((*offset < end).then_some(*offset)),
+            RecordSelector::Offset(offset) if *offset < end => vec![*offset],
+            RecordSelector::Offset(_) => Vec::new(),
             RecordSelector::Last(filter) => Vec::from_iter(engine.last(log, filter)?),
             RecordSelector::From(filter, from) if limit == 1 => {
                 Vec::from_iter(engine.next(log, filter, resolve(from)?)?)
@@ -115,10 +124,17 @@ impl RecordQuery {
                 _ => Vec::new(),
             },
             RecordSelector::LastPerSubject { filters, before, from } => {
-                let end = before.as_ref().map_or(Ok(end), resolve)?;
-                let offsets = last_per_subject(engine, log, filters, *from..end, before.is_some())?;
-                let end_of = |offsets: &[u64]| offsets.last().map_or(end, |last| end.max(last + 1));
-                return Ok(offsets.map(|offsets| (offsets.clone(), end_of(&offsets))));
+                let end = match before {
+                    Some(before) => resolve(before)?,
+                    None => end,
+                };
+                let selected =
+                    last_per_subject(engine, log, filters, *from..end, before.is_some())?;
+                return Ok(selected.map(|offsets| {
+                    // Without a bound, the search can find records that were appended meanwhile.
+                    let end = offsets.last().map_or(end, |last| end.max(last + 1));
+                    (offsets, end)
+                }));
             }
         };
         Ok(Ok((offsets, end)))
@@ -138,6 +154,7 @@ fn last_per_subject(
     if filters.len() > LAST_PER_SUBJECT_MAX {
         return too_many;
     }
+
     let mut spans = BTreeMap::new();
     each_subject_of_any(engine, log, filters, |subject, span| {
         spans.insert(subject, span);
@@ -147,18 +164,24 @@ fn last_per_subject(
     if spans.len() > LAST_PER_SUBJECT_MAX {
         return too_many;
     }
+
     let mut offsets = Vec::new();
     for (subject, span) in spans {
         let last = match is_bounded && span.last >= range.end {
             true => last_within(engine, log, &subject, span.first.max(range.start)..range.end)?,
             false => Some(span.last),
         };
-        offsets.extend(last.filter(|last| *last >= range.start));
+        if let Some(last) = last
+            && last >= range.start
+        {
+            offsets.push(last);
+        }
     }
     offsets.sort_unstable();
     Ok(Ok(offsets))
 }
 
+/// Returns the last offset of a subject in a range.
 fn last_within(
     engine: &dyn Engine,
     log: LogId,
@@ -169,8 +192,12 @@ fn last_within(
     let mut last = None;
     while !range.is_empty() {
         let page = engine.offsets(log, &filter, range.clone(), PAGE)?;
-        last = page.last().copied().or(last);
-        range.start = last.filter(|_| page.len() == PAGE).map_or(range.end, |last| last + 1);
+        let Some(&last_of_page) = page.last() else { break };
+        last = Some(last_of_page);
+        if page.len() != PAGE {
+            break;
+        }
+        range.start = last_of_page + 1;
     }
     Ok(last)
 }
@@ -199,12 +226,14 @@ impl<'a> RecordReader<'a> {
             if let Some(finished) = self.batch.take().filter(|batch| batch.last + 1 == offset) {
                 self.cache.release(&finished.bytes);
             }
+            // The smallest limit reads a single batch.
             let limits = ReadLimits { max_bytes: 1, include_pinned: false };
             self.batch = match self.engine.read(self.log, offset, limits) {
                 Err(ReadError::OutOfRange { .. }) => None,
                 batches => batches?.into_iter().next(),
             };
         }
+
         if self.decoded.last().is_none_or(|(last, _)| *last < offset) {
             // Each step indexes a small batch again, so a consecutive read takes longer steps.
             let is_next = self.decoded.last().is_some_and(|(last, _)| last + 1 == offset);
@@ -214,10 +243,11 @@ impl<'a> RecordReader<'a> {
             };
             self.decoded = self.cache.decode(self.batch.as_slice(), offset, limits).messages;
         }
-        let Ok(at) = self.decoded.binary_search_by_key(&offset, |(at, _)| *at) else {
+
+        let Ok(index) = self.decoded.binary_search_by_key(&offset, |(offset, _)| *offset) else {
             return Ok(None);
         };
-        let message = &self.decoded[at].1;
+        let (_, message) = &self.decoded[index];
         // A copy does not keep the whole batch in memory.
         let subject = message.subject().map(Subject::detached).unwrap_or_default();
         let mut record = message.record.clone();

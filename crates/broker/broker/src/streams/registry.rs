@@ -29,9 +29,15 @@ impl StreamOrView {
 
     pub(crate) fn status(&self, shards: &Shards, requested: StreamRef) -> StreamStatus {
         let (name, id, logs, internal, retention) = match self {
-            Self::Stream(s) => (&s.name, s.id, &s.logs[..], s.internal, s.retention.clone()),
-            Self::View(v) => {
-                (&v.name, v.id, std::slice::from_ref(&v.log), false, Retention::default())
+            Self::Stream(stream) => (
+                &stream.name,
+                stream.id,
+                &stream.logs[..],
+                stream.internal,
+                stream.retention.clone(),
+            ),
+            Self::View(view) => {
+                (&view.name, view.id, std::slice::from_ref(&view.log), false, Retention::default())
             }
         };
         StreamStatus {
@@ -65,16 +71,19 @@ pub(crate) fn store_stream(
     ops: &mut Vec<Op>,
 ) {
     shards.add_stream(stream);
-    let mut changes = Vec::new();
-    let disabled =
+
+    // The catalog disables a filter view that gets too many partitions, by clearing its logs.
+    let count_disabled =
         |catalog: &Catalog| catalog.filter_views().filter(|view| view.logs.is_empty()).count();
-    let before = disabled(catalog);
+    let disabled_before = count_disabled(catalog);
+    let mut changes = Vec::new();
     catalog.add_stream(stream.clone(), &mut changes);
-    if disabled(catalog) > before {
+    if count_disabled(catalog) > disabled_before {
         let views = catalog.filter_views().filter(|view| view.logs.is_empty());
         let views: Vec<_> = views.map(|view| String::from_utf8_lossy(&view.name)).collect();
         tracing::warn!(?views, "views have too many partitions to be read; create them again");
     }
+
     ops.extend(catalog_ops(changes));
     let policy = log_policy(stream);
     let local = stream.logs.iter().map(|log| LogId(*log)).filter(|log| shards.is_local(*log));
@@ -85,7 +94,7 @@ pub(crate) fn store_stream(
 pub(crate) fn max_age_of_view(catalog: &Catalog, filter: &Filter) -> Option<u64> {
     let streams = catalog.streams_overlapping(filter);
     let is_captured = filter.is_literal() && !streams.is_empty();
-    let default = catalog.stream(DEFAULT_STREAM).filter(|_| !is_captured);
+    let default = if is_captured { None } else { catalog.stream(DEFAULT_STREAM) };
     let streams = streams.into_iter().filter(|stream| stream.captures_some(filter)).chain(default);
     let expiring = streams.filter(|stream| stream.retention.cleanup != Cleanup::Compact);
     expiring.filter_map(|stream| stream.retention.max_age_ms).min()

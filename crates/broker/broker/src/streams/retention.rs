@@ -54,47 +54,34 @@ impl AgeRetention {
             if looked_at >= LOGS_PER_TICK {
                 break;
             }
-            let is_timed = has_deadlines(stream);
-            timed.extend(is_timed.then(|| stream.name.clone()));
-            // A trim would leave no markers, and would remove the records that never expire.
-            let has_timer = has_ttl(stream) || (is_timed && timed_age(stream).is_some());
-            let age = max_age(&stream.retention).filter(|_| !has_timer);
+            if has_deadlines(stream) {
+                timed.push(stream.name.clone());
+            }
             self.last_stream = Some(stream.name.clone());
-            looked_at += 1;
-            let Retention { max_bytes, max_per_subject, .. } = stream.retention;
-            let rules = stream.retention.rules.as_ref();
-            let idle_ms = rules.and_then(|rules| rules.producer_expiration_ms);
-            if age.or(max_bytes).or(idle_ms).is_none() && max_per_subject.is_none() {
-                continue;
-            }
-            for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
-                looked_at += 1;
-                if let Some(idle_ms) = idle_ms {
-                    looked_at += expire_producers(cx, log, idle_ms) / PRODUCERS_PER_LOG;
-                }
-                let Some(bounds) = engine.bounds(log).filter(|b| b.first < b.end) else { continue };
-                unmeasured.extend(bounds.needs_measurement().then_some(log));
-                let Some(age) = age else { continue };
-                let first = cx.loader().older_than(log, age);
-                if first > bounds.first {
-                    let reason = Op::CountRemovals(RemovalReason::MaxAge);
-                    cx.submit_detached(vec![reason, Op::Trim { log, first }], WriteMode::Async);
-                }
-            }
+            looked_at += 1 + sweep_stream(cx, stream, &mut unmeasured);
         }
-        if looked_at < LOGS_PER_TICK {
+
+        let is_round_complete = looked_at < LOGS_PER_TICK;
+        if is_round_complete {
             self.last_stream = None;
+            self.round_since_ms = None;
+        } else {
+            self.round_since_ms.get_or_insert_with(|| engine.clock_ms());
         }
-        let since_ms = self.round_since_ms.unwrap_or_else(|| engine.clock_ms());
-        self.round_since_ms = self.last_stream.is_some().then_some(since_ms);
+
         for log in RESERVED_LOGS {
+            // A reserved log is created at its first use.
             let Some(bounds) = engine.bounds(log) else { continue };
-            unmeasured.extend(bounds.needs_measurement().then_some(log));
+            if bounds.needs_measurement() {
+                unmeasured.push(log);
+            }
             if let Some(op) = count_sizes_op(engine, log) {
                 cx.submit_detached(vec![op], WriteMode::Async);
             }
         }
-        if !unmeasured.is_empty() && !std::mem::replace(&mut self.is_measuring, true) {
+
+        if !unmeasured.is_empty() && !self.is_measuring {
+            self.is_measuring = true;
             cx.post(cx.worker(), Measurement::start(unmeasured, MeasurementWaiter::Sweep));
         }
         timed
@@ -109,6 +96,50 @@ impl AgeRetention {
     pub(crate) fn on_measured(&mut self) {
         self.is_measuring = false;
     }
+}
+
+/// Expires the old records and idle producers of a stream, and collects its logs that need a
+/// measurement. Returns the cost of the work as a number of logs.
+fn sweep_stream(
+    cx: &impl EventContext<StreamEvent>,
+    stream: &Stream,
+    unmeasured: &mut Vec<LogId>,
+) -> usize {
+    let retention = &stream.retention;
+    // A trim would leave no markers, and would remove the records that never expire.
+    let has_timer = has_ttl(stream) || (has_deadlines(stream) && timed_age(stream).is_some());
+    let max_age_ms = if has_timer { None } else { max_age(retention) };
+    let idle_ms = retention.rules.as_ref().and_then(|rules| rules.producer_expiration_ms);
+    let has_measured_limit = retention.max_bytes.is_some() || retention.max_per_subject.is_some();
+    if max_age_ms.is_none() && idle_ms.is_none() && !has_measured_limit {
+        return 0;
+    }
+
+    let mut cost = 0;
+    for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
+        cost += 1;
+        if let Some(idle_ms) = idle_ms {
+            cost += expire_producers(cx, log, idle_ms) / PRODUCERS_PER_LOG;
+        }
+
+        // A stream is in the catalog before its logs are committed.
+        let Some(bounds) = cx.engine().bounds(log) else { continue };
+        if bounds.first >= bounds.end {
+            continue;
+        }
+        if bounds.needs_measurement() {
+            unmeasured.push(log);
+        }
+
+        if let Some(max_age_ms) = max_age_ms {
+            let first = cx.loader().older_than(log, max_age_ms);
+            if first > bounds.first {
+                let reason = Op::CountRemovals(RemovalReason::MaxAge);
+                cx.submit_detached(vec![reason, Op::Trim { log, first }], WriteMode::Async);
+            }
+        }
+    }
+    cost
 }
 
 /// Expires the producers of a log that have been idle for `idle_ms`. Returns the number of producers
@@ -128,11 +159,12 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
         // The spool has no visible records. It keeps only the records that queues pin.
         return RetentionPolicy { max_records: Some(0), ..RetentionPolicy::default() };
     }
+
     let retention = &stream.retention;
     let expires = retention.cleanup.expires();
     RetentionPolicy {
-        max_records: retention.max_records.filter(|_| expires),
-        max_bytes: retention.max_bytes.filter(|_| expires),
+        max_records: if expires { retention.max_records } else { None },
+        max_bytes: if expires { retention.max_bytes } else { None },
         max_per_subject: retention.max_per_subject,
         discard: match retention.discard_new {
             true => DiscardPolicy::New,
@@ -169,5 +201,5 @@ pub(crate) fn has_deadlines(stream: &Stream) -> bool {
 
 /// Returns the age at which a stream's records expire, if they do.
 pub(crate) fn max_age(retention: &Retention) -> Option<u64> {
-    retention.max_age_ms.filter(|_| retention.cleanup.expires())
+    if retention.cleanup.expires() { retention.max_age_ms } else { None }
 }

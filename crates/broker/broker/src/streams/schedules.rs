@@ -78,6 +78,7 @@ impl ScheduleReader<'_> {
         else {
             return Ok(None);
         };
+
         let is_last = self.last_offset(&found.subject)? == Some(offset);
         Ok(is_last.then_some(ActiveSchedule {
             subject: found.subject,
@@ -88,8 +89,8 @@ impl ScheduleReader<'_> {
 
     /// Returns the last record of a schedule's source, if there is one.
     fn source_record(&self, schedule: &dyn Schedule) -> Result<Option<Record>, ReadError> {
-        let last = schedule.subjects().source.map(|source| self.last_offset(&source));
-        let Some(offset) = last.transpose()?.flatten() else { return Ok(None) };
+        let Some(source) = schedule.subjects().source else { return Ok(None) };
+        let Some(offset) = self.last_offset(&source)? else { return Ok(None) };
         let found = RecordReader::new(self.engine, self.cache, self.log).record(offset)?;
         Ok(found.map(|found| found.record))
     }
@@ -130,23 +131,33 @@ impl ScheduleIndex {
         offset: u64,
         message: &Message,
     ) -> Result<Option<u64>, ReadError> {
-        let subject = message.subject().filter(|_| offset >= self.end);
+        let is_already_added = offset < self.end;
+        if is_already_added {
+            return Ok(None);
+        }
+
         let mut stopped = None;
-        match subject.and_then(|subject| reader.parse(subject, &message.record)) {
+        match message.subject().and_then(|subject| reader.parse(subject, &message.record)) {
             Some(ScheduleRecord::Start(schedule)) => {
                 self.prune(reader)?;
                 let after_ms = message.record.timestamp_ms.max(reader.started_ms);
-                let first = schedule.once_at().or_else(|| schedule.next_after(after_ms));
-                self.entries.extend(first.map(|at| (at, offset)));
+                let first_ms = schedule.once_at().or_else(|| schedule.next_after(after_ms));
+                if let Some(first_ms) = first_ms {
+                    self.entries.insert((first_ms, offset));
+                }
             }
             Some(ScheduleRecord::Stop(subject)) => {
-                if let Some(last) = reader.last_offset(&subject)?.filter(|last| *last < offset) {
-                    stopped = reader.schedule_at(last)?.map(|_| last);
+                if let Some(last) = reader.last_offset(&subject)?
+                    && last < offset
+                    && reader.schedule_at(last)?.is_some()
+                {
+                    stopped = Some(last);
                 }
             }
             None => {}
         }
-        self.end = self.end.max(offset + 1);
+
+        self.end = offset + 1;
         Ok(stopped)
     }
 
@@ -155,6 +166,7 @@ impl ScheduleIndex {
         if self.entries.len() < PRUNE_MIN.max(2 * self.pruned_to) {
             return Ok(());
         }
+
         let all = Filter::everything(WildcardScope::All);
         let mut kept = BTreeSet::new();
         for &(at, offset) in &self.entries {
@@ -178,15 +190,26 @@ impl ScheduleIndex {
     ) -> Result<bool, ReadError> {
         let mut bytes = 0;
         for _ in 0..PASS_RUNS {
-            let due = self.entries.first().filter(|(at, _)| *at <= unix_ms);
-            let Some(&(at, offset)) = due else { return Ok(false) };
-            let active = reader.schedule_at(offset)?.filter(|_| !stopped.contains(&offset));
-            let run = active.map(|active| run(reader, offset, &active, unix_ms)).transpose()?;
-            self.entries.remove(&(at, offset));
-            let Some((run, next_ms)) = run else { continue };
-            self.entries.extend(next_ms.map(|at| (at, offset)));
-            bytes += run.as_ref().map_or(0, |run| run.message.record.size());
-            runs.extend(run);
+            let due = self.entries.first().filter(|(due_ms, _)| *due_ms <= unix_ms);
+            let Some(&(due_ms, offset)) = due else { return Ok(false) };
+            let (due_run, next_ms) = match reader.schedule_at(offset)? {
+                Some(active) if !stopped.contains(&offset) => {
+                    run(reader, offset, &active, unix_ms)?
+                }
+                // The schedule was stopped, replaced or removed.
+                Some(_) | None => (None, None),
+            };
+
+            // The entry is removed only now, so that a failed read does not lose the run.
+            self.entries.remove(&(due_ms, offset));
+            if let Some(next_ms) = next_ms {
+                self.entries.insert((next_ms, offset));
+            }
+
+            if let Some(due_run) = due_run {
+                bytes += due_run.message.record.size();
+                runs.push(due_run);
+            }
             if bytes > PASS_BYTES {
                 break;
             }
@@ -206,15 +229,20 @@ fn run(
     let ActiveSchedule { subject, record, schedule } = active;
     let is_single = schedule.once_at().is_some();
     let next_ms = if is_single { None } else { schedule.next_after(unix_ms) };
+
     let source = reader.source_record(&**schedule)?;
     let mut message = schedule.message(source.as_ref().unwrap_or(record), unix_ms, next_ms);
+    // The write succeeds only while the schedule is in effect, and a single run removes it.
     let write = message.extras.to_mut().stream_write.get_or_insert_default();
     write.expected_stream = Some((reader.stream.name.clone(), 0));
     write.expected_subject_end = Some((Filter::literal(subject), offset + 1));
     write.replaces = is_single.then_some(offset);
+
     let is_captured = matches!(&message.to, Address::Subject(_, to) if reader.stream.captures(to));
-    let next_ms = if is_single { Some(unix_ms.saturating_add(RETRY_MS)) } else { next_ms };
-    let author = record.properties.as_ref().and_then(|all| all.schedule_author.clone());
+    let author =
+        record.properties.as_ref().and_then(|properties| properties.schedule_author.clone());
     let run = ScheduleRun { message, author, source: schedule.subjects().source };
-    Ok((is_captured.then_some(run), next_ms))
+    // A single run is examined again in case its write fails.
+    let examine_ms = if is_single { Some(unix_ms.saturating_add(RETRY_MS)) } else { next_ms };
+    Ok((is_captured.then_some(run), examine_ms))
 }

@@ -9,7 +9,7 @@ use model::record::Header;
 use storage::batch::{self, IndexedRecords};
 use storage::{Engine, ReadError, StoredBatch};
 
-use super::reader::PartitionReader;
+use super::reader::{PartitionReader, RemotePartition};
 use super::source::{PartitionSource, read_error};
 use crate::context::message::{detached, message_of};
 use crate::sharding::shards::message::{Answer, Query};
@@ -75,24 +75,30 @@ impl<'a> Scan<'a> {
         is_match
     }
 
+    /// Returns `true` if a message meets all conditions that the request has set.
     fn accepts(&self, message: &Message) -> bool {
         let RecordFilter { subject, key, id, headers, text: _, from_ms, to_ms } =
             &self.request.filter;
         let record = &message.record;
+
         let has_id = || {
             let properties = record.properties.as_ref();
-            properties.is_some_and(|all| all.message_id == *id || all.correlation == *id)
+            properties.is_some_and(|properties| {
+                properties.message_id == *id || properties.correlation == *id
+            })
         };
         let has_header = |wanted: &Header| {
             let mut named = record.headers.iter().filter(|header| header.name == wanted.name);
             named.any(|header| wanted.value.is_none() || header.value == wanted.value)
         };
-        let has_subject = |filter: &Filter| message.subject().is_some_and(|it| filter.matches(it));
+        let has_subject =
+            |filter: &Filter| message.subject().is_some_and(|subject| filter.matches(subject));
         let has_text = |finder: &Finder<'_>| {
             let values = record.headers.iter().map(|header| &header.value);
             let mut parts = [&record.value, &record.key].into_iter().chain(values).flatten();
             parts.any(|part| finder.find(part).is_some())
         };
+
         (key.is_none() || record.key == *key)
             && from_ms.is_none_or(|from_ms| record.timestamp_ms >= from_ms)
             && to_ms.is_none_or(|to_ms| record.timestamp_ms <= to_ms)
@@ -111,10 +117,11 @@ impl PartitionReader {
     ///
     /// Fails if the log was deleted or cannot be read, or if its shard is unavailable.
     pub fn search(&self, request: SearchRequest) -> Result<SearchPage, RequestError> {
-        let Some((shards, stream, partition)) = self.remote() else {
+        let Some(RemotePartition { shards, stream, partition }) = self.remote() else {
             let page = storage::limit_remote_wait(STORE_WAIT, || self.search_here(&request));
             return page.map_err(|error| read_error(&error));
         };
+
         let query = Query::Search(stream.clone(), *partition, Box::new(request));
         let Answer::Search(page) = shards.query_blocking(self.log(), query)? else {
             return Err(RequestError::ShardUnavailable);
@@ -122,6 +129,7 @@ impl PartitionReader {
         Ok(page)
     }
 
+    /// Executes one step of a search in a partition that this kernel stores.
     fn search_here(&self, request: &SearchRequest) -> Result<SearchPage, ReadError> {
         let engine = self.engine();
         let source = self.source();
@@ -131,6 +139,7 @@ impl PartitionReader {
             Some((next, until)) => {
                 SearchPage { next: next.max(first), end: until.min(end), ..SearchPage::default() }
             }
+            // The first step determines the range of offsets, in which the later ones continue.
             None => SearchPage {
                 next: first.max(first_since(engine, source, filter.from_ms)?),
                 end,
@@ -138,6 +147,7 @@ impl PartitionReader {
                 ..SearchPage::default()
             },
         };
+
         let mut scan = Scan::new(request, page);
         for read in 0..READS_MAX {
             if scan.is_over() {
@@ -180,6 +190,10 @@ fn first_since(
     source: &PartitionSource,
     from_ms: Option<i64>,
 ) -> Result<u64, ReadError> {
-    let Some(from_ms) = from_ms.filter(|_| source.older().is_none()) else { return Ok(0) };
+    let Some(from_ms) = from_ms else { return Ok(0) };
+    if source.older().is_some() {
+        // A seek in the current log would skip the records of the predecessor log.
+        return Ok(0);
+    }
     Ok(engine.seek(source.log(), from_ms)?.map_or(u64::MAX, |(offset, _)| offset))
 }

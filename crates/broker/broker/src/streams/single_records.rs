@@ -49,12 +49,14 @@ impl LoadedRecords {
         let mut rest = wanted;
         let mut bytes = 0;
         for _ in 0..READS_MAX {
-            let Some(at) = rest.iter().position(|id| !loaded.0.contains_key(id)) else { break };
-            rest = &rest[at..];
-            let Some(read) = loaded.read_first(engine, batches, rest) else {
+            // An earlier read can have covered the next records too.
+            let Some(first_unread) = rest.iter().position(|id| !loaded.0.contains_key(id)) else {
                 break;
             };
-            bytes += read;
+            rest = &rest[first_unread..];
+
+            let Some(read_bytes) = loaded.read_first(engine, batches, rest) else { break };
+            bytes += read_bytes;
             if bytes >= bytes_max {
                 break;
             }
@@ -86,6 +88,7 @@ impl LoadedRecords {
         batches: &BatchCache,
         wanted: &[RecordId],
     ) -> Option<usize> {
+        // The read extends to the last wanted record that closely follows the first in its log.
         let (log, from) = *wanted.first()?;
         let near =
             wanted.iter().take(DECODE_LIMITS.records).filter(|(wanted_log, _)| *wanted_log == log);
@@ -93,16 +96,22 @@ impl LoadedRecords {
             offset.checked_sub(from).is_some_and(|ahead| ahead < DECODE_LIMITS.records as u64)
         });
         let records = usize::try_from(near.clone().max()? - from + 1).ok()?;
+
         let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned: true };
         let stored = match engine.read_part(log, from..from + records as u64, limits) {
             Ok(stored) => stored,
             Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => Vec::new(),
             Err(ReadError::NotResident | ReadError::Unreadable(_)) => return None,
         };
+
         let step = batches.decode(&stored, from, StepLimits { records, ..DECODE_LIMITS });
-        for offset in near.filter(|offset| *offset == from || Some(*offset) < step.next) {
-            let at = step.messages.binary_search_by_key(&offset, |(offset, _)| *offset).ok();
-            let message = at.map(|at| &step.messages[at].1).map(|message| {
+        // The first record always gets a result, and the others if the decoding has reached them.
+        let is_covered =
+            |offset: &u64| *offset == from || step.next.is_some_and(|next| *offset < next);
+        for offset in near.filter(is_covered) {
+            let index = step.messages.binary_search_by_key(&offset, |(offset, _)| *offset).ok();
+            let message = index.map(|index| {
+                let (_, message) = &step.messages[index];
                 let size = message.record.size();
                 if size < COPIED_BYTES { detached(message) } else { message.clone() }
             });

@@ -39,6 +39,14 @@ pub(crate) enum PartitionSource {
     },
 }
 
+/// The part of a partition that is in its predecessor log.
+pub(crate) struct PredecessorPart<'a> {
+    pub(crate) log: LogId,
+    /// The offset below which that log is read.
+    pub(crate) until: u64,
+    pub(crate) subject: &'a Subject,
+}
+
 impl PartitionSource {
     /// Resolves a view to the log that stores its subject now, preceded by the log that stored it
     /// before.
@@ -48,19 +56,23 @@ impl PartitionSource {
             return Self::View { log: LogId(named), subject, older: None };
         };
         let log = target.log(&subject, None, None);
-        let older = target.promoted.filter(|_| log.0 != named);
+        let older = if log.0 == named { None } else { target.promoted };
         let older = older.map(|promoted| PredecessorLog { log: named, ..promoted });
         Self::View { log, subject, older }
     }
 
-    /// Returns the predecessor log, the offset below which it is read, and the subject in it.
-    pub(crate) fn older(&self) -> Option<(LogId, u64, &Subject)> {
+    /// Returns the part that is in a predecessor log, if there is one.
+    pub(crate) fn older(&self) -> Option<PredecessorPart<'_>> {
         match self {
             Self::Log(_) | Self::Filtered(..) => None,
-            Self::View { subject, older, .. } => {
-                older.map(|older| (LogId(older.log), older.end_offset, subject))
+            Self::View { subject, older, .. } => older.map(|older| PredecessorPart {
+                log: LogId(older.log),
+                until: older.end_offset,
+                subject,
+            }),
+            Self::Promoted { old, until, subject, .. } => {
+                Some(PredecessorPart { log: *old, until: *until, subject })
             }
-            Self::Promoted { old, until, subject, .. } => Some((*old, *until, subject)),
         }
     }
 
@@ -90,8 +102,8 @@ impl PartitionSource {
 
     /// Returns the log that stores the record at an offset.
     pub(crate) fn log_at(&self, offset: u64) -> LogId {
-        let older = self.older().filter(|(_, until, _)| offset < *until);
-        older.map_or_else(|| self.log(), |(log, ..)| log)
+        let older = self.older().filter(|older| offset < older.until);
+        older.map_or_else(|| self.log(), |older| older.log)
     }
 
     /// Returns the start offset and the end offset.
@@ -103,16 +115,22 @@ impl PartitionSource {
             // The end offset stays in the predecessor log until the new log has a record, because a
             // write to the predecessor may still be in flight.
             Self::View { log, subject, older: Some(older) } => {
-                let now = views::record_bounds(engine, *log, subject)?;
-                let before = views::record_bounds(engine, LogId(older.log), subject)?;
-                let end = now.or(before).map_or(older.end_offset, |(_, end)| end);
-                Ok((before.or(now).map_or(end, |(first, _)| first), end))
+                let in_new_log = views::record_bounds(engine, *log, subject)?;
+                let in_old_log = views::record_bounds(engine, LogId(older.log), subject)?;
+                Ok(match (in_old_log, in_new_log) {
+                    (Some((first, _)), Some((_, end))) => (first, end),
+                    (Some(bounds), None) | (None, Some(bounds)) => bounds,
+                    (None, None) => (older.end_offset, older.end_offset),
+                })
             }
             Self::Promoted { log, old, until, subject } => {
-                let own = engine.bounds(*log).ok_or(ReadError::NoLog)?;
-                let before = views::record_bounds(engine, *old, subject)?;
-                let Some((first, end)) = before else { return Ok((own.first, own.end)) };
-                Ok((first.min(*until), if own.end > *until { own.end } else { end }))
+                let new_log = engine.bounds(*log).ok_or(ReadError::NoLog)?;
+                let Some((old_first, old_end)) = views::record_bounds(engine, *old, subject)?
+                else {
+                    return Ok((new_log.first, new_log.end));
+                };
+                let end = if new_log.end > *until { new_log.end } else { old_end };
+                Ok((old_first.min(*until), end))
             }
         }
     }
@@ -125,7 +143,7 @@ impl PartitionSource {
         if let (Err(_), Self::View { subject, .. } | Self::Promoted { subject, .. }) =
             (&bounds, self)
         {
-            for log in self.older().map(|(old, ..)| old).into_iter().chain([self.log()]) {
+            for log in self.older().map(|older| older.log).into_iter().chain([self.log()]) {
                 loader.look_up(log, Lookup::SubjectEnd(subject.clone()));
             }
         }
@@ -170,15 +188,15 @@ impl PartitionSource {
         if let Self::Log(log) = self { Some(*log) } else { None }
     }
 
+    /// Returns the encoded batches from an offset on, up to about `max_bytes`. They come from the
+    /// predecessor log while that has any.
     pub(crate) fn read(
         &self,
         engine: &dyn Engine,
         mut from: u64,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, ReadError> {
-        let limits = ReadLimits { max_bytes, include_pinned: false };
-        let plain = |batches: Vec<StoredBatch>| batches.into_iter().map(|b| b.bytes).collect();
-        if let Some((old, until, subject)) = self.older()
+        if let Some(PredecessorPart { log: old, until, subject }) = self.older()
             && from < until
         {
             let part = views::read(engine, old, subject, from..until, max_bytes)?;
@@ -187,6 +205,10 @@ impl PartitionSource {
             }
             from = until;
         }
+
+        let limits = ReadLimits { max_bytes, include_pinned: false };
+        let plain =
+            |batches: Vec<StoredBatch>| batches.into_iter().map(|batch| batch.bytes).collect();
         match self {
             Self::Log(log) => engine.read(*log, from, limits).map(plain),
             Self::Filtered(log, filter) => {
@@ -215,6 +237,7 @@ pub(crate) fn predecessor_expired(
     if !stream.retention.cleanup.compacts() && stream.durability != Durability::Memory {
         return loader.engine().bounds(log).is_some_and(|own| own.first > older.end_offset);
     }
+
     let Some(age) = max_age(&stream.retention) else { return false };
     // The admin API calls this under the broker lock, also from threads that can block.
     let _scope = NonBlocking::enter();

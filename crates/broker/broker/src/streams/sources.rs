@@ -42,45 +42,75 @@ pub(crate) fn resolve(
     if new.sources.is_none() && before.is_none() {
         return Ok(());
     }
-    let mut own = *new.sources.take().unwrap_or_default();
-    check_limits(&own, new)?;
-    check_repeated_origin(catalog, &own.sources)?;
-    own.renamed_filters = before.map(|before| before.renamed_filters.clone()).unwrap_or_default();
-    let is_private = |name: &[u8]| super::gate::has_private_records(catalog, name);
-    own.has_private_copies = is_private(name)
-        || own.sources.iter().any(|source| source.is_local() && is_private(&source.stream));
-    own.former_origins = before.map(|before| before.former_origins.clone()).unwrap_or_default();
-    for source in before.iter().flat_map(|before| &before.sources) {
-        if source.is_local() && !copies_from(&own, &source.stream) {
-            remember_origin(catalog, &mut own, &source.stream);
-        }
-    }
+
+    let mut resolved = *new.sources.take().unwrap_or_default();
+    check_limits(&resolved, new)?;
+    check_repeated_origin(catalog, &resolved.sources)?;
+    carry_over_origins(catalog, name, before, &mut resolved);
+
     let creator = creator();
     let mut steps = 0;
-    for source in &mut own.sources {
-        source.creator =
-            unchanged(old, source).map_or(&creator, |existing| &existing.creator).clone();
+    for source in &mut resolved.sources {
+        source.creator = match unchanged(old, source) {
+            Some(existing) => existing.creator.clone(),
+            None => creator.clone(),
+        };
         let is_renamed = !source.transforms.is_empty() || new.transform.is_some();
         check_cycle(catalog, name, source, is_renamed, &mut steps)?;
-        let everything = source.filters.is_empty().then(|| Filter::everything(WildcardScope::All));
-        let selected = source.filters.iter().cloned().chain(everything);
-        own.renamed_filters.extend(selected.clone().filter(|_| is_renamed));
-        new.copied_filters.extend(selected);
-        new.copied_filters
-            .extend(source.transforms.iter().map(|transform| transform.destination().clone()));
-        let origin = catalog.stream(&source.stream).filter(|_| source.is_local());
-        if let Some(inherited) = origin.and_then(|origin| origin.options.sources.as_ref()) {
-            own.renamed_filters.extend(inherited.renamed_filters.iter().cloned());
-            deduplicate(&mut own.renamed_filters);
+
+        let destinations =
+            source.transforms.iter().map(|transform| transform.destination().clone());
+        new.copied_filters.extend(selected_filters(source).chain(destinations));
+
+        // A deny for the original subject of a renamed record covers all its copies.
+        if is_renamed {
+            resolved.renamed_filters.extend(selected_filters(source));
         }
-        if own.renamed_filters.len() > RENAMED_FILTERS_MAX {
+        if source.is_local()
+            && let Some(origin) = catalog.stream(&source.stream)
+            && let Some(inherited) = &origin.options.sources
+        {
+            resolved.renamed_filters.extend(inherited.renamed_filters.iter().cloned());
+            deduplicate(&mut resolved.renamed_filters);
+        }
+        if resolved.renamed_filters.len() > RENAMED_FILTERS_MAX {
             return Err(RequestError::Limit(Limit::RenamedSubjectsPerStream));
         }
     }
-    deduplicate(&mut own.renamed_filters);
+
+    deduplicate(&mut resolved.renamed_filters);
     deduplicate(&mut new.copied_filters);
-    new.sources = (own != StreamSources::default()).then(|| Box::new(own));
+    if resolved != StreamSources::default() {
+        new.sources = Some(Box::new(resolved));
+    }
     catalog::check_options(new)
+}
+
+/// Returns filters for the subjects that a source copies, which are all if it has no filter.
+fn selected_filters(source: &StreamSource) -> impl Iterator<Item = Filter> {
+    let everything = source.filters.is_empty().then(|| Filter::everything(WildcardScope::All));
+    source.filters.iter().cloned().chain(everything)
+}
+
+/// Sets the fields that tell where the records of the stream `name` have come from. The values of
+/// the request are ignored, and a removed source becomes a former origin.
+fn carry_over_origins(
+    catalog: &Catalog,
+    name: &[u8],
+    old: Option<&StreamSources>,
+    new: &mut StreamSources,
+) {
+    new.renamed_filters = old.map(|old| old.renamed_filters.clone()).unwrap_or_default();
+    new.former_origins = old.map(|old| old.former_origins.clone()).unwrap_or_default();
+    let is_private = |name: &[u8]| super::gate::has_private_records(catalog, name);
+    new.has_private_copies = is_private(name)
+        || new.sources.iter().any(|source| source.is_local() && is_private(&source.stream));
+
+    for source in old.iter().flat_map(|old| &old.sources) {
+        if source.is_local() && !copies_from(new, &source.stream) {
+            remember_origin(catalog, new, &source.stream);
+        }
+    }
 }
 
 /// Keeps the permissions that an origin requires on a stream that no longer copies from it.
@@ -129,24 +159,24 @@ fn check_limits(sources: &StreamSources, options: &StreamOptions) -> Result<(), 
 /// Fails if one source is a complete mirror of another, so that every record would be copied twice.
 /// nats-server reports this as a cycle too.
 fn check_repeated_origin(catalog: &Catalog, sources: &[StreamSource]) -> Result<(), RequestError> {
-    fn whole(source: &StreamSource) -> Option<(&Bytes, Option<u32>)> {
-        (source.is_local() && source.filters.is_empty())
-            .then_some((&source.stream, source.partition))
+    /// Returns the stream and the partition of a local source that copies all their records.
+    fn whole_origin(source: &StreamSource) -> Option<(&Bytes, Option<u32>)> {
+        let copies_all = source.is_local() && source.filters.is_empty();
+        copies_all.then_some((&source.stream, source.partition))
     }
-    let origins: HashSet<_> = sources.iter().filter_map(whole).collect();
-    let mirrored = |name: &Bytes| {
-        let own =
-            catalog.stream(name)?.options.sources.as_ref().filter(|sources| sources.is_mirror)?;
-        whole(own.sources.first()?)
-    };
-    match origins
-        .iter()
-        .filter_map(|(name, _)| mirrored(name))
-        .any(|origin| origins.contains(&origin))
-    {
-        true => Err(RequestError::Stream(StreamViolation::SourceCycle)),
-        false => Ok(()),
+
+    let origins: HashSet<_> = sources.iter().filter_map(whole_origin).collect();
+    for &(name, _) in &origins {
+        if let Some(origin) = catalog.stream(name)
+            && let Some(settings) = &origin.options.sources
+            && settings.is_mirror
+            && let Some(mirrored) = settings.sources.first().and_then(whole_origin)
+            && origins.contains(&mirrored)
+        {
+            return Err(RequestError::Stream(StreamViolation::SourceCycle));
+        }
     }
+    Ok(())
 }
 
 /// Fails if a record that `first` copies into the stream `name` can have come from that stream.
@@ -160,26 +190,34 @@ fn check_cycle(
     is_renamed: bool,
     steps: &mut usize,
 ) -> Result<(), RequestError> {
-    let is_unfiltered = is_renamed || first.filters.is_empty();
-    let mut next = Vec::from_iter(first.is_local().then_some((&first.stream, is_unfiltered)));
+    if !first.is_local() {
+        return Ok(());
+    }
+
+    // Each stream comes with a flag that tells whether any of its subjects can reach `name`.
+    let mut unexamined = vec![(&first.stream, is_renamed || first.filters.is_empty())];
     let mut visited = HashSet::new();
-    while let Some((origin, is_unfiltered)) = next.pop() {
+    while let Some((origin, is_unfiltered)) = unexamined.pop() {
         if origin == name {
             return Err(RequestError::Stream(StreamViolation::SourceCycle));
         }
+
+        // A source can name a stream that does not exist.
         let Some(options) = catalog.stream(origin).map(|origin| &origin.options) else { continue };
         for source in options.sources.iter().flat_map(|sources| &sources.sources) {
             *steps += 1 + source.filters.len() * first.filters.len();
             if *steps > SEARCH_STEPS_MAX {
                 return Err(RequestError::Limit(Limit::SourcesOfSources));
             }
+
             let is_unfiltered =
                 is_unfiltered || !source.transforms.is_empty() || options.transform.is_some();
-            let overlaps = |own: &Filter| source.filters.iter().any(|other| own.overlaps(other));
+            let overlaps =
+                |filter: &Filter| source.filters.iter().any(|other| filter.overlaps(other));
             let passes =
                 is_unfiltered || source.filters.is_empty() || first.filters.iter().any(overlaps);
             if passes && source.is_local() && visited.insert((&source.stream, is_unfiltered)) {
-                next.push((&source.stream, is_unfiltered));
+                unexamined.push((&source.stream, is_unfiltered));
             }
         }
     }

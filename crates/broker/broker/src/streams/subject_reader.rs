@@ -92,6 +92,7 @@ impl SubjectIndex {
                 found => found.map_err(|error| read_error(&error)),
             };
         }
+
         let logs = vec![log.0];
         let filter = filter.clone();
         let after = after.map(Subject::bytes).cloned();
@@ -162,19 +163,24 @@ impl SubjectReader {
 
     /// Executes a method on the other shard. Returns `None` if this kernel stores the log.
     fn ask(&self, read: SubjectRead) -> Result<Option<Answer>, RequestError> {
-        let Some((shards, subject)) = self.remote.as_ref().filter(|_| HAS_SHARDS) else {
+        if !HAS_SHARDS {
             return Ok(None);
-        };
+        }
+        let Some((shards, subject)) = &self.remote else { return Ok(None) };
+
         let span = (self.span.first, self.span.last);
         let max_bytes = self.max_bytes;
         let query =
             Query::Subject { log: self.log.0, subject: subject.clone(), span, max_bytes, read };
         let answer = shards.query_blocking(self.log, query)?;
-        match matches!(read, SubjectRead::From(..) | SubjectRead::Before(..)) {
-            true if matches!(answer, Answer::Page { .. }) => Ok(Some(answer)),
-            false if matches!(answer, Answer::Number(_)) => Ok(Some(answer)),
-            true | false => Err(RequestError::ShardUnavailable),
-        }
+
+        let is_expected = match read {
+            SubjectRead::From(..) | SubjectRead::Before(..) => {
+                matches!(answer, Answer::Page { .. })
+            }
+            SubjectRead::Count(_) | SubjectRead::OffsetAt(_) => matches!(answer, Answer::Number(_)),
+        };
+        if is_expected { Ok(Some(answer)) } else { Err(RequestError::ShardUnavailable) }
     }
 
     /// Sets the total message size in bytes at which a read ends. A read returns at least one record.
@@ -216,6 +222,7 @@ impl SubjectReader {
         {
             return Ok(SubjectPage { messages, older, newer });
         }
+
         let from = from.clamp(self.span.first, self.end());
         let offsets = self.offsets(from..self.end(), limit)?;
         let (messages, reached) = self.load(&offsets)?;
@@ -229,6 +236,7 @@ impl SubjectReader {
         {
             return Ok(SubjectPage { messages, older, newer });
         }
+
         let before = before.clamp(self.span.first, self.end());
         let mut from = before;
         let mut window = limit as u64;
@@ -243,12 +251,16 @@ impl SubjectReader {
             from = start;
             window = (window * 2).min(WINDOW_MAX);
         }
+
+        // The offsets descend, so the limits on count and size leave out the oldest records.
         let oldest = offsets.last().copied();
         offsets.truncate(limit);
         let (mut messages, reached) = self.load(&offsets)?;
         messages.reverse();
-        let from = reached.filter(|_| reached != oldest).unwrap_or(from);
-        Ok(self.page(messages, from..before))
+
+        // The page covers the whole searched range only if no record was left out.
+        let covered_from = if reached == oldest { from } else { reached.unwrap_or(from) };
+        Ok(self.page(messages, covered_from..before))
     }
 
     fn end(&self) -> u64 {
@@ -274,28 +286,40 @@ impl SubjectReader {
     fn load(&self, offsets: &[u64]) -> Result<(OffsetMessages, Option<u64>), RequestError> {
         let mut messages = Vec::new();
         let mut reached = None;
-        let mut bytes = 0;
-        let mut work = 0;
+        let mut message_bytes = 0;
+        let mut batch_bytes = 0;
         // The cache keeps a large batch decompressed while its wanted records are decoded.
         let cache = BatchCache::new(Arc::default());
         let mut batch: Vec<StoredBatch> = Vec::new();
+
         for &offset in offsets {
-            let is_new = !batch.first().is_some_and(|one| (one.base..=one.last).contains(&offset));
-            if reached.is_some() && (bytes >= self.max_bytes || (is_new && work >= READ_BYTES_MAX))
-            {
+            let needs_read =
+                !batch.first().is_some_and(|stored| (stored.base..=stored.last).contains(&offset));
+            let is_full =
+                message_bytes >= self.max_bytes || (needs_read && batch_bytes >= READ_BYTES_MAX);
+            // The first offset is handled whatever the limits are.
+            if is_full && reached.is_some() {
                 break;
             }
-            if is_new {
+
+            if needs_read {
+                // The smallest limit reads a single batch.
                 let limits = ReadLimits { max_bytes: 1, include_pinned: false };
                 let read = read_available(&*self.engine, self.log, offset, limits);
                 batch = read.map_err(|error| read_error(&error))?;
             }
             let step = cache.decode(&batch, offset, StepLimits { records: 1, bytes: usize::MAX });
-            work += if is_new { step.bytes } else { 0 };
-            let found = step.messages.into_iter().find(|(at, _)| *at == offset);
-            bytes += found.as_ref().map_or(0, |(_, message)| message.record.size());
-            // A slice would keep the whole decompressed batch in memory.
-            messages.extend(found.map(|(at, message)| (at, broker_api::detached(&message))));
+            if needs_read {
+                batch_bytes += step.bytes;
+            }
+
+            if let Some((_, message)) =
+                step.messages.into_iter().find(|(decoded, _)| *decoded == offset)
+            {
+                message_bytes += message.record.size();
+                // A slice would keep the whole decompressed batch in memory.
+                messages.push((offset, broker_api::detached(&message)));
+            }
             reached = Some(offset);
         }
         Ok((messages, reached))

@@ -72,41 +72,42 @@ impl TailReader {
         counters: &Counters,
         permissions: &Permissions,
     ) -> Result<Option<TailBatch>, ReadError> {
-        let allowed = |message: &Message| {
-            resource_of(&message.address).is_none_or(|(kind, name)| {
-                permissions.decide(Action::Consume, kind, name) != Decision::Denied
-            })
-        };
         let mut messages = Vec::new();
         let mut bytes = 0;
-        let mut read = 0;
+        let mut partitions_read = 0;
         let mut resets = 0;
         let mut positions: Vec<PartitionOffset> =
             self.partitions.iter().map(|(_, position)| *position).collect();
         let mut steps = TurnSteps::default();
+
         for ((log_reader, _), position) in self.partitions.iter().zip(&mut positions) {
             if messages.len() >= MESSAGES_MAX || bytes >= REPLY_BYTES || steps.is_spent() {
                 break;
             }
-            read += 1;
-            resets += usize::from(log_reader.is_trimmed(position.offset));
+            partitions_read += 1;
+            if log_reader.is_trimmed(position.offset) {
+                resets += 1;
+            }
             let limit = MESSAGES_MAX - messages.len();
             let (found, next) =
                 log_reader.matching(&self.filter, position.offset, limit, REPLY_BYTES)?;
+
             let partition = position.partition;
             position.offset = next;
             for (offset, message) in found {
                 if steps.is_spent() {
+                    // The permission checks have used up their budget. The next read starts here.
                     position.offset = offset;
                     break;
                 }
                 steps.add(address_steps(permissions, &message.address));
-                if allowed(&message) {
+                if !is_denied(permissions, &message) {
                     bytes += message.record.size();
                     messages.push((PartitionOffset { partition, offset }, message));
                 }
             }
         }
+
         if resets > 0 {
             add(&counters.tail_reader_resets, resets);
         }
@@ -114,11 +115,18 @@ impl TailReader {
         if !messages.is_empty() {
             // Rotate the partitions, so that the ones not read for this reply are read first next
             // time.
-            let all = positions.len();
-            positions.rotate_left(read % all);
+            positions.rotate_left(partitions_read % self.partitions.len());
         }
         Ok(moved.then_some(TailBatch { number: 0, messages, next_offsets: positions }))
     }
+}
+
+/// Returns `true` if a grant denies consuming from the address of a message.
+#[inline]
+fn is_denied(permissions: &Permissions, message: &Message) -> bool {
+    resource_of(&message.address).is_some_and(|(kind, name)| {
+        permissions.decide(Action::Consume, kind, name) == Decision::Denied
+    })
 }
 
 /// The result of a load for a tail reader.
@@ -170,7 +178,9 @@ impl TailReaders {
 
     fn take(&mut self, key: TailKey) -> Option<Arc<TailReader>> {
         let reader = self.map.remove(&key)?;
-        self.memory -= reader.memory();
+        let memory = reader.memory();
+        debug_assert!(self.memory >= memory, "the total includes every reader");
+        self.memory -= memory;
         for log in reader.logs() {
             self.partitions.update(log, |state| state.tail_readers.remove(&key));
         }
@@ -191,8 +201,10 @@ impl TailReaders {
 
     /// Removes a tail reader and sends it `reply`. Returns `false` if it does not exist.
     pub(crate) fn end(&mut self, cx: &mut impl Context, key: TailKey, reply: Reply) -> bool {
-        let reader = self.take(key);
-        reader.map(|reader| cx.sink().reply(key.0, reader.request_id, reply)).is_some()
+        let Some(reader) = self.take(key) else { return false };
+        let (conn, _) = key;
+        cx.sink().reply(conn, reader.request_id, reply);
+        true
     }
 
     /// Sends an empty reply with their current offsets to the selected readers of a log,
@@ -204,11 +216,14 @@ impl TailReaders {
         is_selected: impl Fn(&TailReader) -> bool,
     ) {
         for key in self.partitions.tail_readers(log) {
-            let Some(reader) = self.map.get(&key) else { continue };
+            let Some(reader) = self.map.get(&key) else {
+                debug_assert!(false, "a partition lists only the readers that wait");
+                continue;
+            };
             if is_selected(reader) {
                 let positions = reader.partitions.iter().map(|(_, position)| *position).collect();
-                let batch =
-                    TailBatch { number: key.1, messages: Vec::new(), next_offsets: positions };
+                let (_, number) = key;
+                let batch = TailBatch { number, messages: Vec::new(), next_offsets: positions };
                 self.end(cx, key, Reply::TailBatch(batch));
             }
         }
@@ -227,12 +242,18 @@ impl TailReaders {
 
     /// Returns `true` if a reader has a load. It is then polled again after that load.
     pub(crate) fn defer_poll(&mut self, key: TailKey) -> bool {
-        self.loading.get_mut(&key).map(|was_polled| *was_polled = true).is_some()
+        let Some(was_polled) = self.loading.get_mut(&key) else { return false };
+        *was_polled = true;
+        true
     }
 
     /// Records that a load begins. Returns `false` if the reader already has one.
     pub(crate) fn begin_load(&mut self, key: TailKey) -> bool {
-        !self.defer_poll(key) && self.loading.insert(key, false).is_none()
+        if self.defer_poll(key) {
+            return false;
+        }
+        self.loading.insert(key, false);
+        true
     }
 
     /// Records that a load has ended. Returns `true` if the reader was polled in the meantime.
@@ -249,6 +270,7 @@ impl TailReaders {
     }
 
     /// Moves a waiting reader to `positions`, which has one entry for each of its partitions.
+    /// A reader that has ended is ignored.
     pub(crate) fn advance(&mut self, key: TailKey, positions: Vec<PartitionOffset>) {
         let Some(reader) = self.map.get_mut(&key) else { return };
         let log_readers = reader.partitions.iter().map(|(log_reader, _)| log_reader.clone());

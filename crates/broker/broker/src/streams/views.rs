@@ -58,11 +58,13 @@ pub(crate) fn read(
     let mut bytes = 0;
     let mut from = range.start;
     for _ in 0..STEPS_MAX {
-        let found = match step(engine, log, subject, from..range.end) {
+        let page = match step(engine, log, subject, from..range.end) {
+            // The batches so far are returned instead of waiting for the disk.
             Err(ReadError::NotResident) if !out.is_empty() => break,
-            found => found?,
+            result => result?,
         };
-        let Some((parts, next)) = found else { break };
+        let Some((parts, next)) = page else { break };
+
         for part in parts {
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);

@@ -27,9 +27,13 @@ impl WriteRules {
         let (Some(stream), Some(log)) = (stream, log) else { return Ok(Self::default()) };
         let options = &stream.options;
         let Some(write) = write else {
-            let rules = (!options.counter).then(|| Self::unchecked(stream, None));
-            return rules.ok_or(StreamViolation::CounterMismatch);
+            // A stream of counters takes only writes that are marked as counters.
+            if options.counter {
+                return Err(StreamViolation::CounterMismatch);
+            }
+            return Ok(Self::unchecked(stream, None));
         };
+
         if let Some((name, partition)) = &write.expected_stream
             && (*name != stream.name || stream.logs.get(*partition as usize) != Some(&log))
         {
@@ -50,6 +54,7 @@ impl WriteRules {
         if write.rollup.is_some() && (!options.allow_rollup || options.deny_purge) {
             return Err(StreamViolation::RollupDenied);
         }
+
         Ok(Self::unchecked(stream, Some(write)))
     }
 
@@ -58,6 +63,7 @@ impl WriteRules {
         let Some(write) = write else {
             return Self { dedup_id: None, rules: stream.rules.clone() };
         };
+
         let rules = AppendRules {
             reject_duplicate: write.reject_duplicate,
             expected_end: write.expected_end,

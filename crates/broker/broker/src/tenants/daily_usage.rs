@@ -82,24 +82,31 @@ impl Tenants {
     pub fn sample_usage(&self, now: Now) {
         let ledger = &mut *self.ledger();
         let before = ledger.sampled_at.unwrap_or(now);
+        // Another thread can have taken a later sample since `now` was read.
         let now = if now.instant < before.instant { before } else { now };
         ledger.sampled_at = Some(now);
         let hours = now.instant.duration_since(before.instant).as_secs_f64() / 3_600.0;
+
         let last_traffic = std::mem::take(&mut ledger.traffic);
         for broker in self.brokers() {
-            let (id, stats) = (broker.shared.shards.tenant(), broker.shared.counters.read());
+            let id = broker.shared.shards.tenant();
+            let stats = broker.shared.counters.read();
             let messages_out = stats.deliveries + stats.fetched_records;
             let traffic = [stats.messages_in, stats.bytes_in, messages_out, stats.bytes_out];
+            // Only the home counts the traffic, and only shard 0 counts the connections.
             let traffic = if broker.is_home() { traffic } else { [0; 4] };
             ledger.traffic.insert(id, traffic);
             let last = last_traffic.get(&id).copied().unwrap_or_default();
+
             let connections =
                 if self.shard() == ShardId::META { broker.shared.peers.count(id) } else { 0 };
             let stored = ledger.stored.get(&id).copied().unwrap_or_default();
             let levels = [connections, stored.local, stored.object];
-            if traffic == last && levels == [0; 3] {
+            let is_idle = traffic == last && levels == [0; 3];
+            if is_idle {
                 continue;
             }
+
             let load = |key: &Bytes| {
                 DailyUsage::decode(&self.engine.get(table::USAGE, key).unwrap_or_default())
             };
@@ -123,20 +130,23 @@ impl Tenants {
         let today = day_of(now);
         self.ledger().stored = stored;
         self.store_usage();
-        if std::mem::replace(&mut self.ledger().pruned_on, today) == today {
+
+        let last_pruned_on = std::mem::replace(&mut self.ledger().pruned_on, today);
+        if last_pruned_on == today {
             return;
         }
         let rows = TableScanner::new(&*self.engine, table::USAGE).flatten();
         let mut keys: Vec<_> = rows.map(|(key, _)| key).collect();
         let oldest = row_key(today.saturating_sub(RETENTION_DAYS), "", 0);
-        keys.truncate(
-            keys.partition_point(|key| *key < oldest).max(keys.len().saturating_sub(ROWS_MAX)),
-        );
+        let expired = keys.partition_point(|key| *key < oldest);
+        let excess = keys.len().saturating_sub(ROWS_MAX);
+        keys.truncate(expired.max(excess));
         self.submit_usage(keys.into_iter().map(|key| Op::Remove { table: table::USAGE, key }));
     }
 
     /// Submits the changed rows, with the traffic until now.
     pub(super) fn store_usage(&self) {
+        // A kernel that has taken no sample does not record its usage.
         let Some(last) = self.ledger().sampled_at else { return };
         self.sample_usage(last);
         let rows = &mut self.ledger().rows;
@@ -168,6 +178,7 @@ impl Tenants {
         limit: usize,
     ) -> Vec<((u32, String), DailyUsage)> {
         let from = row_key(day, tenant, 0);
+        // Decodes the key of a row, and drops the row unless it is included.
         let select = |(mut key, row): (Bytes, DailyUsage)| {
             let day = key.try_get_u32().ok()?;
             let (name, id) = key.split_last_chunk()?;
@@ -175,6 +186,7 @@ impl Tenants {
             let id = TenantId::from_be_bytes(*id);
             includes(day, tenant, id).then(|| ((day, tenant.to_owned()), id, row))
         };
+
         let recent = self.ledger().rows.clone().split_off(&from);
         let stored = TableScanner::starting_at(&*self.engine, table::USAGE, &from).flatten();
         let stored = stored.map(|(key, row)| (key, DailyUsage::decode(&row)));
@@ -185,10 +197,13 @@ impl Tenants {
                 break;
             }
         }
+        // The rows in memory replace their stored versions.
         for (position, id, row) in recent.into_iter().filter_map(select) {
             found.entry(position).or_default().insert(id, row);
         }
+
         let page = found.into_iter().take(limit);
-        page.flat_map(|(at, rows)| rows.into_values().map(move |row| (at.clone(), row))).collect()
+        page.flat_map(|(position, rows)| rows.into_values().map(move |row| (position.clone(), row)))
+            .collect()
     }
 }

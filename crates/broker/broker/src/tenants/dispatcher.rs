@@ -90,22 +90,34 @@ impl TenantDispatcher {
         tenant: TenantId,
         act: impl FnOnce(&mut BrokerHandle) -> R,
     ) -> Option<R> {
+        // A worker opens its handle of a tenant at the first use.
         if !self.others.contains_key(&tenant) {
             let others = self.tenants.read_others();
             let handle = (self.open)(others.brokers.get(&tenant)?, self.worker);
             self.others.insert(tenant, TenantHandle { handle, connections: 0, due: None });
         }
         let other = self.others.get_mut(&tenant)?;
+
+        // The closure can change the tenant's waiting bytes and its next timer.
+        debug_assert!(
+            self.waiting_bytes >= other.handle.order.bytes(),
+            "the total includes every tenant"
+        );
         self.waiting_bytes -= other.handle.order.bytes();
-        if let Some(joined) = self.batch.as_mut().filter(|_| !other.handle.batch.is_open) {
+        if let Some(joined) = &mut self.batch
+            && !other.handle.batch.is_open
+        {
             joined.push(tenant);
             other.handle.begin_batch();
         }
         let result = act(&mut other.handle);
         self.waiting_bytes += other.handle.order.bytes();
+
         let due = other.handle.deadline();
         if due != other.due {
-            self.due.extend(due.map(|due| (due, tenant)));
+            if let Some(due) = due {
+                self.due.insert((due, tenant));
+            }
             if let Some(before) = std::mem::replace(&mut other.due, due) {
                 self.due.remove(&(before, tenant));
             }
@@ -140,15 +152,15 @@ impl TenantDispatcher {
     ) {
         if HAS_SHARDS {
             if let Request::Shard(request) = request {
-                return self.shard_request(now, conn, request_id, *request, sink);
+                self.shard_request(now, conn, request_id, *request, sink);
+                return;
             }
             if let Some(error) = self.refusal(conn) {
-                if let Some(request_id) = request_id {
-                    sink.reply(conn, request_id, Reply::Error(error));
-                }
+                reply_if_requested(sink, conn, request_id, Reply::Error(error));
                 return;
             }
         }
+
         if let Request::Access(AccessRequest::SelectTenant(name)) = &request
             && !self.handle(conn).is_closed()
         {
@@ -159,23 +171,23 @@ impl TenantDispatcher {
                 }
                 Err(error) => Reply::Error(error),
             };
-            if let Some(request_id) = request_id {
-                sink.reply(conn, request_id, reply);
-            }
+            reply_if_requested(sink, conn, request_id, reply);
             return;
         }
+
+        // The lookups are skipped while all connections are in the default tenant.
         if self.tenant_by_conn.is_empty() {
-            return self.first.request(now, conn, request_id, request, sink);
+            self.first.request(now, conn, request_id, request, sink);
+            return;
         }
+
         let administers = matches!(
             request,
             Request::Access(AccessRequest::DescribePolicy | AccessRequest::ChangePolicy(_))
         );
         if administers && !self.is_in_own_tenant(conn) {
             let error = self.deny(now, conn, "administer the users of the server".to_owned());
-            if let Some(request_id) = request_id {
-                sink.reply(conn, request_id, Reply::Error(error));
-            }
+            reply_if_requested(sink, conn, request_id, Reply::Error(error));
             return;
         }
         self.with_connection(conn, |handle| handle.request(now, conn, request_id, request, sink));
@@ -210,13 +222,15 @@ impl TenantDispatcher {
                 .check_own_tenant(conn)
                 .map_err(|_| self.deny(now, conn, "use tenant /".to_owned()));
         }
+
         let registered = self.tenants.read_others().names.get(name).copied();
         let tenant = registered.ok_or(RequestError::NotFound)?;
         match self.tenant_by_conn.get(&conn) {
-            Some(own) if *own == tenant => return Ok(()),
+            Some(current) if *current == tenant => return Ok(()),
             Some(_) => return Err(self.deny(now, conn, "use another tenant".to_owned())),
             None => {}
         }
+
         let authorizer = &self.tenants.first.shared.authorizer;
         let policy = authorizer.policy();
         let principal = authorizer.principal(conn);
@@ -225,7 +239,8 @@ impl TenantDispatcher {
             let area = format!("tenants.{name}");
             return Err(self.first.deny_admin(now, conn, Action::Describe, &area, sink));
         };
-        if conn.worker < self.tenants.workers {
+        let is_in_process = conn.worker >= self.tenants.workers;
+        if !is_in_process {
             self.tenants.admit_connection(conn, tenant)?;
         }
 
@@ -249,12 +264,17 @@ impl TenantDispatcher {
         use ResourceKind::{Exchange, Queue, Stream, Subject};
         let authorizer = &self.handle(conn).broker.shared.authorizer;
         let permissions = authorizer.permissions(conn);
-        let is_elsewhere = |it: Arc<Principal>| authorizer.policy().has_tenant_grants(&it.identity);
-        let is_allowed = [Queue, Exchange, Subject, Stream].map(|it| permissions.has_any_allow(it));
-        match is_allowed.contains(&true) || !authorizer.principal(conn).is_some_and(is_elsewhere) {
-            true => Ok(()),
-            false => Err(RequestError::PermissionDenied),
+        if [Queue, Exchange, Subject, Stream]
+            .into_iter()
+            .any(|kind| permissions.has_any_allow(kind))
+        {
+            return Ok(());
         }
+
+        let has_grants_elsewhere = authorizer
+            .principal(conn)
+            .is_some_and(|principal| authorizer.policy().has_tenant_grants(&principal.identity));
+        if has_grants_elsewhere { Err(RequestError::PermissionDenied) } else { Ok(()) }
     }
 
     /// Passes an event to the handle of its tenant. A successful authentication can move the
@@ -272,8 +292,10 @@ impl TenantDispatcher {
             return;
         }
         if HAS_SHARDS && let EventKind::Shard(event) = event.0 {
-            return self.on_shard_event(now, event, sink);
+            self.on_shard_event(now, event, sink);
+            return;
         }
+
         // Only a first login can move a connection. The tenant's authorizer checks a renewal. Nor may
         // a connection leave a closed broker, because it may be the next one to be ended.
         if let Some((conn, identity)) = event.authenticated_identity()
@@ -283,23 +305,24 @@ impl TenantDispatcher {
         {
             let destination = self.tenants.tenant_of(identity);
             if destination != Some(tenant) {
-                return self.switch_tenant(now, conn, tenant, destination, event, sink);
+                self.switch_tenant(now, conn, tenant, destination, event, sink);
+                return;
             }
         }
+
         if matches!(event.0, EventKind::Limit(LimitEvent::PublishingBlocked)) {
             for conn in self.clients(tenant) {
                 self.notify_publishing_blocked(conn, sink);
             }
-            return;
+        } else if matches!(event.0, EventKind::Presence(PresenceEvent::RequestReports)) {
+            for conn in self.clients(tenant) {
+                sink.notice(conn, Notice::ReportClient);
+            }
+        } else if tenant == 0 {
+            self.first.on_event(now, event, sink);
+        } else {
+            self.with_tenant(tenant, |handle| handle.on_event(now, event, sink));
         }
-        if matches!(event.0, EventKind::Presence(PresenceEvent::RequestReports)) {
-            let clients = self.clients(tenant).into_iter();
-            return clients.for_each(|conn| sink.notice(conn, Notice::ReportClient));
-        }
-        if tenant == 0 {
-            return self.first.on_event(now, event, sink);
-        }
-        self.with_tenant(tenant, |handle| handle.on_event(now, event, sink));
     }
 
     /// Moves a connection to the tenant of the user that it has just authenticated as.
@@ -317,9 +340,12 @@ impl TenantDispatcher {
             return;
         }
         let Some(to) = to else {
+            // The user's tenant does not exist.
             let failure = login.into_auth_failure();
-            return self.on_event(now, (from, failure), sink);
+            self.on_event(now, (from, failure), sink);
+            return;
         };
+
         self.leave_tenant(now, conn, sink);
         let entered = self.assign(conn, to, |handle| {
             // The login can still be refused, and must then not leave an anonymous client behind.
@@ -327,10 +353,10 @@ impl TenantDispatcher {
             handle.mark_authenticating(conn);
             handle.on_event(now, login, sink);
         });
-        if entered.is_none() {
-            return sink.notice(conn, Notice::BrokerClosed);
+        match entered {
+            Some(()) => self.notify_publishing_blocked(conn, sink),
+            None => sink.notice(conn, Notice::BrokerClosed),
         }
-        self.notify_publishing_blocked(conn, sink);
     }
 
     /// Adds a connection to a tenant and runs a closure on its handle. Returns `None` if the tenant
@@ -345,6 +371,7 @@ impl TenantDispatcher {
         if tenant == 0 {
             return enter(&mut self.first);
         }
+
         self.tenants.first.shared.peers.set_tenant(conn, tenant);
         let entered = self.with_tenant(tenant, enter)??;
         self.others.get_mut(&tenant)?.connections += 1;
@@ -365,6 +392,7 @@ impl TenantDispatcher {
         let Some(tenant) = self.tenants.tenant_of(&identity) else { return false };
         // The permissions can depend on the address.
         self.tenants.first.shared.peers.insert(conn, address);
+
         let entered = self
             .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
         if entered != Some(true) {
@@ -396,8 +424,9 @@ impl TenantDispatcher {
     /// Returns `false` if a connection has only selected its named tenant, or got it from its port.
     fn is_in_own_tenant(&self, conn: ConnId) -> bool {
         let shared = &self.handle(conn).broker.shared;
-        let is_member =
-            |it: Arc<Principal>| *shared.authorizer.policy().tenant(&it.identity) == *shared.tenant;
+        let is_member = |principal: Arc<Principal>| {
+            *shared.authorizer.policy().tenant(&principal.identity) == *shared.tenant
+        };
         shared.tenant.is_empty() || shared.authorizer.principal(conn).is_some_and(is_member)
     }
 
@@ -416,6 +445,7 @@ impl TenantDispatcher {
             }
             sink.notice(conn, Notice::BrokerClosed);
         }
+
         if let Some(from_slot) = next {
             let event = EventKind::Lifecycle(LifecycleEvent::Closed { from_slot });
             self.tenants.events.post(self.worker, tenant, BrokerEvent(event));
@@ -468,6 +498,7 @@ impl TenantDispatcher {
         if let Some(tenant) = self.tenant_by_conn.remove(&conn) {
             self.tenants.first.shared.peers.set_tenant(conn, 0);
             if let Some(other) = self.others.get_mut(&tenant) {
+                debug_assert!(other.connections > 0, "every assigned connection is counted");
                 other.connections -= 1;
             }
             self.drop_closed_tenant(tenant);
@@ -503,19 +534,23 @@ impl TenantDispatcher {
     /// Registers a new connection on a listener port. If `login` is set, it must authenticate
     /// before it is served. Returns `false` if the port's tenant does not exist or has no room.
     pub fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
-        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == port) {
+        let tenant = match self.tenants.ports.iter().find(|(tenant_port, _)| *tenant_port == port) {
             None => Some(0),
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
-        // The anonymous clients of a port may never log in.
-        let tenant = tenant
-            .filter(|id| login || *id == 0 || self.tenants.admit_connection(conn, *id).is_ok());
+        let Some(tenant) = tenant else { return false };
+
+        // The anonymous clients of a port may never log in, so the tenant's share is checked now.
+        if !login && tenant != 0 && self.tenants.admit_connection(conn, tenant).is_err() {
+            return false;
+        }
+
         let register = |handle: &mut BrokerHandle| {
             if login {
                 handle.require_authentication(conn);
             }
         };
-        let is_added = tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some();
+        let is_added = self.assign(conn, tenant, register).is_some();
         if is_added {
             self.tenants.first.shared.peers.insert(conn, Some(address));
             self.tenants.first.shared.peers.set_tenant(conn, self.tenant_of(conn));
@@ -643,6 +678,18 @@ impl TenantDispatcher {
         {
             self.with_tenant(tenant, |handle| handle.on_timeout(now, sink));
         }
+    }
+}
+
+/// Sends a reply, unless the request has no id and so expects none.
+fn reply_if_requested(
+    sink: &mut dyn ConnectionSink,
+    conn: ConnId,
+    request_id: Option<RequestId>,
+    reply: Reply,
+) {
+    if let Some(request_id) = request_id {
+        sink.reply(conn, request_id, reply);
     }
 }
 

@@ -79,14 +79,17 @@ impl BrokerHost {
         options: OptionsFactory,
     ) -> Result<Arc<Tenants>, OpenError> {
         let mut state = lock(&self.state);
-        if !state.release() {
+        let is_released = state.release();
+        if !is_released {
             return Err(OpenError::InUse);
         }
+
         let events = Arc::new(OpenSender(self.events.clone()));
         state.events = Arc::downgrade(&events);
         announce(&*events, self.workers, 0, LifecycleEvent::Opening);
         let tenants =
             Tenants::open_shard(self.shard, engine, events, self.workers, ports, options)?;
+
         let of_workers = (0..self.workers).map(|worker| tenants.dispatcher(worker));
         let all = of_workers.chain([tenants.admin_dispatcher(self.workers)]).map(Some).collect();
         *lock(&self.dispatchers) = all;
@@ -167,14 +170,21 @@ impl HostedDispatcher {
     ) {
         if let Some(dispatcher) = &mut self.current {
             dispatcher.on_event(now, event, sink);
-            return self.drop_finished();
+            self.drop_finished();
+            return;
         }
-        if let EventKind::Lifecycle(LifecycleEvent::Opening) = event.1.0 {
+
+        // The events between `Opening` and `Opened` wait until the new dispatcher exists.
+        let (_, BrokerEvent(kind)) = &event;
+        if matches!(kind, EventKind::Lifecycle(LifecycleEvent::Opening)) {
             self.early_events = Some(Vec::new());
-        } else if let EventKind::Lifecycle(LifecycleEvent::Opened) = event.1.0 {
+        } else if matches!(kind, EventKind::Lifecycle(LifecycleEvent::Opened)) {
+            // A worker that started after the opening has already had its dispatcher.
             let Some(early_events) = self.early_events.take() else { return };
             self.current = self.host.take_dispatcher(self.worker);
-            early_events.into_iter().for_each(|event| self.on_event(now, event, sink));
+            for early_event in early_events {
+                self.on_event(now, early_event, sink);
+            }
         } else if let Some(early_events) = &mut self.early_events {
             early_events.push(event);
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use storage::{Engine, Op, WriteMode};
 
-use super::{DELETING, Tenants, read_tenant_row, tenant_row};
+use super::{NEXT, TenantRow, Tenants, read_tenant_row, tenant_row};
 use crate::context::tables::{OpenError, TableScanner, table, write_blocking};
 use crate::sharding::shards::feed::{differences, row_op};
 use crate::sharding::shards::message::{CopiedTable, Scope, Update};
@@ -65,6 +65,7 @@ impl Tenants {
             let copied = rows.table;
             let Some((_, name)) = CopiedTable::META.iter().find(|(table, _)| *table == copied)
             else {
+                // The peer has sent a table that does not belong to this scope.
                 continue;
             };
             // The table of tenants lists those that exist in this shard's own engine.
@@ -74,6 +75,7 @@ impl Tenants {
                 received.keys.push((copied, Bytes::copy_from_slice(&key)));
             }
         }
+
         let Some(version) = version else { return };
         let ReceivedRows { ops, keys } = std::mem::take(received);
         let marker = row_op(table::NODE, COMPLETE, Some(b"1"));
@@ -93,18 +95,26 @@ impl Tenants {
             version: Some(version),
             is_stored,
         };
-        let log = |error: &OpenError| tracing::error!(%error, "failed to apply users and roles");
-        if !is_stored || self.first.apply_meta(&keys).inspect_err(log).is_err() {
-            return self.shard_channels().post(worker, applied(false));
+
+        if !is_stored {
+            self.shard_channels().post(worker, applied(false));
+            return;
+        }
+        if let Err(error) = self.first.apply_meta(&keys) {
+            tracing::error!(%error, "failed to apply users and roles");
+            self.shard_channels().post(worker, applied(false));
+            return;
         }
         self.meta.is_usable.store(true, Ordering::Release);
-        let is_of_tenants = |(table, _): &(CopiedTable, Bytes)| *table <= CopiedTable::Tenants;
+
+        let changes_tenants = keys
+            .iter()
+            .any(|(table, _)| matches!(table, CopiedTable::RemovedTenants | CopiedTable::Tenants));
         // The confirmation of a version covers the earlier ones, so it must not overtake their tasks.
-        match keys.iter().any(is_of_tenants) || self.meta.tasks.load(Ordering::Acquire) > 0 {
-            true => {
-                self.start_task(move |tenants| tenants.shard_channels().post(worker, applied(true)))
-            }
-            false => self.shard_channels().post(worker, applied(true)),
+        if changes_tenants || self.meta.tasks.load(Ordering::Acquire) > 0 {
+            self.start_task(move |tenants| tenants.shard_channels().post(worker, applied(true)));
+        } else {
+            self.shard_channels().post(worker, applied(true));
         }
     }
 
@@ -132,11 +142,17 @@ impl Tenants {
     /// Opens and deletes tenants until they are those of the copy. Blocks for its writes.
     pub(super) fn follow_meta(&self) -> Result<(), OpenError> {
         let _task_lock = self.meta.task_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        // The flag stays set if a step fails.
         self.meta.needs_retry.store(true, Ordering::Release);
+
         let engine = &*self.engine;
         let rows = |name| TableScanner::new(engine, name).flatten();
-        let number = |(key, _): (Bytes, Bytes)| key[..].try_into().map(u32::from_be_bytes).ok();
-        let removed: HashSet<u32> = rows(table::REMOVED_TENANTS).filter_map(number).collect();
+        let number_in_key =
+            |(key, _): (Bytes, Bytes)| key[..].try_into().map(u32::from_be_bytes).ok();
+        let removed: HashSet<u32> =
+            rows(table::REMOVED_TENANTS).filter_map(number_in_key).collect();
+
+        // The deletions come first, because a new tenant can have the name of a deleted one.
         let open = self.read_others().names.clone();
         for (name, number) in open.into_iter().filter(|(_, number)| removed.contains(number)) {
             let _change_lock = self.lock_for_change()?;
@@ -144,13 +160,16 @@ impl Tenants {
             self.close_tenant(name, number);
         }
         let mut is_done = self.clear_removed()?;
-        for (key, value) in rows(table::META_TENANTS).filter(|(key, _)| !key.is_empty()) {
+
+        for (key, value) in rows(table::META_TENANTS).filter(|(key, _)| *key != NEXT) {
             let row = read_tenant_row(&key, &value);
-            let (name, number, home) = row.ok_or(OpenError::Row(table::META_TENANTS))?;
+            let TenantRow { name, number, is_deleting, home } =
+                row.ok_or(OpenError::Row(table::META_TENANTS))?;
             let is_open = self.read_others().brokers.contains_key(&number);
-            if is_open || number & DELETING != 0 || removed.contains(&number) {
+            if is_open || is_deleting || removed.contains(&number) {
                 continue;
             }
+
             let _change_lock = self.lock_for_change()?;
             // A deleted tenant keeps its name until its data is gone.
             if engine.get(table::TENANTS, &key).is_some_and(|stored| stored != value) {
@@ -160,6 +179,7 @@ impl Tenants {
             write_blocking(engine, vec![tenant_row(&key, Some((number, home)))])?;
             self.open_tenant(name, number, home)?;
         }
+
         self.meta.needs_retry.store(!is_done, Ordering::Release);
         Ok(())
     }

@@ -96,11 +96,13 @@ impl Tenants {
             all.stats = all.stats.plus(stats);
             all.exclusive =
                 all.exclusive.plus(if broker.is_home() { stats } else { stats.of_host() });
+
             let depths = broker.queue_depths(limit);
             all.ready += depths.ready;
             all.pending += depths.pending;
             all.consumers += depths.consumers;
             all.deepest_queues.extend(depths.deepest.into_iter().map(|queue| (name(), queue)));
+
             let lags = broker.consumer_lags(limit);
             all.lag_records += lags.records;
             all.lag_is_upper_bound |= lags.is_upper_bound;
@@ -108,6 +110,7 @@ impl Tenants {
             all.dropped_records
                 .extend(broker.dropped_records(limit).into_iter().map(|loss| (name(), loss)));
         }
+
         keep_largest(&mut all.deepest_queues, limit, |queue| queue.status.ready + queue.unacked);
         keep_largest(&mut all.largest_lags, limit, ConsumerLag::records);
         keep_largest(&mut all.dropped_records, limit, |loss| loss.records);
@@ -226,6 +229,7 @@ impl Tenants {
             };
             (broker.tenant().clone(), usage)
         };
+
         let mut all = vec![usage_of(&0, self.first())];
         let others = self.read_others().brokers.clone();
         all.extend(others.iter().map(|(id, broker)| usage_of(id, broker)));
@@ -265,12 +269,13 @@ impl Tenants {
     /// Returns the tenant, user and client id of each of the given connections.
     pub fn client_infos(&self, conns: &[(TenantId, ConnId)]) -> Vec<PerTenant<ClientInfo>> {
         let mut clients = Vec::with_capacity(conns.len());
-        for of_one in conns.chunk_by(|(a, _), (b, _)| a == b) {
-            let Some(broker) = of_one.first().and_then(|(tenant, _)| self.by_id(*tenant)) else {
-                clients.resize_with(clients.len() + of_one.len(), Default::default);
+        for of_tenant in conns.chunk_by(|(a, _), (b, _)| a == b) {
+            let Some(broker) = of_tenant.first().and_then(|(tenant, _)| self.by_id(*tenant)) else {
+                // The tenant was removed. Empty entries keep the result aligned with `conns`.
+                clients.resize_with(clients.len() + of_tenant.len(), Default::default);
                 continue;
             };
-            let conns: Vec<_> = of_one.iter().map(|(_, conn)| *conn).collect();
+            let conns: Vec<_> = of_tenant.iter().map(|(_, conn)| *conn).collect();
             let found = broker.client_infos(&conns).into_iter();
             clients.extend(found.map(|client| (broker.tenant().clone(), client)));
         }
@@ -286,7 +291,7 @@ impl Tenants {
 }
 
 /// Keeps the `limit` entries with the highest values.
-fn keep_largest<T>(all: &mut Vec<PerTenant<T>>, limit: usize, has: impl Fn(&T) -> u64) {
-    all.sort_by_key(|(_, one)| Reverse(has(one)));
-    all.truncate(limit);
+fn keep_largest<T>(entries: &mut Vec<PerTenant<T>>, limit: usize, value_of: impl Fn(&T) -> u64) {
+    entries.sort_by_key(|(_, entry)| Reverse(value_of(entry)));
+    entries.truncate(limit);
 }

@@ -63,13 +63,16 @@ pub fn copy_metadata(from: &dyn Engine, to: &dyn Engine, shard_list: Op) -> Resu
 pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError> {
     let mut losses = Vec::new();
     let Some(meta) = engines.get(&ShardId::META) else { return Ok(losses) };
+
     // The epochs of the new cluster start again. These rows also mark an empty shard as a survivor.
     let reset = |peer: &ShardId| row_op(table::NODE, &epoch_key(*peer), Some(&0_u64.to_be_bytes()));
     let epochs: Vec<_> = engines.keys().map(reset).collect();
     engines.values().try_for_each(|engine| write_pages(&**engine, &epochs))?;
+
     let mut tenants = reconcile_tenants(&**meta, engines, &mut losses)?;
     tenants.insert(security::DEFAULT_TENANT.into(), (0, ShardId::DEFAULT_HOME));
     for (name, (number, home)) in tenants {
+        // The row of a tenant from a single node names no home.
         let home = home.max(ShardId::DEFAULT_HOME);
         let namespace = |engine: &Arc<dyn Engine>| match number {
             0 => engine.clone(),
@@ -77,7 +80,9 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
         };
         let engines: ShardEngines =
             engines.iter().map(|(shard, engine)| (*shard, namespace(engine))).collect();
+        // Without its home, a tenant has no catalog with which the shards could agree.
         let Some(at_home) = engines.get(&home) else { continue };
+
         let mut catalog = load_catalog(&**at_home)?;
         skip_used_ids(&**at_home, &mut catalog, &engines)?;
         let mut report = |loss| losses.push(format!("tenant {name:?}: {loss}"));
@@ -90,6 +95,45 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
     Ok(losses)
 }
 
+/// The tenants that any shard remembers.
+struct KnownTenants {
+    /// The id, the name and the home of each tenant that some shard is not deleting, oldest first.
+    known: BTreeSet<(TenantId, Arc<str>, ShardId)>,
+    /// The ids that have a tombstone.
+    removed: BTreeSet<TenantId>,
+    /// The first id that no shard has seen.
+    next: TenantId,
+}
+
+fn read_known_tenants(engines: &ShardEngines) -> Result<KnownTenants, OpenError> {
+    let mut known = BTreeSet::new();
+    let mut removed = BTreeSet::new();
+    let mut next = 1;
+    for engine in engines.values() {
+        each_row(&**engine, table::TENANTS, |key, value| {
+            let Some(row) = read_tenant_row(&key, &value) else { return false };
+            if key == NEXT {
+                next = next.max(row.number);
+            } else {
+                next = next.max(row.number + 1);
+                if !row.is_deleting {
+                    known.insert((row.number, row.name, row.home));
+                }
+            }
+            true
+        })?;
+        each_row(&**engine, table::REMOVED_TENANTS, |key, _| {
+            if let Ok(number) = key[..].try_into().map(TenantId::from_be_bytes) {
+                removed.insert(number);
+            }
+            true
+        })?;
+    }
+
+    let next = removed.last().map_or(next, |last| next.max(last + 1));
+    Ok(KnownTenants { known, removed, next })
+}
+
 /// Gives shard 0 the newest tenant of each name that any shard knows, so that it never assigns the
 /// id of one to another. Returns the ids and the homes of the tenants.
 fn reconcile_tenants(
@@ -97,41 +141,31 @@ fn reconcile_tenants(
     engines: &ShardEngines,
     losses: &mut Vec<String>,
 ) -> Result<BTreeMap<Arc<str>, (TenantId, ShardId)>, OpenError> {
-    let mut known = BTreeSet::new();
-    let mut removed = BTreeSet::new();
-    let mut next = 1;
-    for engine in engines.values() {
-        each_row(&**engine, table::TENANTS, |key, value| {
-            let Some((name, number, home)) = read_tenant_row(&key, &value) else { return false };
-            next = next.max((number & !DELETING) + u32::from(key != NEXT));
-            known.extend((key != NEXT && number & DELETING == 0).then_some((number, name, home)));
-            true
-        })?;
-        each_row(&**engine, table::REMOVED_TENANTS, |key, _| {
-            removed.extend(key[..].try_into().map(TenantId::from_be_bytes));
-            true
-        })?;
-    }
-    let next = removed.last().map_or(next, |last| next.max(last + 1));
+    let KnownTenants { known, removed, next } = read_known_tenants(engines)?;
+
     let mut ops = vec![tenant_row(NEXT, Some((next, ShardId::META)))];
     let mut tenants = BTreeMap::new();
     for (number, name, home) in known {
         let stored = meta.get(table::TENANTS, name.as_bytes());
-        let stored = stored.and_then(|value| read_tenant_row(b"", &value)).map(|row| row.1);
+        let stored = stored.and_then(|value| read_tenant_row(name.as_bytes(), &value));
+        let exists_on_meta = stored.is_some_and(|row| row.number == number && !row.is_deleting);
         if removed.contains(&number) {
             // Shard 0 completes a deletion that only the other shards remember.
             let key = number.to_be_bytes();
-            let deleting = Some((number | DELETING, home));
             ops.push(row_op(table::REMOVED_TENANTS, &key, Some(name.as_bytes())));
-            ops.extend((stored == Some(number)).then(|| tenant_row(name.as_bytes(), deleting)));
+            if exists_on_meta {
+                ops.push(tenant_row(name.as_bytes(), Some((number | DELETING, home))));
+            }
             continue;
         }
-        if stored != Some(number) {
+
+        if !exists_on_meta {
             losses.push(format!("shard 0 had lost tenant {name:?}; create its users again"));
             ops.push(tenant_row(name.as_bytes(), Some((number, home))));
         }
         tenants.insert(name, (number, home));
     }
+
     write_pages(meta, &ops)?;
     Ok(tenants)
 }
@@ -151,10 +185,14 @@ fn skip_used_ids(
             producers = producers.max(i64::from_be_bytes(next));
         }
     }
+
     let producers = producers.saturating_add(SKIPPED_PRODUCER_IDS).to_be_bytes();
     ops.push(row_op(table::NODE, PRODUCER_KEY, Some(&producers)));
     write_pages(home, &ops)
 }
+
+/// The name of the stream and the number of each partition, by its log.
+type PartitionNames = BTreeMap<LogId, (Bytes, usize)>;
 
 /// Reconciles the relays between a home and the partitions on one other shard.
 fn reconcile_partitions(
@@ -165,48 +203,63 @@ fn reconcile_partitions(
     engine: &dyn Engine,
     report: &mut impl FnMut(String),
 ) -> Result<(), OpenError> {
-    let mut partitions = BTreeMap::<LogId, (Bytes, usize)>::new();
+    let mut partitions = PartitionNames::new();
     for stream in catalog.streams() {
         let placed = stream.logs.iter().zip(&stream.shards).enumerate();
         for (index, (log, _)) in placed.filter(|(_, (_, log_shard))| **log_shard == shard) {
             partitions.insert(LogId(*log), (stream.name.clone(), index));
         }
     }
-    for (receiver, (behind, sender)) in [(at_home, (shard, engine)), (engine, (home, at_home))] {
-        let mut ops = Vec::new();
-        each_row(receiver, table::RELAY, |key, value| {
-            let Some((log, row)) = rows::decode(&key, &value) else { return false };
-            let end = sender.bounds(log).map_or(0, |bounds| bounds.end + bounds.unstable);
-            // The receiver would take the sender's next records for repetitions, and drop them.
-            if let RelayRow::Position(position) = row
-                && let Some((name, index)) = partitions.get(&log).filter(|_| position > end)
-            {
-                let name = name.escape_ascii();
-                report(format!("shard {behind} has lost records of {name}, partition {index}"));
-                ops.push(rows::position_op(log, end));
-            }
-            true
-        })?;
-        write_pages(receiver, &ops)?;
-    }
+
+    rewind_positions(at_home, engine, shard, &partitions, report)?;
+    rewind_positions(engine, at_home, home, &partitions, report)?;
+
     // A transaction that the home has forgotten would block its partition forever.
-    let open = partitions.keys().flat_map(|&log| {
-        let open = engine
-            .producers(log)
-            .into_iter()
-            .filter(|producer| producer.transaction_start.is_some());
-        open.map(move |producer| rows::transaction_op(log, producer.id, Some(producer.epoch)))
-    });
-    write_pages(at_home, &open.collect::<Vec<_>>())?;
-    let copy = load_catalog(engine)?;
-    let hosted = copy.streams().filter(|stream| stream.shards.contains(&shard));
-    for stream in
-        hosted.filter(|stream| catalog.stream(&stream.name).is_none_or(|own| own.id != stream.id))
-    {
-        let name = stream.name.escape_ascii();
-        report(format!("shard {home} does not know stream {name}, which shard {shard} stores"));
+    let mut ops = Vec::new();
+    for &log in partitions.keys() {
+        for producer in engine.producers(log) {
+            if producer.transaction_start.is_some() {
+                ops.push(rows::transaction_op(log, producer.id, Some(producer.epoch)));
+            }
+        }
+    }
+    write_pages(at_home, &ops)?;
+
+    let host_catalog = load_catalog(engine)?;
+    for stream in host_catalog.streams().filter(|stream| stream.shards.contains(&shard)) {
+        let is_known = catalog.stream(&stream.name).is_some_and(|known| known.id == stream.id);
+        if !is_known {
+            let name = stream.name.escape_ascii();
+            report(format!("shard {home} does not know stream {name}, which shard {shard} stores"));
+        }
     }
     Ok(())
+}
+
+/// Moves the relay positions of a receiver back to the ends of the logs that have lost records.
+/// The receiver would otherwise take the sender's next records for repetitions, and drop them.
+fn rewind_positions(
+    receiver: &dyn Engine,
+    sender: &dyn Engine,
+    sender_shard: ShardId,
+    partitions: &PartitionNames,
+    report: &mut impl FnMut(String),
+) -> Result<(), OpenError> {
+    let mut ops = Vec::new();
+    each_row(receiver, table::RELAY, |key, value| {
+        let Some((log, row)) = rows::decode(&key, &value) else { return false };
+        let end = sender.bounds(log).map_or(0, |bounds| bounds.end + bounds.unstable);
+        if let RelayRow::Position(position) = row
+            && position > end
+            && let Some((name, index)) = partitions.get(&log)
+        {
+            let name = name.escape_ascii();
+            report(format!("shard {sender_shard} has lost records of {name}, partition {index}"));
+            ops.push(rows::position_op(log, end));
+        }
+        true
+    })?;
+    write_pages(receiver, &ops)
 }
 
 fn write_pages(engine: &dyn Engine, ops: &[Op]) -> Result<(), OpenError> {

@@ -42,8 +42,9 @@ impl Tenants {
         let disk = SharedCapacity { used, free, tenants: self.count() };
         for broker in self.brokers() {
             let shared = &broker.shared;
-            let is_exhausted =
-                stored.get(&shared.shards.tenant()).is_some_and(|own| disk.is_exhausted_for(*own));
+            let is_exhausted = stored
+                .get(&shared.shards.tenant())
+                .is_some_and(|bytes| disk.is_exhausted_for(*bytes));
             shared.resources.set_over_disk_share(
                 is_exhausted && shared.authorizer.tenant_quota().stored_bytes.is_none(),
             );

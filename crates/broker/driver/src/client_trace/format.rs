@@ -12,6 +12,10 @@ use model::subject::Subject;
 
 use crate::transport::close::CloseReason;
 
+/// Maximum number of partitions, and of streams, that the line of one request names.
+const LISTED_PARTITIONS_MAX: usize = 3;
+const LISTED_STREAMS_MAX: usize = 10;
+
 /// Returns the subject that a request publishes to.
 pub(crate) fn subject(request: &Request) -> Option<&Subject> {
     let Request::Publish(publish) = request else { return None };
@@ -70,7 +74,7 @@ fn read(read: &broker_api::Read) -> String {
     let item = |item: &broker_api::ReadItem| {
         format!("{} partition {} from {}", stream(&item.stream), item.partition, item.offset)
     };
-    let first: Vec<_> = read.items.iter().take(3).map(item).collect();
+    let first: Vec<_> = read.items.iter().take(LISTED_PARTITIONS_MAX).map(item).collect();
     let more = read.items.len() - first.len();
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!("read {}{rest}", first.join(", "))
@@ -160,7 +164,7 @@ fn stream_request(request: &StreamRequest) -> String {
         }
         StreamRequest::Describe { streams: None, .. } => "list streams".to_owned(),
         StreamRequest::Describe { streams: Some(streams), .. } => {
-            let names: Vec<_> = streams.iter().take(10).map(stream).collect();
+            let names: Vec<_> = streams.iter().take(LISTED_STREAMS_MAX).map(stream).collect();
             format!("describe streams {}", names.join(", "))
         }
         StreamRequest::Declare(stream) => format!("declare stream {}", text(&stream.name)),

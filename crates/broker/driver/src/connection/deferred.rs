@@ -2,6 +2,16 @@
 
 use broker_api::{Request, RequestId, RequestQueue, WriteRequest};
 
+/// The handling of a socket after the last request of its session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SocketClose {
+    /// The socket closes at once.
+    #[default]
+    Immediate,
+    /// The socket stays open for a while, so that the peer can read the remaining output.
+    Linger,
+}
+
 /// Requests in the order in which the session made them. There are at most those of one input and
 /// of the replies and deliveries that follow it, because the socket is not read meanwhile.
 #[derive(Debug, Default)]
@@ -11,8 +21,8 @@ pub(crate) struct DeferredRequests {
     message_bytes: usize,
     /// The size of the messages of a transaction that is in the queue.
     transaction_bytes: usize,
-    /// Set once the session has ended: whether the socket then lingers.
-    pub(crate) lingers: Option<bool>,
+    /// Set when the session ends, and applied after its last request.
+    pub(crate) socket_close: SocketClose,
 }
 
 impl DeferredRequests {
@@ -25,6 +35,7 @@ impl DeferredRequests {
                 self.transaction_bytes += transaction_bytes(request);
             }
         }
+
         if self.requests.is_empty() && requests.len() > requests.capacity() / 4 {
             // The requests stay in their allocation, unless most of it would be wasted.
             let empty = RequestQueue::with_capacity(requests.capacity());

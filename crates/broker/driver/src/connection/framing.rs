@@ -60,9 +60,13 @@ impl Connection {
     pub(crate) fn unframe(&mut self, bytes: &mut [u8]) -> Result<usize, CloseReason> {
         let Some(transport) = &mut self.transport else { return Ok(bytes.len()) };
         let Some(decoder) = &mut transport.decoder else { return Ok(bytes.len()) };
+
         let mut pongs = BytesMut::new();
         let read = decoder.read(bytes, &mut pongs);
-        transport.close_code = read.map_or_else(|error| Some(error.code), |read| read.closed);
+        transport.close_code = match read {
+            Ok(decoded) => decoded.closed,
+            Err(error) => Some(error.code),
+        };
         if !pongs.is_empty() {
             self.write_buffer.get_or_insert_default().push_copy(&pongs);
         }
@@ -99,8 +103,8 @@ impl Connection {
     }
 }
 
-/// Returns the WebSocket status code for a close reason, or `None` if the peer can no longer
-/// receive it.
+/// Returns the WebSocket status code (RFC 6455 §7.4.1) for a close reason, or `None` if the peer
+/// can no longer receive it.
 fn close_code(reason: &CloseReason) -> Option<u16> {
     Some(match reason {
         CloseReason::Closed(Close::Done | Close::SessionTakenOver) => 1000,

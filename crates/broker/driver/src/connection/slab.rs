@@ -121,13 +121,9 @@ impl Slab {
             .collect()
     }
 
-    /// Iterates over the slots from `slot` on, with their generation and connection.
-    pub(crate) fn iter_from(
-        &self,
-        slot: u32,
-    ) -> impl Iterator<Item = (u32, u32, Option<&Connection>)> {
-        let entries = (slot..self.len).filter_map(|at| Some((at, self.entry(at)?)));
-        entries.map(|(at, entry)| (at, entry.generation, entry.connection.as_ref()))
+    /// Iterates over the slots from `first` on, each with its connection if it has one.
+    pub(crate) fn iter_from(&self, first: u32) -> impl Iterator<Item = (u32, Option<&Connection>)> {
+        (first..self.len).filter_map(|slot| Some((slot, self.entry(slot)?.connection.as_ref())))
     }
 
     /// Iterates over all connections.

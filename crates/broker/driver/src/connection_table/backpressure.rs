@@ -45,7 +45,8 @@ pub(super) struct PublisherBacklog {
 impl PublisherBacklog {
     /// Counts a subscriber, unless it is counted already, and returns the sum in bytes.
     fn add(&mut self, publisher: ConnId, slot: u32, bytes: usize) -> usize {
-        if self.publisher.replace(publisher) != Some(publisher) {
+        if self.publisher != Some(publisher) {
+            self.publisher = Some(publisher);
             self.slots.clear();
             self.bytes = 0;
         }
@@ -102,31 +103,45 @@ impl<C> ConnectionTable<C> {
             self.policies.get(usize::from(connection.protocol)).copied().unwrap_or_default();
         let closes = policy == SlowReceiver::Close;
         let output = connection.pending_bytes();
-        let waiting = output + connection.inbox.as_ref().map_or(0, |i| i.bytes);
+        let waiting = output + connection.inbox.as_ref().map_or(0, |inbox| inbox.bytes);
+
+        // A large message raises the limit until all waiting output has been written.
         let is_large = bytes > configured_limit(settings, policy) / 2;
         connection.has_large_message = is_large || (connection.has_large_message && waiting > 0);
-        let limit = connection_limit(settings, policy, connection);
-        let limit = if self.is_overloaded { limit / OVERLOAD_DIVISOR } else { limit };
-        // Below this size, none of the rules in this function has an effect.
-        let harmless =
-            limit.min(configured_limit(settings, policy)) / if closes { BEHIND_DIVISOR } else { 2 };
-        let limit = if delivery.retained { limit.saturating_mul(RETAINED_FACTOR) } else { limit };
+        let mut limit = connection_limit(settings, policy, connection);
+        if self.is_overloaded {
+            limit /= OVERLOAD_DIVISOR;
+        }
+
+        // Below this size, none of the rules in this function has an effect, so the caller can skip
+        // it for the following deliveries.
+        let divisor = if closes { BEHIND_DIVISOR } else { 2 };
+        let unchecked_bytes = limit.min(configured_limit(settings, policy)) / divisor;
+
+        if delivery.retained {
+            limit = limit.saturating_mul(RETAINED_FACTOR);
+        }
         let is_dropped = connection.slow || waiting + bytes > limit;
         if let Some(inbox) = &mut connection.inbox {
-            inbox.admitted_bytes = if is_dropped { 0 } else { harmless.saturating_sub(output) };
+            inbox.admitted_bytes =
+                if is_dropped { 0 } else { unchecked_bytes.saturating_sub(output) };
         }
         if is_dropped {
-            let disconnects = closes && !std::mem::replace(&mut connection.slow, true);
-            if disconnects {
+            if closes && !connection.slow {
+                connection.slow = true;
                 self.push_event(conn, InboxEvent::Notice(Notice::SlowReceiver));
             }
             self.on_dropped(conn.slot, &delivery.message, "its pending output is at the limit");
             return false;
         }
+
+        // The publisher is paced once this subscriber has half of the limit, either alone or
+        // together with the publisher's other subscribers that are behind.
         let is_far_behind = waiting + bytes > limit / 2;
         if closes && (is_far_behind || waiting > limit / BEHIND_DIVISOR) {
             let progress = connection.write_buffer.as_ref().and_then(|output| output.stalled_since);
-            if progress.is_none_or(|at| self.now.instant < at + PROGRESS_TIMEOUT)
+            let is_reading = progress.is_none_or(|time| self.now.instant < time + PROGRESS_TIMEOUT);
+            if is_reading
                 && let Some(publisher) = delivery.message.publisher
                 && (is_far_behind || self.backlog.add(publisher, conn.slot, waiting) > limit / 2)
             {
@@ -140,7 +155,7 @@ impl<C> ConnectionTable<C> {
     #[inline]
     pub(super) fn diversion(&self, shard: ShardId, conn: ConnId) -> Option<Arc<dyn DeliveryQueue>> {
         let is_local_client = usize::from(conn.worker) + 1 == self.outgoing.len();
-        is_local_client.then(|| self.worker_queues.diversion((shard, conn)))?
+        if is_local_client { self.worker_queues.diversion((shard, conn)) } else { None }
     }
 
     /// Passes a delivery to the queue of a local client, and paces the publisher if needed.
@@ -156,18 +171,23 @@ impl<C> ConnectionTable<C> {
 
     /// Slows down a publisher, on whichever worker it is.
     pub(crate) fn pace(&mut self, publisher: ConnId) {
-        if self.last_paced.replace(publisher) == Some(publisher) {
+        if self.last_paced == Some(publisher) {
             return;
         }
+        self.last_paced = Some(publisher);
+
         let worker = usize::from(publisher.worker);
         #[cfg(feature = "cluster")]
         if let Some(shard_conns) = &mut self.shard_conns
             && (worker >= self.worker_queues.len()
                 || (publisher.worker == self.worker && self.slab.find(publisher).is_none()))
         {
-            // The id is one of the leader, or that of a remote connection.
-            return shard_conns.paced.push((shard_conns.reading, publisher));
+            // The publisher has no socket here: its id is one on the leader, or that of a remote
+            // connection. The router passes the request on at the end of the iteration.
+            shard_conns.paced.push((shard_conns.reading, publisher));
+            return;
         }
+
         if publisher.worker != self.worker {
             // A local client has no socket to stop reading.
             if worker != self.worker_queues.local_index() {
@@ -175,11 +195,14 @@ impl<C> ConnectionTable<C> {
             }
         } else if let Some(connection) = self.slab.find(publisher)
             && connection.session.is_some()
-            && self.rate_limiters.pace(publisher.slot, self.now.instant)
-            && let Some(totals) =
-                self.shared.counters.protocols.get(usize::from(connection.protocol))
         {
-            add(&totals.publisher_stalls, 1);
+            let is_new_stall = self.rate_limiters.pace(publisher.slot, self.now.instant);
+            if is_new_stall
+                && let Some(totals) =
+                    self.shared.counters.protocols.get(usize::from(connection.protocol))
+            {
+                add(&totals.publisher_stalls, 1);
+            }
         }
     }
 

@@ -52,6 +52,7 @@ impl<C> ConnectionTable<C> {
         if Arc::ptr_eq(&self.memory.default_account, account) {
             return;
         }
+
         let account = account.clone();
         let is_default = |slot: &u32| !self.memory.accounts.contains_key(slot);
         let slots: Vec<u32> = self.slab.slots().into_iter().filter(is_default).collect();
@@ -88,22 +89,30 @@ impl<C> ConnectionTable<C> {
         let MemoryLedger { default_account, accounts, large, frames, incomplete, grown, .. } =
             &mut self.memory;
         let account = accounts.get(&slot).unwrap_or(default_account);
-        let shared = connection.write_buffer.as_mut().map_or(0, |output| {
+
+        // Large frames are charged once for all connections that wait to write them.
+        let mut shared_bytes = 0;
+        if let Some(output) = &mut connection.write_buffer {
             output.charge_frames(|end| frames.get(end, account));
-            output.shared_bytes()
-        });
-        let held = connection.variable_bytes()
-            + self.deferred.get(&slot).map_or(0, DeferredRequests::memory);
-        let own = u32::try_from(connection.fixed_bytes() + held - shared).unwrap_or(u32::MAX);
-        let before = std::mem::replace(&mut connection.accounted_bytes, own);
-        if before != own {
-            account.adjust(MemoryClass::Connections, before.into(), own.into());
+            shared_bytes = output.shared_bytes();
         }
-        let size = held / LARGE_BYTES * LARGE_BYTES;
+        let buffered_bytes = connection.variable_bytes()
+            + self.deferred.get(&slot).map_or(0, DeferredRequests::memory);
+        let charge = u32::try_from(connection.fixed_bytes() + buffered_bytes - shared_bytes)
+            .unwrap_or(u32::MAX);
+        let old_charge = std::mem::replace(&mut connection.accounted_bytes, charge);
+        if old_charge != charge {
+            account.adjust(MemoryClass::Connections, old_charge.into(), charge.into());
+        }
+
+        // The size is rounded down, so that small changes take no lock. A connection that is too
+        // small to be ranked by size is ranked by the age of its incomplete frame.
+        let size = buffered_bytes / LARGE_BYTES * LARGE_BYTES;
         let small_input = if size == 0 { connection.incomplete_bytes() } else { 0 };
         incomplete.set(slot, small_input, self.now.instant);
-        let ranked = large.get(&slot).copied().unwrap_or(0);
-        if size == ranked {
+
+        let old_size = large.get(&slot).copied().unwrap_or(0);
+        if size == old_size {
             return;
         }
         self.shared.large.set(conn, account, size);
@@ -112,7 +121,7 @@ impl<C> ConnectionTable<C> {
         } else {
             large.insert(slot, size);
         }
-        if size > ranked && !grown.iter().any(|other| Arc::ptr_eq(other, account)) {
+        if size > old_size && !grown.iter().any(|other| Arc::ptr_eq(other, account)) {
             grown.push(account.clone());
         }
     }
@@ -121,8 +130,8 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn release_memory(&mut self, slot: u32) {
         let conn = self.id(slot);
         let Some(connection) = self.slab.get(slot) else { return };
-        let own = self.memory.accounts.remove(&slot);
-        let account = own.as_ref().unwrap_or(&self.memory.default_account);
+        let tenant_account = self.memory.accounts.remove(&slot);
+        let account = tenant_account.as_ref().unwrap_or(&self.memory.default_account);
         let before = std::mem::take(&mut connection.accounted_bytes);
         account.adjust(MemoryClass::Connections, before.into(), 0);
         self.memory.incomplete.remove(slot);
@@ -161,11 +170,13 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn next_eviction(&mut self) -> Option<(ConnId, MemoryLimit)> {
         let large = &self.shared.large;
         let budget = &self.shared.settings.budget;
+        // Another worker can have selected a connection of this one.
         if self.has_grown()
             && let Some(selected) = large.take_selected(self.worker)
         {
             return Some(selected);
         }
+
         while let Some(account) = self.memory.grown.last() {
             if account.quota() < budget.limit()
                 && let Some(conn) = large.select_in_tenant(account)
@@ -174,6 +185,7 @@ impl<C> ConnectionTable<C> {
             }
             self.memory.grown.pop();
         }
+
         Some((large.select(budget)?, MemoryLimit::Budget))
     }
 }

@@ -20,16 +20,15 @@ impl<C> ConnectionTable<C> {
         from: u32,
         tenant: impl Fn(ConnId) -> TenantId,
     ) -> (Vec<ConnectionSnapshot>, Option<u32>) {
-        let worker = self.worker;
-        let snapshot = self.slab.iter_from(from).take(QUERY_PAGE_SIZE).filter_map(
-            |(slot, generation, connection)| {
-                let conn = ConnId { worker, slot, generation };
-                Some(ConnectionSnapshot::new(conn, tenant(conn), connection?))
-            },
-        );
-        let snapshot = snapshot.collect();
-        let next = self.slab.iter_from(from).nth(QUERY_PAGE_SIZE).map(|(slot, ..)| slot);
-        (snapshot, next)
+        let mut page = Vec::new();
+        for (slot, connection) in self.slab.iter_from(from).take(QUERY_PAGE_SIZE) {
+            let Some(connection) = connection else { continue };
+            let conn = self.id(slot);
+            page.push(ConnectionSnapshot::new(conn, tenant(conn), connection));
+        }
+
+        let next = self.slab.iter_from(from).nth(QUERY_PAGE_SIZE).map(|(slot, _)| slot);
+        (page, next)
     }
 
     /// Reports a new connection to the local clients that watch connections.

@@ -53,20 +53,21 @@ impl<C> ConnectionTable<C> {
 
     /// Answers the queries that have all their replies or have timed out.
     pub(crate) fn finish_queries(&mut self, tenant: impl Fn(ConnId) -> TenantId) {
-        let Some(shard_conns) =
-            self.shard_conns.as_mut().filter(|shard_conns| !shard_conns.queries.is_empty())
-        else {
+        let Some(shard_conns) = &mut self.shard_conns else { return };
+        if shard_conns.queries.is_empty() {
             return;
-        };
+        }
+
         let now = self.now.instant;
-        let is_done = |_: &u64, one: &mut PendingQuery| one.missing == 0 || now >= one.deadline;
+        let is_done =
+            |_: &u64, pending: &mut PendingQuery| pending.missing == 0 || now >= pending.deadline;
         let done: Vec<_> = shard_conns.queries.extract_if(.., is_done).collect();
         for (_, PendingQuery { query, remote, .. }) in done {
             let (mut page, next) = self.connection_page(query.from, &tenant);
-            let with_tenant =
-                |one: ConnectionSnapshot| ConnectionSnapshot { tenant: tenant(one.conn), ..one };
-            page.extend(remote.into_iter().map(with_tenant));
-            page.sort_unstable_by_key(|one| one.conn);
+            for snapshot in remote {
+                page.push(ConnectionSnapshot { tenant: tenant(snapshot.conn), ..snapshot });
+            }
+            page.sort_unstable_by_key(|snapshot| snapshot.conn);
             // The requester may have timed out.
             let _ = query.reply.send((page, next));
         }
@@ -88,20 +89,27 @@ impl<C> ConnectionTable<C> {
                     is_shown.then(|| format::request(request))
                 }
                 Activity::Output(Output::Reply(_, reply)) => {
-                    format::reply(reply).filter(|_| trace.matches(conn, None))
+                    let description = format::reply(reply);
+                    if description.is_some() && trace.matches(conn, None) {
+                        description
+                    } else {
+                        None
+                    }
                 }
                 Activity::Output(Output::Delivery(delivery)) => {
                     let matches = trace.matches(conn, delivery.message.subject());
                     matches.then(|| format::delivery(delivery))
                 }
                 Activity::Disconnected | Activity::Detached => {
-                    trace.remove(conn).then(|| "closed".to_owned())
+                    let was_traced = trace.remove(conn);
+                    was_traced.then(|| "closed".to_owned())
                 }
                 Activity::Output(Output::Notice(_))
                 | Activity::Connected { .. }
                 | Activity::Routed { .. }
                 | Activity::Dropped { .. } => None,
             };
+
             let Some(description) = description else { continue };
             let event = Box::new(TraceEvent { time_ms: self.now.unix_ms, conn, description });
             let bytes = trace_event_size(&event);
@@ -135,7 +143,8 @@ impl<C> Host for ConnectionTable<C> {
         if let Some(queue) = self.diversion(shard, conn)
             && let Output::Delivery(delivery) = output
         {
-            return self.push_diverted(&*queue, delivery);
+            self.push_diverted(&*queue, delivery);
+            return;
         }
         let (message, bytes) = WorkerMessage::of_shard(shard, conn, output);
         Self::post(self, usize::from(conn.worker), message, bytes);
@@ -153,8 +162,9 @@ impl<C> Host for ConnectionTable<C> {
     fn on_overflow(&mut self, conn: ConnId) {
         if let Some(connection) = self.slab.find(conn)
             && self.policies.get(usize::from(connection.protocol)) == Some(&SlowReceiver::Close)
-            && !std::mem::replace(&mut connection.slow, true)
+            && !connection.slow
         {
+            connection.slow = true;
             self.notice(conn, Notice::SlowReceiver);
         }
     }
@@ -196,6 +206,7 @@ impl<C> Host for ConnectionTable<C> {
         if self.is_traced() {
             self.trace_remote(conn, activity);
         }
+
         match activity {
             Activity::Connected { node, client, tenant } if self.is_watched() => {
                 let details = ConnectionDetails {

@@ -83,11 +83,14 @@ impl ConnectionLimiter {
 
     /// Counts a new connection to a port. Returns `None` if it must be closed.
     pub(crate) fn acquire(&self, port: u16) -> Option<Admission> {
-        try_increment(&self.open, self.limits.max_connections.load(Ordering::Relaxed))
-            .then_some(())?;
-        let over_limit = self
-            .port_entry(port)
-            .is_some_and(|(limit, open)| !try_increment(open, limit.connections as usize));
+        if !try_increment(&self.open, self.limits.max_connections.load(Ordering::Relaxed)) {
+            return None;
+        }
+
+        let over_limit = match self.port_entry(port) {
+            Some((limit, open)) => !try_increment(open, limit.connections as usize),
+            None => false,
+        };
         if over_limit && !try_increment(&self.over_limit, MAX_OVER_LIMIT) {
             decrement(&self.open);
             return None;

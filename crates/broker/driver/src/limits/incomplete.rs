@@ -34,13 +34,15 @@ impl IncompleteFrames {
     /// Records the size of a connection's frame, which keeps its age. A size of 0 removes it.
     pub(crate) fn set(&mut self, slot: u32, bytes: usize, now: Instant) {
         if bytes == 0 {
-            return self.remove(slot);
+            self.remove(slot);
+            return;
         }
         let (_, before) = self.by_slot.entry(slot).or_insert_with(|| {
             self.by_age.insert((now, slot));
             (now, 0)
         });
-        self.bytes = self.bytes - std::mem::replace(before, bytes) + bytes;
+        self.bytes = self.bytes - *before + bytes;
+        *before = bytes;
     }
 
     /// Removes a connection's frame, if it has one.
@@ -72,13 +74,16 @@ impl IncompleteFrames {
     ) -> Option<u32> {
         let &(since, slot) = self.by_age.first()?;
         let is_critical = reaches(budget.used(), CRITICAL_PERCENT, budget.limit());
-        let must_close = now >= since + if is_critical { CRITICAL_GRACE } else { GRACE }
+        let grace = if is_critical { CRITICAL_GRACE } else { GRACE };
+        let must_close = now >= since + grace
             && self.is_excessive(budget, workers)
             && is_tight(budget.used(), budget.limit());
-        must_close.then(|| {
-            self.remove(slot);
-            slot
-        })
+        if !must_close {
+            return None;
+        }
+
+        self.remove(slot);
+        Some(slot)
     }
 }
 

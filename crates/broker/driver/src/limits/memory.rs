@@ -170,7 +170,11 @@ impl LargeConnections {
 
     /// Selects the next connection to close for the server's budget. The caller must close it.
     pub(crate) fn select(&self, budget: &MemoryBudget) -> Option<ConnId> {
-        let used = Some(budget.used()).filter(|used| is_tight(*used, budget.limit()))?;
+        let used = budget.used();
+        if !is_tight(used, budget.limit()) {
+            return None;
+        }
+
         let mut rankings = self.lock();
         let conn = rankings.all.select(used, budget.limit())?;
         rankings.mark_closing(conn, MemoryLimit::Budget);
@@ -179,7 +183,11 @@ impl LargeConnections {
 
     /// Selects the next connection to close for a tenant's quota. The caller must close it.
     pub(crate) fn select_in_tenant(&self, account: &Arc<MemoryAccount>) -> Option<ConnId> {
-        let used = Some(account.usage()).filter(|used| is_tight(*used, account.quota()))?;
+        let used = account.usage();
+        if !is_tight(used, account.quota()) {
+            return None;
+        }
+
         let mut rankings = self.lock();
         let ranking = rankings.by_tenant.get(&Arc::as_ptr(account).addr())?;
         let conn = ranking.select(used, account.quota())?;

@@ -31,6 +31,17 @@ fn block(blocked_until: &mut Option<Instant>, now: Instant, wait: Duration) {
     }
 }
 
+/// The directions in which the rates of a connection allow traffic now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AllowedIo {
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
+}
+
+impl AllowedIo {
+    pub(crate) const BOTH: Self = Self { reads: true, writes: true };
+}
+
 /// The rate limiter of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
@@ -69,11 +80,13 @@ impl RateLimiter {
         let wait =
             self.take(now, Rate::MessagesIn, messages).max(self.take(now, Rate::BytesIn, bytes));
         block(&mut self.reads_at, now, wait);
+
         self.partial_bytes = self.partial_bytes.saturating_add(bytes);
         if let Some(average) = self.partial_bytes.checked_div(messages) {
             self.message_bytes = average;
             self.partial_bytes = 0;
         }
+
         self.pace.take_if(|(_, until)| *until <= now);
         if let Some((bucket, _)) = &mut self.pace {
             block(&mut self.reads_at, now, bucket.take(now, as_f64(bytes as u64)));
@@ -83,12 +96,9 @@ impl RateLimiter {
     /// Charges outbound traffic.
     pub(crate) fn sent(&mut self, now: Instant, messages: usize, bytes: usize) {
         let fetched = if bytes > 0 { std::mem::take(&mut self.fetched_records) } else { 0 };
-        let wait = self.take(now, Rate::MessagesOut, messages + fetched).max(self.take(
-            now,
-            Rate::BytesOut,
-            bytes,
-        ));
-        block(&mut self.writes_at, now, wait);
+        let message_wait = self.take(now, Rate::MessagesOut, messages + fetched);
+        let byte_wait = self.take(now, Rate::BytesOut, bytes);
+        block(&mut self.writes_at, now, message_wait.max(byte_wait));
         self.held_messages = if self.can_write() { 0 } else { self.held_messages + messages };
     }
 
@@ -173,10 +183,14 @@ impl RateLimiters {
         let limiter = self.by_slot.entry(slot).or_default();
         let current = limiter.pace.take().filter(|(_, until)| *until > now);
         let starts = current.is_none();
-        let per_second = PACED_BYTES_PER_SECOND;
-        let tokens = PACED_BURST_BYTES;
-        let bucket = current
-            .map_or(TokenBucket { per_second, tokens, updated_at: now }, |(bucket, _)| bucket);
+        let bucket = match current {
+            Some((bucket, _)) => bucket,
+            None => TokenBucket {
+                per_second: PACED_BYTES_PER_SECOND,
+                tokens: PACED_BURST_BYTES,
+                updated_at: now,
+            },
+        };
         limiter.pace = Some((bucket, now + PACED_FOR));
         starts
     }
@@ -197,19 +211,23 @@ impl RateLimiters {
         &mut self,
         slot: u32,
         count: impl FnOnce(&mut RateLimiter),
-    ) -> Option<(bool, bool)> {
+    ) -> Option<AllowedIo> {
         let limiter = self.by_slot.get_mut(&slot)?;
         let before = limiter.next();
         count(limiter);
         let after = limiter.next();
         if before != after {
-            self.throttled.extend(after.map(|until| (until, slot)));
+            if let Some(until) = after {
+                self.throttled.insert((until, slot));
+            }
             if let Some(until) = before {
                 self.throttled.remove(&(until, slot));
             }
         }
-        let allowed = (limiter.can_read(), limiter.can_write());
+
+        let allowed = AllowedIo { reads: limiter.can_read(), writes: limiter.can_write() };
         if after.is_none() && !limiter.has_rate() {
+            // The limiter existed only for pacing, which has ended.
             self.by_slot.remove(&slot);
         }
         Some(allowed)
@@ -232,7 +250,7 @@ impl RateLimiters {
 
     /// Returns the next connection whose throttling has expired, and whether it may be read and
     /// written to.
-    pub(crate) fn pop_due(&mut self, now: Instant) -> Option<(u32, (bool, bool))> {
+    pub(crate) fn pop_due(&mut self, now: Instant) -> Option<(u32, AllowedIo)> {
         let (_, slot) = *self.throttled.first().filter(|(until, _)| *until <= now)?;
         let allowed = self.charge(slot, |limiter| limiter.advance(now))?;
         Some((slot, allowed))
@@ -281,11 +299,11 @@ mod tests {
             limiters.charge(1, |limiter| limiter.received(at(ms), 0, 32 * 1024))
         };
         assert!(limiters.pace(1, start) && !limiters.pace(1, start));
-        assert_eq!(read(&mut limiters, 0), Some((true, true)));
-        assert_eq!(read(&mut limiters, 0), Some((false, true)));
+        assert_eq!(read(&mut limiters, 0), Some(AllowedIo::BOTH));
+        assert_eq!(read(&mut limiters, 0), Some(AllowedIo { reads: false, writes: true }));
         assert_eq!(limiters.pop_due(at(15)), None);
-        assert_eq!(limiters.pop_due(at(16)), Some((1, (true, true))));
-        assert_eq!(read(&mut limiters, 50), Some((true, true)));
+        assert_eq!(limiters.pop_due(at(16)), Some((1, AllowedIo::BOTH)));
+        assert_eq!(read(&mut limiters, 50), Some(AllowedIo::BOTH));
         assert!(limiters.is_empty());
     }
 
@@ -323,12 +341,12 @@ mod tests {
             let quota = Quota { bytes_out: Some(rate), ..Quota::default() };
             limiters.by_slot.insert(slot, Box::new(limiter(&SharedRates::default(), quota, start)));
             let allowed = limiters.charge(slot, |limiter| limiter.sent(start, 1, 30));
-            assert_eq!(allowed, Some((true, false)));
+            assert_eq!(allowed, Some(AllowedIo { reads: true, writes: false }));
         }
         assert_eq!(limiters.charge(3, |_| {}), None);
         assert_eq!(limiters.next(), Some(at(500)));
         assert_eq!(limiters.pop_due(at(499)), None);
-        assert_eq!(limiters.pop_due(at(2000)), Some((2, (true, true))));
+        assert_eq!(limiters.pop_due(at(2000)), Some((2, AllowedIo::BOTH)));
         limiters.remove(1);
         assert_eq!((limiters.pop_due(at(2000)), limiters.next()), (None, None));
     }

@@ -85,7 +85,9 @@ impl QuotaBuckets {
 
     fn needs_report(&self) -> bool {
         self.buckets.iter().zip(self.unreported).any(|(bucket, amount)| {
-            bucket.as_ref().is_some_and(|it| amount.abs() >= it.per_second * REPORTED_SECONDS_MIN)
+            bucket
+                .as_ref()
+                .is_some_and(|bucket| amount.abs() >= bucket.per_second * REPORTED_SECONDS_MIN)
         })
     }
 }
@@ -138,7 +140,10 @@ impl SharedRates {
     /// Returns the buckets for the limits of a client.
     pub(crate) fn buckets(&self, limits: &[RateLimit], now: Instant) -> ClientBuckets {
         let buckets_of = |limit: &RateLimit| {
-            let quota = limit.owner.as_ref().map_or_else(Arc::default, |it| self.of_owner(it, now));
+            let quota = match &limit.owner {
+                Some(owner) => self.of_owner(owner, now),
+                None => Arc::default(),
+            };
             lock(&quota).set_rates(limit.quota.rates(), now);
             quota
         };
@@ -160,7 +165,10 @@ impl SharedRates {
     pub fn take_reports(&self) -> Vec<RateReport> {
         let owners = lock(&self.0);
         let reports = owners.iter().filter_map(|(owner, quota)| {
-            let mut quota = Some(lock(quota)).filter(|quota| quota.needs_report())?;
+            let mut quota = lock(quota);
+            if !quota.needs_report() {
+                return None;
+            }
             Some((owner.to_string(), quota.rates, std::mem::take(&mut quota.unreported)))
         });
         reports.take(REPORTED_OWNERS_MAX).collect()
@@ -172,10 +180,9 @@ impl SharedRates {
         let mut quota = lock(&quota);
         quota.set_rates(*rates, now);
         std::array::from_fn(|index| {
-            quota.buckets[index].as_mut().map_or(0.0, |bucket| {
-                bucket.take(now, amounts[index]);
-                bucket.tokens
-            })
+            let Some(bucket) = &mut quota.buckets[index] else { return 0.0 };
+            bucket.take(now, amounts[index]);
+            bucket.tokens
         })
     }
 

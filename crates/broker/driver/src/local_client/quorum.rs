@@ -53,13 +53,18 @@ impl LocalSink {
 
     /// Passes output to a client now, or when a quorum has confirmed the leader.
     pub(super) fn send_gated(&mut self, conn: ConnId, output: Output) {
+        // Live deliveries that wait for the quorum have the same limit as unread events.
         let held = self.gate.as_ref().map_or(0, |gate| gate.gate.bytes_of(conn));
-        if matches!(&output, Output::Delivery(delivery) if held > 0 && delivery.is_live())
-            && let Some(client) = self.find(conn).filter(|client| held > client.max_bytes)
+        if held > 0
+            && matches!(&output, Output::Delivery(delivery) if delivery.is_live())
+            && let Some(client) = self.find(conn)
+            && held > client.max_bytes
         {
             client.dropped += 1;
-            return client.waker.notify_one();
+            client.waker.notify_one();
+            return;
         }
+
         if let Some(LocalGate { gate, quorum: Some(quorum) }) = self.gate.as_deref_mut() {
             gate.set_stalled(!(quorum.is_present)());
         }
@@ -71,10 +76,12 @@ impl LocalSink {
 
     pub(super) fn on_confirmed(&mut self, round: u64, is_leader: bool) {
         let Some(gate) = self.gate.as_mut().filter(|gate| gate.gate.is_in_flight(round)) else {
+            // The round has been discarded with its epoch.
             return;
         };
         if !is_leader {
-            return self.set_quorum(None);
+            self.set_quorum(None);
+            return;
         }
         for (conn, output) in gate.gate.release(round) {
             self.push(conn, output);

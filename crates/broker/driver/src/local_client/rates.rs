@@ -44,19 +44,23 @@ impl LocalClient {
         Ok(())
     }
 
+    /// Charges messages to the client's rates, and returns the time until which it must wait, if
+    /// any.
     fn charge(&self, messages: usize, bytes: usize) -> Result<Option<Instant>, RequestError> {
         let mut state = self.clients.lock();
         // The server's own clients have no address and no rates.
         if state.sink.find(self.conn).is_none_or(|client| client.peer.remote.is_none()) {
             return Ok(None);
         }
+
         let now = Instant::now();
-        let buckets =
-            self.clients.rates().buckets(&state.of_client().0.rate_limits(self.conn), now);
+        let (dispatcher, _) = state.of_client();
+        let buckets = self.clients.rates().buckets(&dispatcher.rate_limits(self.conn), now);
         if buckets.inbound_debt(now) > DELAY_MAX {
             model::reached_limits::report(LIMIT.name());
             return Err(RequestError::Limit(LIMIT));
         }
+
         buckets.take(now, Rate::MessagesIn, as_f64(messages as u64));
         buckets.take(now, Rate::BytesIn, as_f64(bytes as u64));
         let wait = buckets.inbound_debt(now).min(DELAY_MAX);

@@ -65,11 +65,16 @@ impl LocalState {
         request: Request,
     ) -> Option<Request> {
         let is_clustered = self.sink.gate.is_some();
-        if is_clustered && can_span_shards(&request) {
+        if !is_clustered {
+            return Some(request);
+        }
+        if can_span_shards(&request) {
             self.forward(conn, id, request);
             return None;
         }
-        let Some(client) = self.sink.find(conn).filter(|_| is_clustered) else {
+
+        // The proxy mirrors the subscriptions, which can get the output of shared consumers.
+        let Some(client) = self.sink.find(conn) else {
             return Some(request);
         };
         let proxy = &mut client.proxy;
@@ -95,31 +100,35 @@ impl LocalState {
         }
     }
 
+    /// Sends a request to the client's proxy, and opens that first if needed.
     fn forward(&mut self, conn: ConnId, id: RequestId, request: Request) {
         let Self { dispatcher, sink } = self;
         if sink.find(conn).is_some_and(|client| !client.proxy.is_open)
             && let Some(tenants) = dispatcher.get_mut()
         {
+            // The brokers answer with a notice, from which `send_routed` sets `proxy.login`.
             tenants.request(read_clocks(), conn, None, ShardRequest::DescribeLogin.into(), sink);
         }
+
         let Some(proxy) = sink.find(conn).map(|client| &mut client.proxy) else { return };
         let mut commands = Vec::new();
         if let Some(login) = proxy.login.take() {
             proxy.is_open = true;
             commands.push(ProxyCommand::Open(*login));
-            let subscribe = |subscription| {
-                ProxyCommand::Request(
-                    None,
-                    Request::Session(SessionRequest::Subscribe(subscription)),
-                )
-            };
-            commands.extend(proxy.subscriptions.values().map(copy_subscription).map(subscribe));
+            for subscription in proxy.subscriptions.values() {
+                let subscribe = SessionRequest::Subscribe(copy_subscription(subscription));
+                commands.push(ProxyCommand::Request(None, Request::Session(subscribe)));
+            }
         }
         if !proxy.is_open {
-            return sink.push_reply(conn, id, Reply::Error(RequestError::ShardUnavailable));
+            sink.push_reply(conn, id, Reply::Error(RequestError::ShardUnavailable));
+            return;
         }
+
         commands.push(ProxyCommand::Request(Some(id), request));
-        commands.into_iter().for_each(|command| sink.send_to_proxy(conn, command));
+        for command in commands {
+            sink.send_to_proxy(conn, command);
+        }
     }
 }
 
@@ -133,8 +142,10 @@ impl LocalSink {
     pub(super) fn send_routed(&mut self, conn: ConnId, output: Output) {
         if conn.worker != self.worker {
             let (message, bytes) = WorkerMessage::of_shard(self.shard, conn, output);
-            return self.post(conn, message, bytes);
+            self.post(conn, message, bytes);
+            return;
         }
+
         match output {
             Output::Reply(id, Reply::Moved(_, request)) => {
                 self.routing.moved.push_back((conn, id, request));

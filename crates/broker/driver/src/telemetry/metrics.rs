@@ -186,30 +186,51 @@ labels! {
     }
 }
 
-/// A counter family with one label: its name, label name, help text and getter.
-type LabeledCounter =
-    (&'static str, &'static str, &'static str, fn(&ProtocolTotals) -> Vec<(&'static str, u64)>);
+/// A family of per-protocol counters with one label.
+#[derive(Debug)]
+pub struct LabeledCounter {
+    /// The name of the family.
+    pub name: &'static str,
+    /// The name of the label.
+    pub label: &'static str,
+    /// The help text.
+    pub help: &'static str,
+    /// Returns each value of the label with its count.
+    pub read: fn(&ProtocolTotals) -> Vec<(&'static str, u64)>,
+}
 
 /// The labeled per-protocol counter families.
 pub const LABELED_COUNTERS: &[LabeledCounter] = &[
-    ("connections_closed", "reason", "Closed connections, by reason.", |totals| {
-        read(&totals.closed, CloseLabel::ALL)
-    }),
-    (
-        "published_messages",
-        "guarantee",
-        "Messages and records published, by delivery guarantee.",
-        |totals| read(&totals.published, GuaranteeLabel::ALL),
-    ),
-    ("settled_deliveries", "outcome", "Deliveries settled by clients, by outcome.", |totals| {
-        read(&totals.settled, OutcomeLabel::ALL)
-    }),
-    ("requests_rejected", "reason", "Requests rejected, by reason.", |totals| {
-        read(&totals.refused, ReasonLabel::ALL)
-    }),
-    ("logins", "result", "Authentication attempts, by result.", |totals| {
-        read(&totals.logins, LoginLabel::ALL)
-    }),
+    LabeledCounter {
+        name: "connections_closed",
+        label: "reason",
+        help: "Closed connections, by reason.",
+        read: |totals| read(&totals.closed, CloseLabel::ALL),
+    },
+    LabeledCounter {
+        name: "published_messages",
+        label: "guarantee",
+        help: "Messages and records published, by delivery guarantee.",
+        read: |totals| read(&totals.published, GuaranteeLabel::ALL),
+    },
+    LabeledCounter {
+        name: "settled_deliveries",
+        label: "outcome",
+        help: "Deliveries settled by clients, by outcome.",
+        read: |totals| read(&totals.settled, OutcomeLabel::ALL),
+    },
+    LabeledCounter {
+        name: "requests_rejected",
+        label: "reason",
+        help: "Requests rejected, by reason.",
+        read: |totals| read(&totals.refused, ReasonLabel::ALL),
+    },
+    LabeledCounter {
+        name: "logins",
+        label: "result",
+        help: "Authentication attempts, by result.",
+        read: |totals| read(&totals.logins, LoginLabel::ALL),
+    },
 ];
 
 fn read<K>(counters: &[Counter], labels: &[(K, &'static str)]) -> Vec<(&'static str, u64)> {
@@ -256,7 +277,9 @@ impl ProtocolTotals {
     /// Counts requests. Returns `true` if one of them is an authentication request.
     pub(crate) fn count_requests(&self, requests: &[(Option<RequestId>, Request)]) -> bool {
         add(&self.requests, requests.len());
+
         let mut authenticating = false;
+        // The publishes are summed first, which saves an atomic operation for each.
         let mut published = [0; GuaranteeLabel::ALL.len()];
         for (_, request) in requests {
             if let Request::Publish(publish) = request {
@@ -284,8 +307,9 @@ impl ProtocolTotals {
                 authenticating = true;
             }
         }
-        for (counter, count) in self.published.iter().zip(published).filter(|(_, n)| *n > 0) {
-            add(counter, count);
+
+        for (counter, count) in self.published.iter().zip(published) {
+            add_nonzero(counter, count);
         }
         authenticating
     }
@@ -316,6 +340,7 @@ impl ProtocolTotals {
             add(&self.logins[LoginLabel::Accepted as usize], 1);
             return false;
         }
+
         if let Reply::Published(_) | Reply::Appended(_) = reply {
             add(&self.publishes_acked, 1);
         } else if let Reply::Read(_) | Reply::TailBatch(_) = reply {
@@ -343,16 +368,19 @@ impl ProtocolTotals {
             return;
         }
         add(&self.deliveries, deliveries.len());
+
         let mut manual_ack = 0;
         let mut from_streams = 0;
         let mut from_queues = 0;
         for delivery in deliveries {
-            manual_ack += usize::from(delivery.tag.is_some());
-            let is_consumed = delivery.settled && delivery.message.envelope.is_some();
-            from_streams +=
-                usize::from(is_consumed || (delivery.tag.is_some() && !delivery.queued));
+            let needs_ack = delivery.tag.is_some();
+            let is_from_consumer = delivery.settled && delivery.message.envelope.is_some();
+            let is_from_stream = is_from_consumer || (needs_ack && !delivery.queued);
+            manual_ack += usize::from(needs_ack);
+            from_streams += usize::from(is_from_stream);
             from_queues += usize::from(delivery.queued);
         }
+
         add_nonzero(&self.deliveries_live, deliveries.len() - from_streams - from_queues);
         add_nonzero(&self.deliveries_from_streams, from_streams);
         add_nonzero(&self.deliveries_from_queues, from_queues);
@@ -555,8 +583,9 @@ impl Counters {
     /// Counts delivered messages.
     pub(crate) fn count_delivered(&self, deliveries: &[Delivery]) {
         if !self.topics.is_empty() {
-            let messages = deliveries.iter().map(|delivery| &delivery.message);
-            messages.for_each(|one| self.count_topic(Direction::Out, &one.address, &one.record));
+            for Delivery { message, .. } in deliveries {
+                self.count_topic(Direction::Out, &message.address, &message.record);
+            }
         }
     }
 
@@ -565,8 +594,9 @@ impl Counters {
         if let Reply::TailBatch(batch) = reply
             && !self.topics.is_empty()
         {
-            let messages = batch.messages.iter().map(|(_, message)| message);
-            messages.for_each(|one| self.count_topic(Direction::Out, &one.address, &one.record));
+            for (_, message) in &batch.messages {
+                self.count_topic(Direction::Out, &message.address, &message.record);
+            }
         }
     }
 }

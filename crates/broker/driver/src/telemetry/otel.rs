@@ -66,7 +66,8 @@ pub struct Endpoint {
 impl Endpoint {
     /// Parses `http://host:port/path` or `https://host:port/path`. The path defaults to `/v1/traces`.
     pub fn parse(url: &str, ca_file: &str) -> Option<Self> {
-        let (scheme, rest) = url.split_once("://").filter(|it| matches!(it.0, "http" | "https"))?;
+        let (scheme, rest) =
+            url.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"))?;
         let (authority, path) = match rest.find('/') {
             Some(at) => rest.split_at(at),
             None => (rest, "/v1/traces"),
@@ -228,7 +229,11 @@ impl WorkerTracer {
         if spans.is_empty() {
             return;
         }
-        if let Some(token) = token.filter(|_| self.open.len() < OPEN_MAX) {
+
+        // Without a reply to wait for, or above the limit, the spans end at once.
+        if let Some(token) = token
+            && self.open.len() < OPEN_MAX
+        {
             self.open.insert((conn, token), spans);
         } else {
             spans.into_iter().for_each(|span| self.tracer.end(span));
@@ -278,14 +283,15 @@ impl WorkerTracer {
         outcomes: &[ReadOutcome],
         name_of: impl Fn(&StreamRef) -> Option<Bytes>,
     ) {
-        let mut left = READ_MAX;
+        let mut records_left = READ_MAX;
         let mut spans_left = RECORDS_MAX;
         for ReadOutcome { stream, batches, .. } in outcomes {
-            let contexts = batches.iter().flat_map(|batch| sampled(batch, &mut left));
+            let contexts = batches.iter().flat_map(|batch| sampled(batch, &mut records_left));
             let contexts: Vec<_> = contexts.take(spans_left).collect();
             if contexts.is_empty() {
                 continue;
             }
+
             spans_left -= contexts.len();
             let name = name_of(stream).unwrap_or_default();
             let subject = String::from_utf8_lossy(&name).into_owned();
@@ -296,24 +302,26 @@ impl WorkerTracer {
         }
     }
 
+    /// Starts the span of a sampled publish, and makes it the context of the message.
     fn publish(&self, protocol: &'static str, publish: &mut Publish) -> Option<Span> {
         let record = &mut publish.record;
-        let found = find(record);
-        let is_root = found.is_none() && !has_header(record);
-        let (old, parent) = match found {
+        let (old, parent) = match find(record) {
             Some((old, context)) => (Some(old), context),
-            None if is_root => (None, self.tracer.sample_root()?),
-            None => return None,
+            // A context that cannot be parsed is forwarded unchanged.
+            None if has_header(record) => return None,
+            None => (None, self.tracer.sample_root()?),
         };
         if !parent.is_sampled() {
             return None;
         }
+
         let subject = name_of(&publish.to);
         let mut span = self.span("publish", SERVER, protocol, subject, parent);
         let new = Bytes::from(span.context.text());
         match old {
             Some(old) => replace(record, &old, &new),
             None => {
+                // This span is the root of a new trace.
                 span.parent = None;
                 let name = Bytes::from_static(HEADER);
                 record.headers.push(Header { name, value: Some(new) });
@@ -324,31 +332,39 @@ impl WorkerTracer {
 
     /// Starts spans for the traced records of a batch and rewrites their contexts in place.
     fn append(&self, protocol: &'static str, append: &mut Append) -> Vec<Span> {
-        let marked = is_cheap_to_decode(&append.batch)
+        let may_be_traced = is_cheap_to_decode(&append.batch)
             && append.batch.windows(HEADER.len()).any(|part| part.eq_ignore_ascii_case(HEADER));
-        let Some(records) = marked.then(|| batch::records(&append.batch).ok()).flatten() else {
+        if !may_be_traced {
+            return Vec::new();
+        }
+        let Ok(records) = batch::records(&append.batch) else {
             return Vec::new();
         };
+
         let subject = match &append.stream {
             StreamRef::Name(name) => String::from_utf8_lossy(name).into_owned(),
             StreamRef::Id(_) => String::new(),
         };
-        let begin = append.batch.as_ptr().addr();
+        let batch_address = append.batch.as_ptr().addr();
+        // The batch is copied only once a context must change.
         let mut changed = BytesMut::new();
         let mut spans = Vec::new();
         for record in records {
             let Some((old, parent)) = find_stored(&record) else { continue };
-            let at = old.as_ptr().addr().wrapping_sub(begin);
             if !parent.is_sampled() || spans.len() >= RECORDS_MAX {
                 continue;
             }
+
             if changed.is_empty() {
                 changed.extend_from_slice(&append.batch);
             }
             let span = self.span("publish", SERVER, protocol, subject.clone(), parent);
-            changed[at..at + LENGTH].copy_from_slice(span.context.text().as_bytes());
+            // The old value is a slice of the uncompressed batch, so its address gives its offset.
+            let offset = old.as_ptr().addr().wrapping_sub(batch_address);
+            changed[offset..offset + LENGTH].copy_from_slice(span.context.text().as_bytes());
             spans.push(span);
         }
+
         if !changed.is_empty() {
             batch::reseal(&mut changed);
             append.batch = changed.freeze();

@@ -13,6 +13,7 @@ pub fn names(der: &[u8]) -> Option<Certificate> {
     };
     let common_name = text(certificate.subject().iter_common_name().next());
     let organization = text(certificate.subject().iter_organization().next());
+
     let mut alternative_names = Vec::new();
     if let Some(extension) = certificate.subject_alternative_name().ok()? {
         for name in &extension.value.general_names {

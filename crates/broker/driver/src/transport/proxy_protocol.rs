@@ -25,6 +25,18 @@ const BINARY_HEAD: usize = 16;
 /// Maximum accepted length of a version 2 header.
 const BINARY_MAX: usize = 4096;
 
+/// The commands of version 2: the proxy connects on its own behalf, or for a client.
+const COMMAND_LOCAL: u8 = 0x20;
+const COMMAND_PROXY: u8 = 0x21;
+
+/// The families of TCP over IPv4 and IPv6.
+const FAMILY_TCP4: u8 = 0x11;
+const FAMILY_TCP6: u8 = 0x21;
+
+/// The size of two addresses and two ports in each family.
+const TCP4_BYTES: usize = 12;
+const TCP6_BYTES: usize = 36;
+
 /// The result of parsing the start of a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ProxyHeader {
@@ -63,19 +75,20 @@ fn read_text(bytes: &[u8]) -> ProxyHeader {
     let Some(end) = line.windows(2).position(|two| two == b"\r\n") else {
         return if line.len() < TEXT_MAX { ProxyHeader::Partial } else { ProxyHeader::Missing };
     };
+
     let words: Vec<_> = line[..end].split(|byte| *byte == b' ').map(str::from_utf8).collect();
     let addrs = match words[..] {
-        [_, Ok("UNKNOWN"), ..] => Some(None),
+        [_, Ok("UNKNOWN"), ..] => None,
         [_, Ok("TCP4" | "TCP6"), Ok(from), Ok(to), Ok(from_port), Ok(to_port)] => {
             let address =
                 |ip: &str, port: &str| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?));
-            let remote = address(from, from_port);
-            let local = address(to, to_port);
-            remote.zip(local).map(|(remote, local)| Some(SocketAddrs { remote, local }))
+            let Some(remote) = address(from, from_port) else { return ProxyHeader::Missing };
+            let Some(local) = address(to, to_port) else { return ProxyHeader::Missing };
+            Some(SocketAddrs { remote, local })
         }
-        _ => None,
+        _ => return ProxyHeader::Missing,
     };
-    addrs.map_or(ProxyHeader::Missing, |addrs| ProxyHeader::Complete(end + 2, addrs))
+    ProxyHeader::Complete(end + 2, addrs)
 }
 
 fn read_binary(bytes: &[u8]) -> ProxyHeader {
@@ -83,24 +96,29 @@ fn read_binary(bytes: &[u8]) -> ProxyHeader {
     let command = head.get_u8();
     let family = head.get_u8();
     let total = BINARY_HEAD + usize::from(head.get_u16());
-    if total > BINARY_MAX || !matches!(command, 0x20 | 0x21) {
+    if total > BINARY_MAX || !matches!(command, COMMAND_LOCAL | COMMAND_PROXY) {
         return ProxyHeader::Missing;
     }
-    let Some(mut rest) = bytes.get(BINARY_HEAD..total) else { return ProxyHeader::Partial };
-    let mut addrs = |address: fn(&mut &[u8]) -> IpAddr| {
-        let from = address(&mut rest);
-        let to = address(&mut rest);
-        let remote = SocketAddr::new(from, rest.get_u16());
-        Some(SocketAddrs { remote, local: SocketAddr::new(to, rest.get_u16()) })
+
+    let Some(mut body) = bytes.get(BINARY_HEAD..total) else { return ProxyHeader::Partial };
+    let (from, to): (IpAddr, IpAddr) = match (command, family) {
+        (COMMAND_PROXY, FAMILY_TCP4) if body.len() >= TCP4_BYTES => {
+            let from = Ipv4Addr::from_bits(body.get_u32());
+            let to = Ipv4Addr::from_bits(body.get_u32());
+            (from.into(), to.into())
+        }
+        (COMMAND_PROXY, FAMILY_TCP6) if body.len() >= TCP6_BYTES => {
+            let from = Ipv6Addr::from_bits(body.get_u128());
+            let to = Ipv6Addr::from_bits(body.get_u128());
+            (from.into(), to.into())
+        }
+        (COMMAND_PROXY, FAMILY_TCP4 | FAMILY_TCP6) => return ProxyHeader::Missing,
+        _ => return ProxyHeader::Complete(total, None),
     };
-    let body_len = total - BINARY_HEAD;
-    let addrs = match (command, family) {
-        (0x21, 0x11) if body_len >= 12 => addrs(|rest| Ipv4Addr::from_bits(rest.get_u32()).into()),
-        (0x21, 0x21) if body_len >= 36 => addrs(|rest| Ipv6Addr::from_bits(rest.get_u128()).into()),
-        (0x21, 0x11 | 0x21) => return ProxyHeader::Missing,
-        _ => None,
-    };
-    ProxyHeader::Complete(total, addrs)
+
+    let remote = SocketAddr::new(from, body.get_u16());
+    let local = SocketAddr::new(to, body.get_u16());
+    ProxyHeader::Complete(total, Some(SocketAddrs { remote, local }))
 }
 
 /// Reads arbitrary bytes as a header, for the fuzz target.
@@ -150,7 +168,10 @@ mod tests {
         let more = [&v4[..], &[0x22, 0, 3, b'a', b'd', b'a']].concat();
         whole(&binary(0x21, 0x11, &more), ends("203.0.113.7:400", "10.0.0.1:1883"));
         let mut v6 = [0; 36];
-        (v6[15], v6[31], v6[33], v6[35]) = (1, 2, 3, 4);
+        v6[15] = 1;
+        v6[31] = 2;
+        v6[33] = 3;
+        v6[35] = 4;
         whole(&binary(0x21, 0x21, &v6), ends("[::1]:3", "[::2]:4"));
         whole(&binary(0x20, 0, &[]), None);
     }

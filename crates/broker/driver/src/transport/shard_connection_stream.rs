@@ -48,9 +48,12 @@ impl ShardConnectionStream {
             take(&buffer[..count]);
             return Ok(count);
         };
+
+        // Data that arrived with the handshake can still be in the TLS connection.
         if !take_plaintext(tls, take)? {
             return Ok(0);
         }
+
         let count = self.socket.read(buffer)?;
         let mut rest = &buffer[..count];
         while !rest.is_empty() {

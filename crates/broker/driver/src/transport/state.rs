@@ -121,9 +121,12 @@ impl TransportState {
             detects_tls,
             deadline: now + HANDSHAKE_TIMEOUT,
         });
-        // Only a Unix socket has port 0.
-        (has_handshake || bridged.is_some() || addrs.local.port() == 0)
-            .then(|| Box::new(Self { addrs, bridged, stage, decoder: None, close_code: None }))
+
+        let is_unix_socket = addrs.local.port() == 0;
+        if !has_handshake && bridged.is_none() && !is_unix_socket {
+            return None;
+        }
+        Some(Box::new(Self { addrs, bridged, stage, decoder: None, close_code: None }))
     }
 
     /// Records that the WebSocket upgrade is complete.
@@ -144,7 +147,7 @@ pub fn forwarded_client<'a>(
     lines: impl DoubleEndedIterator<Item = &'a [u8]>,
     trusted: impl Fn(IpAddr) -> bool,
 ) -> Option<SocketAddr> {
-    let mut found = None;
+    let mut client = None;
     for entry in lines.flat_map(|line| line.split(|byte| *byte == b',')).rev() {
         let name = str::from_utf8(entry).unwrap_or_default().trim();
         let address = name.parse().or_else(|_| {
@@ -152,12 +155,12 @@ pub fn forwarded_client<'a>(
             name.parse().map(|address| SocketAddr::new(address, 0))
         });
         let Ok(address) = address else { break };
-        found = Some(address);
+        client = Some(address);
         if !trusted(address.ip()) {
             break;
         }
     }
-    found
+    client
 }
 
 #[cfg(test)]

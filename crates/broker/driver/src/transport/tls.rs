@@ -181,6 +181,7 @@ impl Tls {
             greeted: false,
             received: 0,
         };
+
         Ok(Self {
             rustls: UnbufferedServerConnection::new(config)?,
             partial: Vec::new(),
@@ -213,8 +214,10 @@ impl Tls {
     pub(crate) fn progress(&mut self, now: Instant) -> HandshakeProgress {
         let done = !self.rustls.is_handshaking();
         let Some(handshake) = &mut self.handshake else {
+            // An earlier call has reported the completion, and the WebSocket upgrade is pending.
             return HandshakeProgress::Done { greeted: true };
         };
+
         if done {
             let greeted = handshake.greeted;
             self.handshake = None;
@@ -285,6 +288,8 @@ impl Tls {
         if self.peer_closed {
             return Ok(ReadOutcome { bytes: 0, wire: 0, drained: false });
         }
+
+        // The new bytes continue the incomplete record of the previous read.
         buffers.incoming.resize(plaintext.len(), 0);
         let kept = self.partial.len();
         if kept >= plaintext.len() {
@@ -296,13 +301,17 @@ impl Tls {
             return Ok(ReadOutcome { bytes: 0, wire: 0, drained: false });
         }
         let drained = kept + wire < plaintext.len();
+
         let (bytes, used) = self.decrypt(&mut buffers.incoming[..kept + wire], plaintext)?;
         self.partial.clear();
         self.partial.extend_from_slice(&buffers.incoming[used..kept + wire]);
         if self.partial.is_empty() || self.peer_closed {
+            // Free the buffer, so that an idle connection holds no memory.
             self.partial = Vec::new();
         }
+
         if let Some(handshake) = &mut self.handshake {
+            // A client that has started the handshake gets no plaintext greeting.
             handshake.greeting = None;
             handshake.received += wire;
             if self.rustls.is_handshaking() && handshake.received > HANDSHAKE_BYTES {
@@ -311,6 +320,7 @@ impl Tls {
                 );
             }
         }
+
         // After `close_notify`, the caller must read again to see the end of the stream.
         Ok(ReadOutcome { bytes, wire, drained: drained && !self.peer_closed })
     }
@@ -347,8 +357,10 @@ impl Tls {
                     self.fail(&mut incoming[used + discard..]);
                     return Err(error);
                 }
+                // The other states wait for more input, or mean that the connection is closed.
                 Ok(_) => more = false,
             }
+
             used += discard;
             if !more {
                 return Ok((filled, used));
@@ -416,6 +428,7 @@ impl Tls {
 
 /// Appends a handshake message.
 fn encode<D>(mut message: EncodeTlsData<'_, D>, to: &mut BytesMut) {
+    // Encoding into an empty buffer reports the required size.
     let Err(EncodeError::InsufficientSize(size)) = message.encode(&mut []) else { return };
     let end = to.len();
     to.resize(end + size.required_size, 0);
@@ -437,10 +450,13 @@ impl<S: Write> Write for TlsWriter<'_, S> {
         if self.tls.over || bytes.is_empty() {
             return Ok(bytes.len());
         }
+
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
         self.buffers.outgoing.resize(CHUNK_BYTES + CHUNK_OVERHEAD, 0);
         let count = self.tls.encrypt(chunk, &mut self.buffers.outgoing)?;
         let outgoing = &self.buffers.outgoing[..count];
+
+        // Records that rustls has queued during the encryption must be sent first.
         let written = if self.tls.ciphertext.is_empty() {
             match self.socket.write(outgoing) {
                 Ok(written) => written,

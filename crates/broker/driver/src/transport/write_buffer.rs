@@ -36,6 +36,13 @@ enum Storage {
     Shared { _charge: Arc<FrameCharge> },
 }
 
+/// The address range of adjacent slices of one message, and their common charge.
+struct ChargedRange {
+    start: usize,
+    end: usize,
+    charge: Arc<FrameCharge>,
+}
+
 /// An ordered queue of output. Large frames stay shared with other subscribers.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
@@ -65,9 +72,10 @@ impl WriteBuffer {
     /// the charge that `charge_at` returns for the address of its end.
     pub(crate) fn charge_frames(&mut self, mut charge_at: impl FnMut(usize) -> Arc<FrameCharge>) {
         // A message can be split into adjacent slices, any of which keeps all of them alive. They
-        // share one charge. This is its address range so far.
-        let mut run: Option<(usize, usize, Arc<FrameCharge>)> = None;
-        for piece in self.pieces.iter_mut().rev().take(std::mem::take(&mut self.new_pieces)) {
+        // share one charge. The pieces are visited from last to first, so its range grows downward.
+        let mut following: Option<ChargedRange> = None;
+        let new_pieces = std::mem::take(&mut self.new_pieces);
+        for piece in self.pieces.iter_mut().rev().take(new_pieces) {
             if !matches!(piece.storage, Storage::Borrowed) {
                 continue;
             }
@@ -76,16 +84,17 @@ impl WriteBuffer {
                     Piece { bytes: Bytes::copy_from_slice(&piece.bytes), storage: Storage::Owned };
                 continue;
             }
+
             let start = piece.bytes.as_ptr().addr();
-            let own_end = start + piece.bytes.len();
-            let (end, charge) = match run.take() {
-                Some((next_start, end, charge)) if next_start == own_end => (end, charge),
-                Some(_) | None => (own_end, charge_at(own_end)),
+            let end = start + piece.bytes.len();
+            let range = match following.take() {
+                Some(range) if range.start == end => ChargedRange { start, ..range },
+                Some(_) | None => ChargedRange { start, end, charge: charge_at(end) },
             };
-            charge.cover(end - start);
+            range.charge.cover(range.end - range.start);
             self.shared_bytes += piece.bytes.len();
-            piece.storage = Storage::Shared { _charge: charge.clone() };
-            run = Some((start, end, charge));
+            piece.storage = Storage::Shared { _charge: range.charge.clone() };
+            following = Some(range);
         }
     }
 
@@ -122,6 +131,7 @@ impl WriteBuffer {
                 *slice = IoSlice::new(&piece.bytes);
                 count += 1;
             }
+
             match socket.write_vectored(&slices[..count]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => self.advance(written),

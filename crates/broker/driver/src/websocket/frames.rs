@@ -15,6 +15,8 @@ const PONG: u8 = 10;
 
 const FIN: u8 = 0x80;
 const MASKED: u8 = 0x80;
+const RESERVED_BITS: u8 = 0x70;
+const LENGTH_BITS: u8 = 0x7f;
 
 /// Maximum header length: two fixed bytes, an 8-byte length and a 4-byte mask.
 const HEAD_MAX: usize = 14;
@@ -79,25 +81,29 @@ impl FrameDecoder {
         bytes: &mut [u8],
         pongs: &mut BytesMut,
     ) -> Result<Decoded, ProtocolError> {
-        let mut at = 0;
+        let mut consumed = 0;
         let mut payload = 0;
-        while at < bytes.len() && self.closed.is_none() {
+        while consumed < bytes.len() && self.closed.is_none() {
             if !self.in_frame {
-                at += self.read_head(&bytes[at..])?;
+                consumed += self.read_head(&bytes[consumed..])?;
             }
+
             // Also runs without further input, so that an empty frame ends immediately.
             if self.in_frame {
-                let rest = bytes.len() - at;
-                let count = usize::try_from(self.remaining).map_or(rest, |left| left.min(rest));
-                self.unmask(&mut bytes[at..at + count]);
+                let available = bytes.len() - consumed;
+                let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(available);
+                let end = consumed + count;
+                self.unmask(&mut bytes[consumed..end]);
                 self.remaining -= count as u64;
-                if self.opcode() < CLOSE {
-                    bytes.copy_within(at..at + count, payload);
+
+                let is_data = self.opcode() < CLOSE;
+                if is_data {
+                    bytes.copy_within(consumed..end, payload);
                     payload += count;
                 } else {
-                    self.control.extend_from_slice(&bytes[at..at + count]);
+                    self.control.extend_from_slice(&bytes[consumed..end]);
                 }
-                at += count;
+                consumed = end;
                 if self.remaining == 0 {
                     self.end_frame(pongs)?;
                 }
@@ -114,6 +120,8 @@ impl FrameDecoder {
     /// complete.
     fn read_head(&mut self, bytes: &[u8]) -> Result<usize, ProtocolError> {
         let mut taken = 0;
+        // The first pass reads the two bytes that give the header's length, and the second the
+        // rest.
         loop {
             let have = usize::from(self.head_len);
             let total = if have < 2 { 2 } else { head_bytes(self.head[1]) };
@@ -121,6 +129,7 @@ impl FrameDecoder {
             self.head[have..have + count].copy_from_slice(&bytes[taken..taken + count]);
             self.head_len += u8::try_from(count).unwrap_or(0);
             taken += count;
+
             if have + count < total {
                 return Ok(taken);
             }
@@ -134,13 +143,14 @@ impl FrameDecoder {
 
     /// Validates the first two header bytes without waiting for the rest.
     fn check_head(&self) -> Result<(), ProtocolError> {
-        let [first, second] = [self.head[0], self.head[1]];
-        if first & 0x70 != 0 {
+        let [first, second, ..] = self.head;
+        if first & RESERVED_BITS != 0 {
             return Err(protocol_error("reserved bits are set, but no extension was negotiated"));
         }
         if second & MASKED == 0 {
             return Err(protocol_error("client frame is not masked"));
         }
+
         match self.opcode() {
             BINARY if self.fragmented => {
                 Err(protocol_error("new message started before the fragmented message ended"))
@@ -156,7 +166,7 @@ impl FrameDecoder {
             CLOSE | PING | PONG if first & FIN == 0 => {
                 Err(protocol_error("control frame is fragmented"))
             }
-            CLOSE | PING | PONG if u64::from(second & 0x7f) > CONTROL_MAX => {
+            CLOSE | PING | PONG if u64::from(second & LENGTH_BITS) > CONTROL_MAX => {
                 Err(protocol_error("control frame is longer than 125 bytes"))
             }
             CLOSE | PING | PONG => Ok(()),
@@ -168,7 +178,7 @@ impl FrameDecoder {
         let (length, mask) = self.head[2..total].split_at(total - 6);
         self.mask.copy_from_slice(mask);
         self.remaining = match length {
-            [] => u64::from(self.head[1] & 0x7f),
+            [] => u64::from(self.head[1] & LENGTH_BITS),
             longer => longer.iter().fold(0, |all, byte| all << 8 | u64::from(*byte)),
         };
         if self.remaining > u64::MAX / 2 {
@@ -201,7 +211,7 @@ impl FrameDecoder {
 
 /// Returns the header length of a masked frame, given its second byte.
 fn head_bytes(second: u8) -> usize {
-    match second & 0x7f {
+    match second & LENGTH_BITS {
         126 => 8,
         127 => HEAD_MAX,
         _ => 6,
@@ -215,9 +225,10 @@ fn closing_code(payload: &[u8]) -> Result<u16, ProtocolError> {
         [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             let valid = is_code(code) && std::str::from_utf8(reason).is_ok();
-            valid
-                .then_some(code)
-                .ok_or(protocol_error("close frame has an invalid status code or reason"))
+            if !valid {
+                return Err(protocol_error("close frame has an invalid status code or reason"));
+            }
+            Ok(code)
         }
         [_] => Err(protocol_error("close frame has a truncated status code")),
     }

@@ -120,6 +120,7 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
         Err(httparse::Error::TooManyHeaders) => Err(TOO_LONG),
         Err(_) => Err((BAD, "malformed HTTP request")),
     };
+
     let forwarded_for = parsed
         .headers
         .iter()
@@ -131,6 +132,7 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
     };
     let proxied = parsed.headers.iter().any(is_proxy_header);
     let origin = origin_kind(parsed.headers, config);
+
     Some(match outcome {
         Ok(bytes) => HandshakeResponse { bytes, error: None, forwarded_for, proxied, origin },
         Err((status, reason)) => {
@@ -158,6 +160,7 @@ const UPGRADE: &str = "426 Upgrade Required\r\nUpgrade: websocket\r\nSec-WebSock
 const TOO_LONG: Rejection =
     ("431 Request Header Fields Too Large", "request headers are too large");
 
+/// Validates a complete upgrade request, and returns the encoded response that accepts it.
 fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>, Rejection> {
     let headers = &*request.headers;
     let target = request.path.unwrap_or_default();
@@ -171,6 +174,7 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
             "a WebSocket upgrade requires GET and HTTP/1.1",
         ));
     }
+
     let has =
         |name, word: &str| header_values(headers, name).any(|item| item.eq_ignore_ascii_case(word));
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
@@ -179,6 +183,7 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
     if !has("sec-websocket-version", "13") {
         return Err((UPGRADE, "unsupported WebSocket version; use version 13"));
     }
+
     let key = header_values(headers, "sec-websocket-key").next().unwrap_or_default();
     if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
         return Err((BAD, "Sec-WebSocket-Key must be 16 bytes in Base64"));
@@ -186,6 +191,7 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
     if !config.origins.is_empty() && !origins(headers).all(|origin| is_listed(origin, config)) {
         return Err(("403 Forbidden", "origin is not allowed"));
     }
+
     let subprotocol = subprotocol(headers, config.subprotocols)?;
     let accept_key = STANDARD.encode(Sha1::new().chain_update(key).chain_update(MAGIC).finalize());
     let mut text = format!(

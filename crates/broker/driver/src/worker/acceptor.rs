@@ -89,15 +89,17 @@ impl Acceptor {
             return;
         }
         self.paused_until = None;
-        let mut left = BURST;
+
+        let mut remaining = BURST;
         while let Some(&index) = self.ready.last() {
             let Some((listener, info)) = self.listeners.get(index) else { return };
-            if left == 0 {
+            if remaining == 0 {
                 // Rotate, so that one busy listener cannot starve the others.
                 self.ready.rotate_right(1);
                 return;
             }
-            left -= 1;
+            remaining -= 1;
+
             match listener.accept() {
                 Ok((socket, peer)) => {
                     if !peer.is_unix() {

@@ -16,17 +16,21 @@ impl<R: BrokerApi> Worker<R> {
         let conn = self.id(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
         let Some(client) = connection.session.as_ref().and_then(|session| session.client()) else {
+            // The handshake of the protocol is not complete yet.
             return;
         };
-        let connected_at_ms = match std::mem::replace(&mut connection.phase, Phase::Reported) {
+
+        let connected_at_ms = match connection.phase {
             Phase::Opening | Phase::Open => self.now.unix_ms,
+            // A repeated report has the time of the accept, not that of the repetition.
             Phase::Reported | Phase::ReportRequested => {
                 i64::from(connection.connected_at_secs) * 1000
             }
         };
+        connection.phase = Phase::Reported;
+
         let port = connection.admission.port;
-        let protocol = usize::from(connection.protocol);
-        let protocol = self.table.shared.settings.protocols.get(protocol);
+        let protocol = self.table.shared.settings.protocols.get(usize::from(connection.protocol));
         let report = ConnectionReport {
             id: self.connection_ids.hash_one(conn),
             node: node.id(),

@@ -9,9 +9,10 @@ use std::net::Shutdown;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use broker_api::{Close, ConnId, Input, Outbox};
+use broker_api::{Close, ConnId, Input, Outbox, Session};
 
 use crate::broker_access::BrokerApi;
+use crate::connection::deferred::SocketClose;
 use crate::limits::memory::MemoryLimit;
 use crate::telemetry::metrics::CloseLabel;
 use crate::transport::close::CloseReason;
@@ -35,7 +36,7 @@ impl<R: BrokerApi> Worker<R> {
     /// A connection that is being processed is closed in the next iteration. If it is the innermost
     /// one, the limit is returned, so that the caller can close it sooner.
     pub(super) fn shed(&mut self) -> Option<MemoryLimit> {
-        let mut reached = None;
+        let mut innermost_limit = None;
         while let Some((conn, limit)) = self.table.next_eviction() {
             let is_local = conn.worker == self.table.worker;
             if is_local && !self.processing.contains(&conn.slot) {
@@ -44,14 +45,15 @@ impl<R: BrokerApi> Worker<R> {
                 self.processing.pop();
                 continue;
             }
+
             if is_local && self.processing.last() == Some(&conn.slot) {
-                reached = Some(limit);
+                innermost_limit = Some(limit);
             }
             let message = WorkerMessage::Evict(conn, limit);
             self.table.post(usize::from(conn.worker), message, MESSAGE_OVERHEAD);
             self.table.flush_to_worker_queues();
         }
-        reached
+        innermost_limit
     }
 
     /// Closes the connections with the oldest small incomplete frames while these frames cause
@@ -91,106 +93,103 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Ends the session. The socket stays open until the peer has read the remaining output.
     pub(super) fn close(&mut self, slot: u32, reason: CloseReason, out: &mut Outbox) {
-        let usable = match &reason {
-            CloseReason::Gone => return,
-            CloseReason::Closed(_)
-            | CloseReason::PeerClosed
-            | CloseReason::Slow
-            | CloseReason::Stalled
-            | CloseReason::Memory(_)
-            | CloseReason::Panicked
-            | CloseReason::Tls(_) => true,
-            CloseReason::Reset(_) => false,
-        };
-        let usable = usable && self.flush(slot, out).is_ok();
+        if matches!(reason, CloseReason::Gone) {
+            return;
+        }
+
+        let is_reset = matches!(reason, CloseReason::Reset(_));
+        let is_writable = !is_reset && self.flush(slot, out).is_ok();
         out.buffer().clear();
         out.ready().clear();
+
         let conn = self.id(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
         let session = connection.session.take();
-        // A peer that the session has asked to leave may just close its socket.
-        let announced = match &reason {
-            CloseReason::PeerClosed | CloseReason::Reset(_) => {
-                session.as_ref().and_then(|session| session.close_reason())
-            }
-            CloseReason::Closed(_)
-            | CloseReason::Slow
-            | CloseReason::Stalled
-            | CloseReason::Memory(_)
-            | CloseReason::Panicked
-            | CloseReason::Tls(_)
-            | CloseReason::Gone => None,
-        };
-        let reason = announced.map_or(reason, CloseReason::Closed);
+        let reason = effective_reason(reason, session.as_deref());
         connection.buffered = None;
         connection.session_bytes = 0;
         if let Some(transport) = &mut connection.transport {
             transport.stage = None;
         }
         connection.close_websocket(&reason);
+
         if let Some(totals) = self.totals(slot) {
             totals.count_close(reason.label());
         }
         self.log_close(slot, &reason);
-        if let Some(mut session) = session {
-            self.report_close(slot, &reason, out);
-            let now = self.now;
-            let panicked = matches!(reason, CloseReason::Panicked)
-                || catch_unwind(AssertUnwindSafe(|| session.handle(now, Input::End, out))).is_err();
-            if panicked {
-                out.requests.clear();
-            }
-            self.dispatch_requests(slot, out);
-            // A panic in `Drop` must not stop the worker.
-            if catch_unwind(AssertUnwindSafe(|| drop(session))).is_err() {
-                tracing::error!("session panicked while being dropped");
-            }
+
+        if let Some(session) = session {
+            self.end_session(slot, session, &reason, out);
         }
-        out.take_pause();
-        out.take_deliveries_paused();
-        out.take_queued_bytes();
-        out.dropped.clear();
-        out.buffer().clear();
-        out.ready().clear();
-        out.oversized = None;
-        out.dropped_publishes.clear();
+        reset_outbox(out);
+
         if self.table.is_traced() {
             self.trace_client_close(conn, &reason);
         }
         self.table.clear_state(slot);
         self.table.account(slot);
+
         let Some(connection) = self.table.slab.get(slot) else { return };
         let nothing_left = matches!(reason, CloseReason::PeerClosed)
             && connection.write_buffer.is_none()
             && connection.tls.is_none();
-        let lingers = usable && !nothing_left;
+        let socket_close =
+            if is_writable && !nothing_left { SocketClose::Linger } else { SocketClose::Immediate };
         match self.table.deferred.get_mut(&slot) {
             Some(deferred) => {
-                deferred.lingers = Some(lingers);
+                // `resume_close` disconnects after the last of these requests.
+                deferred.socket_close = socket_close;
                 self.table.queue(slot);
             }
-            None => self.disconnect(slot, lingers),
+            None => self.disconnect(slot, socket_close),
+        }
+    }
+
+    /// Gives a session its last input, dispatches its last requests, and drops it.
+    fn end_session(
+        &mut self,
+        slot: u32,
+        mut session: Box<dyn Session>,
+        reason: &CloseReason,
+        out: &mut Outbox,
+    ) {
+        self.report_close(slot, reason, out);
+
+        // A session that has panicked is not called again.
+        let now = self.now;
+        let panicked = matches!(reason, CloseReason::Panicked)
+            || catch_unwind(AssertUnwindSafe(|| session.handle(now, Input::End, out))).is_err();
+        if panicked {
+            out.requests.clear();
+        }
+        self.dispatch_requests(slot, out);
+
+        // A panic in `Drop` must not stop the worker.
+        if catch_unwind(AssertUnwindSafe(|| drop(session))).is_err() {
+            tracing::error!("session panicked while being dropped");
         }
     }
 
     /// Continues to close a connection whose session has ended with deferred requests. They run
     /// only if `has_turn` is `true`.
     pub(super) fn resume_close(&mut self, slot: u32, has_turn: bool) {
-        match has_turn.then(|| self.dispatch_deferred(slot)).flatten() {
-            Some(deferred) => self.disconnect(slot, deferred.lingers == Some(true)),
+        let finished = if has_turn { self.dispatch_deferred(slot) } else { None };
+        match finished {
+            Some(deferred) => self.disconnect(slot, deferred.socket_close),
             None => self.table.queue(slot),
         }
     }
 
     /// Removes a connection from the broker after its last request, and lets its socket linger or
     /// closes it.
-    fn disconnect(&mut self, slot: u32, lingers: bool) {
+    fn disconnect(&mut self, slot: u32, socket_close: SocketClose) {
         let conn = self.id(slot);
         self.broker.on_disconnect(self.now, conn, &mut self.table);
         if let Some(tracing) = &mut self.tracing {
             tracing.on_disconnect(conn);
         }
-        if lingers {
+
+        if socket_close == SocketClose::Linger {
             self.table.clear_state(slot);
             self.table.account(slot);
             self.table.arm(slot, Some(self.now.instant + LINGER));
@@ -207,16 +206,20 @@ impl<R: BrokerApi> Worker<R> {
         let (is_warning, cause) = match reason {
             CloseReason::Gone => return,
             CloseReason::Closed(close @ (Close::Done | Close::Draining)) => {
-                return tracing::debug!(%peer, ?close, "{name} connection closed");
+                tracing::debug!(%peer, ?close, "{name} connection closed");
+                return;
             }
             CloseReason::PeerClosed => {
-                return tracing::debug!(%peer, "{name} connection closed by the peer");
+                tracing::debug!(%peer, "{name} connection closed by the peer");
+                return;
             }
             CloseReason::Reset(error) => {
-                return tracing::debug!(%peer, %error, "{name} connection closed: socket error");
+                tracing::debug!(%peer, %error, "{name} connection closed: socket error");
+                return;
             }
             CloseReason::Panicked => {
-                return tracing::error!(%peer, "{name} connection closed: session panicked");
+                tracing::error!(%peer, "{name} connection closed: session panicked");
+                return;
             }
             CloseReason::Closed(Close::Violation(text) | Close::Rejected(text))
             | CloseReason::Tls(text) => (false, text.as_str()),
@@ -239,11 +242,12 @@ impl<R: BrokerApi> Worker<R> {
                 "it held the most memory when the memory quota of its tenant was nearly used up",
             ),
         };
+
         let Some(suppressed) = self.log.admit(self.now.unix_ms) else { return };
         // The text can contain input from the peer.
-        let printable = |one: char| if one.is_control() { ' ' } else { one };
+        let printable = |character: char| if character.is_control() { ' ' } else { character };
         let cause: String = cause.chars().take(CAUSE_CHARS_MAX).map(printable).collect();
-        let reason = CloseLabel::ALL[reason.label() as usize].1;
+        let (_, reason) = CloseLabel::ALL[reason.label() as usize];
         if is_warning {
             tracing::warn!(%peer, %reason, suppressed, "{name} connection closed: {cause}");
         } else {
@@ -257,31 +261,45 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn linger(&mut self, slot: u32) {
         let Some(connection) = self.table.slab.get(slot) else { return };
         if std::mem::take(&mut connection.timer_due) {
-            return self.remove(slot);
+            self.remove(slot);
+            return;
         }
+
         if !connection.blocked && !connection.write_closed {
             match connection.finish(&mut self.tls_buffers) {
                 Ok(true) => connection.write_buffer = None,
                 Ok(false) => connection.blocked = true,
-                Err(_) => return self.remove(slot),
+                Err(_) => {
+                    self.remove(slot);
+                    return;
+                }
             }
         }
         if connection.write_buffer.is_none() && !connection.write_closed {
             connection.write_closed = true;
             if connection.socket.shutdown(Shutdown::Write).is_err() {
-                return self.remove(slot);
+                self.remove(slot);
+                return;
             }
         }
+
         let mut budget = READ_BUDGET;
         while connection.readable && budget > 0 {
             match connection.socket.read(self.read_buffer.prepare(&[])) {
-                Ok(0) if connection.write_buffer.is_none() => return self.remove(slot),
+                Ok(0) if connection.write_buffer.is_none() => {
+                    self.remove(slot);
+                    return;
+                }
+                // The peer has closed its side, but can still read the remaining output.
                 Ok(0) => connection.readable = false,
                 Ok(count) => budget = budget.saturating_sub(count),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     connection.readable = false;
                 }
-                Err(_) => return self.remove(slot),
+                Err(_) => {
+                    self.remove(slot);
+                    return;
+                }
             }
         }
         if connection.readable {
@@ -297,8 +315,11 @@ impl<R: BrokerApi> Worker<R> {
             while !deferred.requests.is_empty() {
                 self.execute_next(conn, &mut deferred.requests);
             }
-            return self.disconnect(slot, false);
+            // This calls `remove` again, which then finds no deferred requests.
+            self.disconnect(slot, SocketClose::Immediate);
+            return;
         }
+
         self.table.clear_state(slot);
         self.table.release_memory(slot);
         if let Some(connection) = self.table.slab.remove(slot) {
@@ -306,4 +327,27 @@ impl<R: BrokerApi> Worker<R> {
             self.release_slot(connection.admission);
         }
     }
+}
+
+/// Returns the reason to report for a close. A peer that the session has asked to leave may just
+/// close its socket, and the session's reason then applies.
+fn effective_reason(reason: CloseReason, session: Option<&dyn Session>) -> CloseReason {
+    if matches!(reason, CloseReason::PeerClosed | CloseReason::Reset(_))
+        && let Some(announced) = session.and_then(|session| session.close_reason())
+    {
+        return CloseReason::Closed(announced);
+    }
+    reason
+}
+
+/// Discards the output and the flags of an ended session, because other connections reuse `out`.
+fn reset_outbox(out: &mut Outbox) {
+    out.take_pause();
+    out.take_deliveries_paused();
+    out.take_queued_bytes();
+    out.dropped.clear();
+    out.buffer().clear();
+    out.ready().clear();
+    out.oversized = None;
+    out.dropped_publishes.clear();
 }

@@ -18,6 +18,7 @@ use crate::connection::Connection;
 use crate::limits::connections::Admission;
 use crate::limits::overload::OverloadLevel;
 use crate::limits::time_slice::TimeSlice;
+use crate::shared::Settings;
 use crate::telemetry::metrics::{ProtocolTotals, add};
 use crate::transport::close::CloseReason;
 use crate::transport::listener::ListenerInfo;
@@ -49,6 +50,22 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that clients have at shutdown to get outstanding replies and close their side.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// Whether an iteration may wait for events.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PollMode {
+    Blocking,
+    #[cfg(feature = "memory-transport")]
+    NonBlocking,
+}
+
+/// A connection that has been accepted but not started.
+#[derive(Debug)]
+pub(super) struct Accepted {
+    pub(super) stream: Socket,
+    pub(super) info: ListenerInfo,
+    pub(super) bridged: Option<Box<BridgedPeer>>,
+}
+
 impl<R: BrokerApi> Worker<R> {
     /// Runs the event loop until the server shuts down.
     pub(crate) fn run(mut self) {
@@ -62,22 +79,27 @@ impl<R: BrokerApi> Worker<R> {
 
     fn event_loop(&mut self) {
         let mut events = Events::with_capacity(EVENTS);
-        while self.iterate(&mut events, true) {}
+        while self.iterate(&mut events, PollMode::Blocking) {}
     }
 
     /// Runs one iteration of the event loop. Returns `false` once the worker has shut down.
-    pub(super) fn iterate(&mut self, events: &mut Events, may_wait: bool) -> bool {
+    pub(super) fn iterate(&mut self, events: &mut Events, mode: PollMode) -> bool {
         // No connection has this slot, so the broker returns the default tenant's account.
         let unknown =
             broker_api::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
         self.table.set_default_account(self.broker.memory_account(unknown));
-        let timeout = if may_wait { self.timeout() } else { Some(Duration::ZERO) };
+
+        let timeout = match mode {
+            PollMode::Blocking => self.timeout(),
+            #[cfg(feature = "memory-transport")]
+            PollMode::NonBlocking => Some(Duration::ZERO),
+        };
         #[cfg(feature = "cluster")]
         let timeout = self.shard_conn_timeout(timeout);
         #[cfg(feature = "memory-transport")]
         let timeout = self.before_memory_poll(timeout);
+
         self.table.shared.counters.end_iteration(self.table.worker);
-        let began = self.now.instant;
         let poll_start = Instant::now();
         match self.poll.poll(events, timeout) {
             Ok(()) => {}
@@ -87,28 +109,20 @@ impl<R: BrokerApi> Worker<R> {
                 std::thread::sleep(BACKOFF);
             }
         }
-        self.table.worker_queues.set_awake(self.table.worker);
-        self.now = read_clocks();
-        let idle = self.now.instant.saturating_duration_since(poll_start);
-        self.latency.record(poll_start.saturating_duration_since(began), idle);
-        self.handshakes = 0;
-        self.table.begin_iteration(self.now);
-        #[cfg(feature = "cluster")]
-        self.check_quorums();
-        self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
-        let level = self.table.check_memory();
-        self.update_load(level);
-        self.shed();
+
+        self.begin_iteration(poll_start);
         for event in events.iter() {
             self.on_event(event);
         }
         #[cfg(feature = "memory-transport")]
         self.poll_memory();
+
         self.shed_incomplete();
         self.check_lame_duck();
         if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
             self.close_revoked();
         }
+
         self.accept();
         self.receive();
         #[cfg(feature = "cluster")]
@@ -120,6 +134,7 @@ impl<R: BrokerApi> Worker<R> {
         #[cfg(feature = "cluster")]
         self.write_shard_conns();
         self.table.flush_to_worker_queues();
+
         if self.table.shared.draining.load(Ordering::Acquire) && self.is_drained() {
             self.close_all();
             #[cfg(feature = "cluster")]
@@ -129,24 +144,48 @@ impl<R: BrokerApi> Worker<R> {
         true
     }
 
+    /// Updates the time and the overload state after the poll that began at `poll_start`.
+    #[inline]
+    fn begin_iteration(&mut self, poll_start: Instant) {
+        self.table.worker_queues.set_awake(self.table.worker);
+        let busy = poll_start.saturating_duration_since(self.now.instant);
+        self.now = read_clocks();
+        let idle = self.now.instant.saturating_duration_since(poll_start);
+        self.latency.record(busy, idle);
+
+        self.handshakes = 0;
+        self.table.begin_iteration(self.now);
+        #[cfg(feature = "cluster")]
+        self.check_quorums();
+        self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
+
+        let level = self.table.check_memory();
+        self.update_load(level);
+        self.shed();
+    }
+
     /// Updates the overload level from the loop latency and the memory pressure.
     fn update_load(&mut self, level: PressureLevel) {
         let before = self.load;
-        let now = self.latency.load();
+        let after = self.latency.load();
         self.table.is_overloaded =
-            now >= OverloadLevel::Transient || level >= PressureLevel::RejectPublishes;
-        if before == now {
+            after >= OverloadLevel::Transient || level >= PressureLevel::RejectPublishes;
+        if before == after {
             return;
         }
-        self.load = now;
-        self.table.shared.loads.set(self.table.worker, now);
-        if (before >= OverloadLevel::Retained) != (now >= OverloadLevel::Retained) {
-            self.broker.set_overloaded(now >= OverloadLevel::Retained);
+
+        self.load = after;
+        self.table.shared.loads.set(self.table.worker, after);
+        let was_deferring_retained = before >= OverloadLevel::Retained;
+        let defers_retained = after >= OverloadLevel::Retained;
+        if defers_retained != was_deferring_retained {
+            self.broker.set_overloaded(defers_retained);
         }
-        if before == OverloadLevel::Normal || now == OverloadLevel::Normal {
+
+        if before == OverloadLevel::Normal || after == OverloadLevel::Normal {
             tracing::info!(
                 worker = self.table.worker,
-                "overload level changed from {before:?} to {now:?}"
+                "overload level changed from {before:?} to {after:?}"
             );
         }
     }
@@ -166,10 +205,11 @@ impl<R: BrokerApi> Worker<R> {
         if self.draining.is_some() {
             return Some(BACKOFF);
         }
+
         let accept = self.acceptor.as_ref().and_then(Acceptor::retry_at);
         let table = &self.table;
         let frames = table.incomplete_check_interval().map(|interval| self.now.instant + interval);
-        let next = [
+        let deadlines = [
             table.timers.next(),
             table.rate_limiters.next(),
             self.broker.deadline(),
@@ -177,13 +217,14 @@ impl<R: BrokerApi> Worker<R> {
             frames,
             self.revocation.due,
         ];
-        let next = next.into_iter().flatten().min()?;
+        let next = deadlines.into_iter().flatten().min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
 
     /// Records a readiness event and queues its connection.
     fn on_event(&mut self, event: &Event) {
         let Token(token) = event.token();
+        // The acceptor and the shard connections record the events of their own sockets.
         if event.token() == WAKE
             || self.acceptor.as_mut().is_some_and(|acceptor| acceptor.on_event(event.token()))
         {
@@ -193,6 +234,7 @@ impl<R: BrokerApi> Worker<R> {
         if self.shard_conns.as_mut().is_some_and(|shard_conns| shard_conns.on_event(event)) {
             return;
         }
+
         let Ok(slot) = u32::try_from(token) else { return };
         let Some(connection) = self.table.slab.get(slot) else { return };
         if event.is_readable() || event.is_read_closed() || event.is_error() {
@@ -210,24 +252,27 @@ impl<R: BrokerApi> Worker<R> {
         self.table.queue(slot);
     }
 
+    /// Accepts the waiting connections, and passes each to the worker that will own it.
     fn accept(&mut self) {
         if !self.acceptor.as_ref().is_some_and(Acceptor::has_waiting) || !self.can_accept() {
             return;
         }
+
         let Some(acceptor) = &mut self.acceptor else { return };
-        let mut own = Vec::new();
+        let mut for_this_worker = Vec::new();
         let table = &mut self.table;
         let instant = self.now.instant;
         acceptor.accept(instant, |stream, info, worker| {
             let stream = Socket::System(stream);
             let Some(info) = table.shared.admit(info) else { return };
             if worker == usize::from(table.worker) {
-                own.push((stream, info));
+                for_this_worker.push((stream, info));
             } else {
                 table.post(worker, WorkerMessage::Adopt(stream, info, None), MESSAGE_OVERHEAD);
             }
         });
-        for (stream, info) in own {
+
+        for (stream, info) in for_this_worker {
             self.adopt(stream, info, None);
         }
     }
@@ -241,47 +286,65 @@ impl<R: BrokerApi> Worker<R> {
         bridged: Option<Box<BridgedPeer>>,
     ) {
         if self.lame_duck.is_some() && !self.table.shared.keeps_accepting.load(Ordering::Relaxed) {
-            return self.release_slot(info.admission);
+            self.release_slot(info.admission);
+            return;
         }
-        let accepted = (stream, info, bridged);
+
+        let accepted = Accepted { stream, info, bridged };
         #[cfg(feature = "cluster")]
         let Some(accepted) = self.wait_for_leader(accepted) else { return };
-        let (mut stream, info, bridged) = accepted;
         let (slot, generation) = self.table.slab.vacant();
         let conn = broker_api::ConnId { worker: self.table.worker, slot, generation };
+        let Some(connection) = self.new_connection(conn, accepted) else { return };
+
+        let has_session = connection.session.is_some();
+        self.table.slab.insert(connection);
+        #[cfg(feature = "memory-transport")]
+        self.on_memory_event(conn);
+        if let Some(totals) = self.totals(slot) {
+            add(&totals.connections_accepted, 1);
+        }
+        if has_session {
+            self.on_session_start(conn);
+        }
+        self.table.queue(slot);
+    }
+
+    /// Registers a socket and creates its connection, which has a session unless a handshake must
+    /// precede that. If it is refused or fails, releases its limiter slot and returns `None`.
+    fn new_connection(
+        &mut self,
+        conn: broker_api::ConnId,
+        accepted: Accepted,
+    ) -> Option<Connection> {
+        let Accepted { mut stream, info, bridged } = accepted;
         let registered = stream.register(self.poll.registry(), conn);
+        let Ok(addrs) = SocketAddrs::of(&stream, bridged.as_deref()) else {
+            return self.refuse(info);
+        };
+        if registered.is_err() || self.is_draining() {
+            return self.refuse(info);
+        }
+
         let settings = &self.table.shared.settings;
-        let handler = settings.protocols.get(info.protocol);
-        let (Ok(addrs), Ok(()), Some(handler), None) =
-            (SocketAddrs::of(&stream, bridged.as_deref()), registered, handler, self.draining)
-        else {
-            return self.release_slot(info.admission);
-        };
+        let Some(handler) = settings.protocols.get(info.protocol) else { return self.refuse(info) };
         let now = self.now.instant;
-        let tls = match &settings.tls {
-            _ if !info.encrypted => None,
-            None => return self.release_slot(info.admission),
-            Some(provider) => {
-                // A plaintext greeting cannot precede a WebSocket upgrade.
-                let tls_first_timeout =
-                    handler.tls_first_timeout(&settings.node.get()).filter(|_| !info.websocket);
-                let config =
-                    with_alpn(provider.server_config(info.admission.port), handler.tls_alpn());
-                let Ok(tls) = Tls::new(config, now, tls_first_timeout) else {
-                    return self.release_slot(info.admission);
-                };
-                Some(Box::new(tls))
-            }
-        };
+        let tls = if info.encrypted { new_tls(settings, info, now) } else { None };
+        if info.encrypted && tls.is_none() {
+            return self.refuse(info);
+        }
+
         let trusted = settings.is_trusted_proxy(addrs.remote.ip());
         let detects_tls = handler.detects_tls() && !info.encrypted && settings.tls.is_some();
         let transport = TransportState::new(info, addrs, bridged, trusted, detects_tls, now);
-        let waits = transport.as_ref().is_some_and(|transport| transport.stage.is_some());
+        let has_handshake = transport.as_ref().is_some_and(|transport| transport.stage.is_some());
+
         // A trusted proxy reports the client address later, so the ban check waits until then.
-        let is_proxy = waits && trusted;
+        let is_proxy = has_handshake && trusted;
         if !is_proxy && !self.is_address_allowed(addrs) {
-            return self.release_slot(info.admission);
+            return self.refuse(info);
         }
+
         let protocol = u8::try_from(info.protocol).unwrap_or(u8::MAX);
         let connected_at_secs = u32::try_from(self.now.unix_ms / 1000).unwrap_or_default();
         let mut connection = Connection {
@@ -289,28 +352,25 @@ impl<R: BrokerApi> Worker<R> {
             admission: info.admission,
             ..Connection::new(stream, tls, transport, protocol)
         };
-        if !waits {
+        if !has_handshake {
             let info = ListenerInfo { encrypted: connection.is_encrypted(), ..info };
             let port = addrs.local.port();
-            let first = connection.first_stream_prefix();
+            let first_stream_prefix = connection.first_stream_prefix();
             connection.session = match connection.outgoing() {
                 Some(outgoing) => self.new_outgoing_session(conn, outgoing, protocol, addrs),
-                None => self.new_session(conn, info, addrs, port, first),
+                None => self.new_session(conn, info, addrs, port, first_stream_prefix),
             };
             if connection.session.is_none() {
-                return self.release_slot(info.admission);
+                return self.refuse(info);
             }
         }
-        self.table.slab.insert(connection);
-        #[cfg(feature = "memory-transport")]
-        self.on_memory_event(conn);
-        if let Some(totals) = self.totals(slot) {
-            add(&totals.connections_accepted, 1);
-        }
-        if !waits {
-            self.on_session_start(conn);
-        }
-        self.table.queue(slot);
+        Some(connection)
+    }
+
+    /// Releases the limiter slot of a new connection before its socket closes, and returns `None`.
+    fn refuse(&self, info: ListenerInfo) -> Option<Connection> {
+        self.release_slot(info.admission);
+        None
     }
 
     /// Releases the limiter slot of a connection that was closed or never started.
@@ -322,6 +382,7 @@ impl<R: BrokerApi> Worker<R> {
     fn receive(&mut self) {
         let mut incoming = std::mem::take(&mut self.incoming);
         self.table.receive(&mut incoming);
+
         for message in incoming.drain(..) {
             #[cfg(feature = "cluster")]
             let Some(message) = self.on_shard_conn_message(message) else { continue };
@@ -351,6 +412,7 @@ impl<R: BrokerApi> Worker<R> {
                     debug_assert!(false, "this message goes only to local clients")
                 }
             }
+
             if self.table.should_drain() {
                 self.drain_inboxes(None);
             }
@@ -358,13 +420,16 @@ impl<R: BrokerApi> Worker<R> {
         self.incoming = incoming;
     }
 
+    /// Handles the timers of connections, rate limiters and the broker that are due.
     fn expire(&mut self) {
         for _ in 0..TIMERS {
             let Some(slot) = self.table.timers.pop_due(self.now.instant) else { break };
             let Some(connection) = self.table.slab.get(slot) else { continue };
             connection.armed = None;
+            // A timer is not moved when its deadline becomes later, so check the deadline again.
             let deadline = match &connection.session {
                 Some(_) => connection.deadline(self.table.shared.settings.stalled_max),
+                // The timer of a handshake or of a lingering socket is never extended.
                 None => Some(self.now.instant),
             };
             match deadline {
@@ -375,10 +440,11 @@ impl<R: BrokerApi> Worker<R> {
                 later => self.table.arm(slot, later),
             }
         }
-        while let Some((slot, (reads, writes))) = self.table.rate_limiters.pop_due(self.now.instant)
-        {
-            self.table.resume(slot, reads, writes);
+
+        while let Some((slot, allowed)) = self.table.rate_limiters.pop_due(self.now.instant) {
+            self.table.resume(slot, allowed);
         }
+
         while self.broker.deadline().is_some_and(|deadline| deadline <= self.now.instant) {
             self.broker.timeout(self.now, &mut self.table);
             if self.table.should_drain() {
@@ -393,16 +459,19 @@ impl<R: BrokerApi> Worker<R> {
         if !self.table.ready.is_empty() && !self.table.is_congested() {
             self.broker.begin_batch();
             let mut batch_due = self.now.instant + BATCH_DELAY_MAX;
+            // A connection that is queued again waits for the next iteration.
             for _ in 0..self.table.ready.len() {
                 // Checked before each socket, because many sockets can fill the write queue in one
                 // iteration.
                 if self.broker.is_congested() {
                     break;
                 }
+
                 let Some(slot) = self.table.ready.pop_front() else { break };
                 if let Some(connection) = self.table.slab.get(slot) {
                     connection.queued = false;
                 }
+
                 let started_at = Instant::now();
                 if started_at >= batch_due {
                     self.broker.end_batch(&mut self.table);
@@ -417,6 +486,7 @@ impl<R: BrokerApi> Worker<R> {
             // The disk works while the inboxes are written to the sockets.
             self.broker.end_batch(&mut self.table);
         }
+
         for _ in 0..ROUNDS {
             if self.table.with_inbox.is_empty() {
                 break;
@@ -449,6 +519,7 @@ impl<R: BrokerApi> Worker<R> {
             }
             return false;
         };
+
         let waiting = self.table.slab.iter().any(|connection| {
             let busy = connection.write_buffer.is_some()
                 || connection.inbox.is_some()
@@ -481,6 +552,18 @@ impl<R: BrokerApi> Worker<R> {
         let protocol = usize::from(self.table.slab.get(slot)?.protocol);
         self.table.shared.counters.protocols.get(protocol)
     }
+}
+
+/// Creates the TLS state for a connection to a TLS listener, or returns `None` if that fails.
+fn new_tls(settings: &Settings, info: ListenerInfo, now: Instant) -> Option<Box<Tls>> {
+    let provider = settings.tls.as_ref()?;
+    let handler = settings.protocols.get(info.protocol)?;
+
+    // A plaintext greeting cannot precede a WebSocket upgrade.
+    let tls_first_timeout =
+        if info.websocket { None } else { handler.tls_first_timeout(&settings.node.get()) };
+    let config = with_alpn(provider.server_config(info.admission.port), handler.tls_alpn());
+    Tls::new(config, now, tls_first_timeout).ok().map(Box::new)
 }
 
 #[cfg(test)]

@@ -14,12 +14,14 @@ use bytes::Bytes;
 
 use crate::broker_access::{BrokerApi, NewConnection};
 use crate::connection::Phase;
+use crate::shared::Settings;
 use crate::transport::close::CloseReason;
 use crate::transport::listener::ListenerInfo;
 use crate::transport::proxy_protocol;
 use crate::transport::proxy_protocol::ProxyHeader;
-use crate::transport::state::{Outgoing, SocketAddrs, forwarded_client};
+use crate::transport::state::{Outgoing, SocketAddrs, TransportState, forwarded_client};
 use crate::transport::tls::{HANDSHAKE_RECORD, HandshakeProgress, Tls, with_alpn};
+use crate::websocket::{HandshakeResponse, OriginKind};
 use crate::worker::Worker;
 
 /// Maximum number of TLS handshake steps per iteration. A step can take a millisecond, which delays
@@ -43,6 +45,7 @@ impl<R: BrokerApi> Worker<R> {
                 return Ok(false);
             }
         }
+
         match self.tls_handshake(slot)? {
             HandshakeProgress::Pending => Ok(false),
             HandshakeProgress::TimedOut => {
@@ -54,20 +57,24 @@ impl<R: BrokerApi> Worker<R> {
                 let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
                 if let Some(tls) = &mut connection.tls {
                     tls.send_plain(&greeting);
+                    // The next flush writes the greeting only if there is a write buffer.
                     connection.write_buffer.get_or_insert_default();
                 }
                 Ok(false)
             }
             HandshakeProgress::Done { greeted } => {
+                // The upgrade is the only stage that can remain after TLS.
                 let is_websocket =
                     self.table.slab.get(slot).is_some_and(|c| c.handshake_stage().is_some());
                 if is_websocket && !self.upgrade_websocket(slot)? {
                     return Ok(false);
                 }
-                // The handshake has used the lists from the time when the client connected.
+
+                // The handshake has used the revocation lists from the time of the accept.
                 self.check_revocation(slot)?;
                 let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
                 connection.phase = Phase::Open;
+                // A session that has sent a plaintext greeting has had this input already.
                 if !greeted || is_websocket {
                     self.feed(slot, Input::Opened, out)?;
                 }
@@ -87,6 +94,7 @@ impl<R: BrokerApi> Worker<R> {
             if !connection.readable || self.handshakes >= MAX_HANDSHAKE_STEPS {
                 break;
             }
+
             self.handshakes += 1;
             let buffer = self.read_buffer.prepare(&[]);
             if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer, u64::MAX)?
@@ -100,6 +108,7 @@ impl<R: BrokerApi> Worker<R> {
                 connection.has_unparsed = true;
             }
         }
+
         let now = self.now.instant;
         Ok(match &mut connection.tls {
             None => HandshakeProgress::Done { greeted: false },
@@ -119,6 +128,7 @@ impl<R: BrokerApi> Worker<R> {
         if !connection.readable {
             return Ok(false);
         }
+
         let mut first = [0];
         match connection.socket.peek(&mut first) {
             Ok(0) => return Err(CloseReason::PeerClosed),
@@ -129,22 +139,25 @@ impl<R: BrokerApi> Worker<R> {
             }
             Err(error) => return Err(CloseReason::Reset(error)),
         }
-        let config = shared.settings.tls.as_ref().filter(|_| first == [HANDSHAKE_RECORD]);
-        if let Some(config) = config {
+
+        let provider =
+            if first == [HANDSHAKE_RECORD] { shared.settings.tls.as_ref() } else { None };
+        if let Some(provider) = provider {
             let handler = shared.settings.protocols.get(usize::from(connection.protocol));
             let config = with_alpn(
-                config.server_config(connection.admission.port),
+                provider.server_config(connection.admission.port),
                 handler.and_then(|handler| handler.tls_alpn()),
             );
             let tls = Tls::new(config, now, None);
             let tls = tls.map_err(|error| CloseReason::Tls(error.to_string()))?;
             connection.tls = Some(Box::new(tls));
         }
+
         if let Some(stage) =
             connection.transport.as_mut().and_then(|transport| transport.stage.as_mut())
         {
             stage.detects_tls = false;
-            stage.listener.encrypted = config.is_some();
+            stage.listener.encrypted = provider.is_some();
         }
         self.start_session(slot)?;
         Ok(true)
@@ -156,6 +169,7 @@ impl<R: BrokerApi> Worker<R> {
         if !connection.readable {
             return Ok(false);
         }
+
         let buffer = self.read_buffer.prepare(&[]);
         // Peek, because the bytes after the header belong to the next layer.
         let count = match connection.socket.peek(buffer) {
@@ -164,6 +178,7 @@ impl<R: BrokerApi> Worker<R> {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(error) => return Err(CloseReason::Reset(error)),
         };
+
         match proxy_protocol::read(&buffer[..count]) {
             ProxyHeader::Partial if connection.hangup => Err(CloseReason::PeerClosed),
             ProxyHeader::Partial => {
@@ -194,6 +209,7 @@ impl<R: BrokerApi> Worker<R> {
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         let config = shared.settings.websocket.get(usize::from(connection.protocol));
         let config = config.ok_or(CloseReason::Gone)?;
+
         let response = loop {
             let buffered = connection.buffered.get_or_insert_default();
             if let Some(response) = crate::websocket::respond(buffered, config) {
@@ -208,38 +224,17 @@ impl<R: BrokerApi> Worker<R> {
                 buffered.extend_from_slice(&buffer[..outcome.bytes]);
             }
         };
+
         connection.buffered = None;
         connection.has_unparsed = false;
         connection.write_buffer.get_or_insert_default().push_copy(&response.bytes);
         if let Some(message) = response.error {
             return Err(CloseReason::Closed(Close::Rejected(message.to_owned())));
         }
-        let trusted = |address| shared.settings.is_trusted_proxy(address);
+
         if let Some(transport) = &mut connection.transport {
             transport.upgrade();
-            if trusted(transport.addrs.remote.ip())
-                && let Some(remote) =
-                    forwarded_client(response.forwarded_for.iter().map(Vec::as_slice), trusted)
-            {
-                transport.addrs.remote = remote;
-            } else if response.proxied
-                && let Some(stage) = &mut transport.stage
-            {
-                // The request was proxied, but no trusted proxy named the client, so it may be
-                // remote.
-                stage.listener.requires_auth |= shared.settings.remote_login;
-            }
-            // A page of another site must not get the trust of the machine that its browser runs on.
-            let is_foreign = match response.origin {
-                crate::websocket::OriginKind::Trusted => false,
-                crate::websocket::OriginKind::SameHost => {
-                    transport.addrs.remote.ip().to_canonical().is_loopback()
-                }
-                crate::websocket::OriginKind::Foreign => true,
-            };
-            if let Some(stage) = &mut transport.stage {
-                stage.listener.requires_auth |= is_foreign;
-            }
+            apply_upgrade_headers(transport, &response, &shared.settings);
         }
         self.start_session(slot)?;
         Ok(true)
@@ -254,15 +249,20 @@ impl<R: BrokerApi> Worker<R> {
         if stage.detects_tls || (stage.listener.websocket && !transport.is_framed()) {
             return Ok(());
         }
+
         let addrs = transport.addrs;
         let port = connection.socket.local_addr().map_or(0, |address| address.port());
-        let admitted = self.is_address_allowed(addrs);
-        let session = admitted.then(|| self.new_session(conn, stage.listener, addrs, port, None));
-        let Some(session) = session.flatten() else {
+        let session = if self.is_address_allowed(addrs) {
+            self.new_session(conn, stage.listener, addrs, port, None)
+        } else {
+            None
+        };
+        let Some(session) = session else {
             return Err(CloseReason::Closed(Close::Rejected(
                 "client address is banned or its tenant is unavailable".to_owned(),
             )));
         };
+
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         connection.session = Some(session);
         if let Some(transport) = &mut connection.transport {
@@ -297,8 +297,10 @@ impl<R: BrokerApi> Worker<R> {
         let handler = settings.protocols.get(info.protocol)?;
         let mut seed = broker_api::Seed([0; 32]);
         getrandom::fill(&mut seed.0).ok()?;
+
         let is_remote = !remote.ip().to_canonical().is_loopback();
         let over_limit = info.admission.over_limit;
+        // A client over the limit of its port is rejected when it authenticates.
         let auth_required =
             info.requires_auth || over_limit || (is_remote && settings.remote_login);
         let new = NewConnection {
@@ -316,6 +318,7 @@ impl<R: BrokerApi> Worker<R> {
             shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }
+
         let encrypted = info.encrypted;
         let node = Arc::clone(&settings.node.get());
         let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
@@ -341,6 +344,7 @@ impl<R: BrokerApi> Worker<R> {
         let handler = self.table.shared.settings.protocols.get(usize::from(protocol))?;
         let encrypted = outgoing.is_encrypted;
         let peer = Peer { remote, local, seed, conn, auth_required: false, encrypted, node };
+
         let new = NewConnection {
             address: remote,
             port: local.port(),
@@ -352,8 +356,10 @@ impl<R: BrokerApi> Worker<R> {
             routing: handler.shard_routing(),
             identity: Some(outgoing.identity.clone()),
         };
-        let is_accepted = self.broker.on_connect(self.now, conn, new);
-        is_accepted.then(|| (outgoing.open)(self.now, peer))
+        if !self.broker.on_connect(self.now, conn, new) {
+            return None;
+        }
+        Some((outgoing.open)(self.now, peer))
     }
 
     /// Announces a new session, applies its rate limits, and notifies it if publishing is blocked.
@@ -364,5 +370,36 @@ impl<R: BrokerApi> Worker<R> {
         if self.broker.is_publishing_blocked(conn) {
             self.table.notice(conn, Notice::PublishingBlocked(true));
         }
+    }
+}
+
+/// Derives the client's address, and whether it must log in, from its WebSocket upgrade request.
+fn apply_upgrade_headers(
+    transport: &mut TransportState,
+    response: &HandshakeResponse,
+    settings: &Settings,
+) {
+    let trusted = |address| settings.is_trusted_proxy(address);
+    if trusted(transport.addrs.remote.ip())
+        && let Some(remote) =
+            forwarded_client(response.forwarded_for.iter().map(Vec::as_slice), trusted)
+    {
+        transport.addrs.remote = remote;
+    } else if response.proxied
+        && let Some(stage) = &mut transport.stage
+    {
+        // The request was proxied, but no trusted proxy named the client, so it may be remote.
+        stage.listener.requires_auth |= settings.remote_login;
+    }
+
+    // A page of another site must not get the trust of the machine that its browser runs on.
+    let is_foreign = match response.origin {
+        OriginKind::Trusted => false,
+        // DNS rebinding can point the host of a foreign page at the loopback interface.
+        OriginKind::SameHost => transport.addrs.remote.ip().to_canonical().is_loopback(),
+        OriginKind::Foreign => true,
+    };
+    if let Some(stage) = &mut transport.stage {
+        stage.listener.requires_auth |= is_foreign;
     }
 }

@@ -46,6 +46,9 @@ const BATCHED_BYTES_MAX: usize = 4 << 20;
 /// Maximum buffer capacity that a reused outbox keeps.
 const OUTBOX_BYTES: usize = 256 * 1024;
 
+/// Maximum request capacity that a reused outbox keeps.
+const OUTBOX_REQUESTS: usize = 2048;
+
 impl<R: BrokerApi> Worker<R> {
     /// Processes the pending work of a connection. The socket is read only if `reads_from` gives the
     /// start of its time slice.
@@ -54,12 +57,16 @@ impl<R: BrokerApi> Worker<R> {
         let Some(connection) = self.table.slab.get(slot) else { return };
         let has_ended = connection.session.is_none() && connection.handshake_stage().is_none();
         if has_ended && !connection.has_deferred {
-            return self.linger(slot);
+            self.linger(slot);
+            return;
         }
+
+        // Calls can nest, because a request can drain the inboxes of other connections.
         let slice = TimeSlice::new(self.slice_length, reads_from);
         let outer_slice = std::mem::replace(&mut self.slice, slice);
         self.slice.end_if(self.table.is_suspended(slot));
         self.processing.push(slot);
+
         if has_ended {
             self.resume_close(slot, reads);
         } else {
@@ -74,6 +81,7 @@ impl<R: BrokerApi> Worker<R> {
             trim(&mut out);
             self.outboxes.push(out);
         }
+
         self.processing.pop();
         self.slice = outer_slice;
         if self.table.has_grown() {
@@ -83,17 +91,20 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Feeds the session until it has no more input, or its read budget or time slice is used up.
     fn feed_inputs(&mut self, slot: u32, reads: bool, out: &mut Outbox) -> Result<(), CloseReason> {
-        let requests =
+        let max_in_flight =
             self.table.shared.settings.limits.max_inflight_requests.load(Ordering::Relaxed);
         let limit =
             if self.load == OverloadLevel::Reading { READ_BUDGET_OVERLOADED } else { READ_BUDGET };
         let mut budget = if reads { limit } else { 0 };
+
         loop {
             let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
-            let accepts_input = connection.accepts_input(requests);
+            let accepts_input = connection.accepts_input(max_in_flight);
             // A connection in the ready queue gets its time slice there, and no second one here.
             let has_time = !self.slice.is_over() && (reads || !connection.queued);
             let parses = accepts_input && has_time && !connection.has_deferred;
+
+            // Each pass handles the first kind of input that is available.
             if connection.phase == Phase::Opening {
                 if !self.open(slot, out)? {
                     return Ok(());
@@ -116,10 +127,12 @@ impl<R: BrokerApi> Worker<R> {
                 budget = budget.saturating_sub(self.read(slot, out)?);
                 self.slice.spend(CHECK_UNITS);
             } else if connection.broken && !accepts_input && !connection.has_deferred {
+                // No read will report the end of this socket, because it is not being read.
                 return Err(CloseReason::PeerClosed);
             } else {
                 return Ok(());
             }
+
             if out.outbound_bytes() >= FLUSH_BYTES {
                 self.flush_and_charge(slot, out)?;
                 self.update_output_full(slot);
@@ -136,7 +149,10 @@ impl<R: BrokerApi> Worker<R> {
             return Ok(());
         }
         self.table.account(slot);
-        self.shed().map_or(Ok(()), |limit| Err(CloseReason::Memory(limit)))
+        match self.shed() {
+            Some(limit) => Err(CloseReason::Memory(limit)),
+            None => Ok(()),
+        }
     }
 
     /// Stops or resumes reading according to the pending output.
@@ -147,16 +163,15 @@ impl<R: BrokerApi> Worker<R> {
         // messages.
         let is_high = output > HIGH_WATER_BYTES;
         let is_full = is_high && output > self.table.pending_limit(slot);
+
         if let Some(connection) = self.table.slab.get(slot) {
-            connection.output = match connection.output {
-                OutputState::ReadResponse if is_high => OutputState::ReadResponse,
-                OutputState::BelowLimit | OutputState::Full | OutputState::ReadResponse => {
-                    if is_full {
-                        OutputState::Full
-                    } else {
-                        OutputState::BelowLimit
-                    }
-                }
+            // The response to a read stops the input already above the high-water mark.
+            connection.output = if is_high && connection.output == OutputState::ReadResponse {
+                OutputState::ReadResponse
+            } else if is_full {
+                OutputState::Full
+            } else {
+                OutputState::BelowLimit
             };
         }
     }
@@ -169,6 +184,7 @@ impl<R: BrokerApi> Worker<R> {
             |output: &WriteBuffer| output.stalled_since.is_some_and(|since| since + limit <= now);
         let is_throttled = self.table.rate_limiters.is_write_throttled(slot);
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+
         if let Some(output) = connection.write_buffer.as_deref_mut().filter(|output| is_due(output))
         {
             if is_throttled || !connection.blocked {
@@ -185,12 +201,14 @@ impl<R: BrokerApi> Worker<R> {
                 }
             }
         }
+
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         let Some(session) = &mut connection.session else { return Ok(()) };
         if session.deadline().is_none_or(|deadline| deadline > now) {
             return Ok(());
         }
         if connection.readable || connection.has_deferred {
+            // The client may only seem silent, because its input has not been handled yet.
             session.on_read_delayed(self.now);
         }
         self.feed(slot, Input::Timeout, out)
@@ -218,6 +236,7 @@ impl<R: BrokerApi> Worker<R> {
         if let Some(totals) = self.totals(slot) {
             add(&totals.publishes_acked, replies.len());
         }
+
         let now = self.now;
         self.call_session(slot, out, |session, out| session.on_published(now, replies, out))?;
         if out.outbound_bytes() >= FLUSH_BYTES {
@@ -226,6 +245,8 @@ impl<R: BrokerApi> Worker<R> {
         Ok(())
     }
 
+    /// Calls a session, applies the flow control and the drops that it reports in `out`, and
+    /// dispatches its requests. An error means that the connection must be closed.
     fn call_session(
         &mut self,
         slot: u32,
@@ -242,6 +263,7 @@ impl<R: BrokerApi> Worker<R> {
         let needs_report = matches!(connection.phase, Phase::Open | Phase::ReportRequested);
         connection.near_capacity = out.take_deliveries_paused();
         connection.session_bytes = u32::try_from(out.take_queued_bytes()).unwrap_or(u32::MAX);
+
         for (message, cause) in out.dropped.drain(..) {
             self.table.on_dropped(slot, &message, cause);
         }
@@ -251,24 +273,25 @@ impl<R: BrokerApi> Worker<R> {
         if !out.dropped_publishes.is_empty() {
             self.on_dropped_publishes(slot, out);
         }
-        match outcome {
-            Ok(result) => {
-                if needs_report && result.is_ok() {
-                    self.report_client(slot, out);
-                }
-                let margin_ms = expiry_margin_ms();
-                if margin_ms > 0 {
-                    out.requests.iter_mut().for_each(|(_, it)| extend_expiry(it, margin_ms));
-                }
-                self.dispatch_requests(slot, out);
-                result.map_err(CloseReason::Closed)?;
-                if out.has_overflowed() { Err(CloseReason::Slow) } else { Ok(()) }
-            }
-            Err(_) => {
-                out.requests.clear();
-                Err(CloseReason::Panicked)
+
+        let Ok(result) = outcome else {
+            out.requests.clear();
+            return Err(CloseReason::Panicked);
+        };
+        if needs_report && result.is_ok() {
+            self.report_client(slot, out);
+        }
+        let margin_ms = expiry_margin_ms();
+        if margin_ms > 0 {
+            for (_, request) in &mut out.requests {
+                extend_expiry(request, margin_ms);
             }
         }
+
+        // The requests that precede a session's close are still executed.
+        self.dispatch_requests(slot, out);
+        result.map_err(CloseReason::Closed)?;
+        if out.has_overflowed() { Err(CloseReason::Slow) } else { Ok(()) }
     }
 
     /// Counts and logs the messages of [`Outbox::drop_publishes`].
@@ -322,6 +345,8 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
+    /// Feeds the deliveries and the events of an inbox to the session, in the order of their
+    /// arrival.
     fn feed_inbox(
         &mut self,
         slot: u32,
@@ -338,14 +363,17 @@ impl<R: BrokerApi> Worker<R> {
             totals.count_deliveries(&inbox.deliveries);
         }
         self.table.shared.counters.count_delivered(&inbox.deliveries);
+
         let mut rest = inbox.deliveries.as_slice();
         let batch = if inbox.bytes > BATCHED_BYTES_MAX { 1 } else { DELIVERY_BATCH };
-        let mut before = 0;
+        let mut fed_deliveries = 0;
         for entry in inbox.events.drain(..) {
-            let (first, others) = rest.split_at(entry.after - before);
-            rest = others;
-            before = entry.after;
-            self.feed_deliveries(slot, first, batch, out)?;
+            // `entry.after` is the number of deliveries that arrived before the event.
+            let (earlier, later) = rest.split_at(entry.after - fed_deliveries);
+            rest = later;
+            fed_deliveries = entry.after;
+            self.feed_deliveries(slot, earlier, batch, out)?;
+
             match entry.event {
                 InboxEvent::Published(replies) => self.feed_published(slot, &replies, out)?,
                 InboxEvent::Reply(token, reply) => {
@@ -356,43 +384,53 @@ impl<R: BrokerApi> Worker<R> {
                         self.flush_and_charge(slot, out)?;
                     }
                 }
-                InboxEvent::Notice(notice) => {
-                    let reason = match notice {
-                        Notice::SlowReceiver => Err(CloseReason::Slow),
-                        Notice::Kicked => Err(CloseReason::Closed(Close::Rejected(
-                            "kicked by the server".to_owned(),
-                        ))),
-                        Notice::BrokerClosed => Err(CloseReason::Closed(Close::Draining)),
-                        Notice::ReportClient => {
-                            self.repeat_report(slot);
-                            Ok(())
-                        }
-                        Notice::SessionTakenOver
-                        | Notice::ConsumerCancelled(_)
-                        | Notice::Draining
-                        | Notice::Interest(_)
-                        | Notice::Interrupted
-                        | Notice::LameDuck
-                        | Notice::BrokersChanged
-                        | Notice::Shard(_)
-                        | Notice::PermissionsReduced(_)
-                        | Notice::PublishDenied(_)
-                        | Notice::PublishingBlocked(_)
-                        | Notice::Throttled(_) => Ok(()),
-                    };
-                    let fed = self.feed(slot, Input::Notice(notice), out);
-                    // A session has no reason of its own for a slow consumer.
-                    let is_slow = matches!(
-                        (&reason, &fed),
-                        (Err(CloseReason::Slow), Err(CloseReason::Closed(_)))
-                    );
-                    if is_slow { reason? } else { fed.and(reason)? }
-                }
+                InboxEvent::Notice(notice) => self.feed_notice(slot, notice, out)?,
             }
         }
         self.feed_deliveries(slot, rest, batch, out)
     }
 
+    /// Feeds a notice to the session. Some close the connection even if the session does not.
+    fn feed_notice(
+        &mut self,
+        slot: u32,
+        notice: Notice,
+        out: &mut Outbox,
+    ) -> Result<(), CloseReason> {
+        let forced_close = match notice {
+            Notice::SlowReceiver => Err(CloseReason::Slow),
+            Notice::Kicked => {
+                Err(CloseReason::Closed(Close::Rejected("kicked by the server".to_owned())))
+            }
+            Notice::BrokerClosed => Err(CloseReason::Closed(Close::Draining)),
+            Notice::ReportClient => {
+                self.repeat_report(slot);
+                Ok(())
+            }
+            Notice::SessionTakenOver
+            | Notice::ConsumerCancelled(_)
+            | Notice::Draining
+            | Notice::Interest(_)
+            | Notice::Interrupted
+            | Notice::LameDuck
+            | Notice::BrokersChanged
+            | Notice::Shard(_)
+            | Notice::PermissionsReduced(_)
+            | Notice::PublishDenied(_)
+            | Notice::PublishingBlocked(_)
+            | Notice::Throttled(_) => Ok(()),
+        };
+
+        let is_slow = matches!(forced_close, Err(CloseReason::Slow));
+        match self.feed(slot, Input::Notice(notice), out) {
+            Ok(()) => forced_close,
+            // A session has no reason of its own for a slow consumer.
+            Err(CloseReason::Closed(_)) if is_slow => forced_close,
+            Err(reason) => Err(reason),
+        }
+    }
+
+    /// Updates the rate limiter, the flow control and the counters of a connection for a reply.
     fn count_reply(&mut self, slot: u32, reply: &Reply) {
         if !self.table.rate_limiters.is_empty() {
             self.table.charge(slot, |limiter| limiter.fetched(fetched_count(reply)));
@@ -402,14 +440,16 @@ impl<R: BrokerApi> Worker<R> {
         if matches!(reply, Reply::Records(_) | Reply::Consumers(_) | Reply::StreamDetails(_)) {
             connection.output = OutputState::ReadResponse;
         }
+
         let authenticating = connection.authenticating;
-        let still =
+        let is_still_authenticating =
             self.totals(slot).is_some_and(|totals| totals.count_reply(reply, authenticating));
         if let Some(connection) = self.table.slab.get(slot) {
-            connection.authenticating = still;
+            connection.authenticating = is_still_authenticating;
         }
     }
 
+    /// Feeds deliveries to the session in inputs of about `batch` deliveries.
     fn feed_deliveries(
         &mut self,
         slot: u32,
@@ -425,8 +465,9 @@ impl<R: BrokerApi> Worker<R> {
                 rest[*end].queued || !Arc::ptr_eq(&rest[end - 1].message, &rest[*end].message)
             };
             let end = (batch..rest.len()).find(is_boundary).unwrap_or(rest.len());
-            let slice;
-            (slice, rest) = rest.split_at(end);
+            let (slice, later) = rest.split_at(end);
+            rest = later;
+
             self.feed(slot, Input::Deliveries(slice), out)?;
             if !self.table.rate_limiters.is_empty() {
                 let now = self.now.instant;
@@ -444,14 +485,18 @@ impl<R: BrokerApi> Worker<R> {
     fn read(&mut self, slot: u32, out: &mut Outbox) -> Result<usize, CloseReason> {
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         let buffered = connection.buffered.as_ref().map_or::<&[u8], _>(&[], |buffered| buffered);
-        let short = buffered.len() <= MAX_PREFIX_BYTES;
-        let front = if short { buffered.len() } else { 0 };
-        let buffer = self.read_buffer.prepare(&buffered[..front]);
+        // A short rest of the previous input is copied in front of the new bytes. A long one stays
+        // in the connection's buffer, and the new bytes are appended to it.
+        let is_short = buffered.len() <= MAX_PREFIX_BYTES;
+        let prefix_len = if is_short { buffered.len() } else { 0 };
+        let buffer = self.read_buffer.prepare(&buffered[..prefix_len]);
         let limit = self.table.rate_limiters.read_limit(slot);
-        let Some(read) = connection.read(&mut self.tls_buffers, &mut buffer[front..], limit)?
+        let Some(read) =
+            connection.read(&mut self.tls_buffers, &mut buffer[prefix_len..], limit)?
         else {
             return Ok(0);
         };
+
         let count = read.bytes;
         // An incomplete TLS record yields no data; the buffered input stays as it is.
         let buffered = if count == 0 { None } else { connection.buffered.take() };
@@ -466,13 +511,15 @@ impl<R: BrokerApi> Worker<R> {
             let now = self.now.instant;
             self.table.charge(slot, |limiter| limiter.received(now, 0, count));
         }
-        if short {
-            let mut input = self.read_buffer.take(front + count);
+
+        if is_short {
+            let mut input = self.read_buffer.take(prefix_len + count);
             drop(buffered);
             self.feed(slot, Input::Bytes(&mut input), out)?;
-            if input.len() < front + count {
+            if input.len() < prefix_len + count {
                 self.table.on_input_consumed(slot);
             }
+            // The rest is copied, so that it does not keep the worker's read buffer alive.
             self.keep_unparsed(slot, BytesMut::from(input.as_ref()));
         } else {
             let mut buffered = buffered.unwrap_or_default();
@@ -491,6 +538,7 @@ impl<R: BrokerApi> Worker<R> {
     ) -> Result<(), CloseReason> {
         let before = buffered.len();
         self.feed(slot, Input::Bytes(&mut buffered), out)?;
+
         let paused = self.table.slab.get(slot).is_some_and(|connection| connection.paused);
         if !paused && buffered.len() < before {
             self.table.on_input_consumed(slot);
@@ -516,7 +564,8 @@ impl<R: BrokerApi> Worker<R> {
         if out.has_no_frames() && (connection.blocked || connection.write_buffer.is_none()) {
             return Ok(());
         }
-        let before = connection.pending_bytes() + out.outbound_bytes();
+
+        let unsent_before = connection.pending_bytes() + out.outbound_bytes();
         let mut ready = std::mem::take(out.ready());
         let buffer = out.buffer();
         let mut output = connection.write_buffer.take();
@@ -524,6 +573,7 @@ impl<R: BrokerApi> Worker<R> {
             // The connection may also be blocked by its outbound rate limit.
             output.get_or_insert_default();
         }
+
         let socket = &mut connection.socket;
         let blocked = connection.blocked;
         let outcome = match &mut connection.tls {
@@ -531,6 +581,7 @@ impl<R: BrokerApi> Worker<R> {
             Some(tls) => {
                 let socket = &mut tls.over(socket, &mut self.tls_buffers);
                 match write(socket, blocked, &mut ready, buffer, &mut output) {
+                    // The TLS writer can still hold encrypted bytes.
                     Ok(true) => is_flushed(socket),
                     other => other,
                 }
@@ -538,19 +589,23 @@ impl<R: BrokerApi> Worker<R> {
         };
         buffer.clear();
         *out.ready() = ready;
-        let empty = outcome.map_err(CloseReason::Reset)?;
-        connection.blocked = !empty;
-        connection.write_buffer = if empty { None } else { Some(output.unwrap_or_default()) };
+
+        let is_complete = outcome.map_err(CloseReason::Reset)?;
+        connection.blocked = !is_complete;
+        connection.write_buffer = if is_complete { None } else { Some(output.unwrap_or_default()) };
+
         let written = match connection.tls {
-            None => before - connection.pending_bytes(),
+            None => unsent_before - connection.pending_bytes(),
             Some(_) => self.tls_buffers.take_written(),
         };
         connection.sent += written as u64;
+        // The timeout for a stalled peer starts again with any progress.
         if let Some(output) = &mut connection.write_buffer
             && (written > 0 || output.stalled_since.is_none())
         {
             output.stalled_since = Some(self.now.instant);
         }
+
         if let Some(totals) = self.totals(slot) {
             add(&totals.sent_bytes, written);
         }
@@ -566,34 +621,37 @@ impl<R: BrokerApi> Worker<R> {
     fn finish_connection(&mut self, slot: u32) {
         let conn = self.id(slot);
         let limits = &self.table.shared.settings.limits;
-        let requests = limits.max_inflight_requests.load(Ordering::Relaxed);
-        let soonest = self.now.instant + Duration::from_millis(1);
+        let max_in_flight = limits.max_inflight_requests.load(Ordering::Relaxed);
+
+        // A login or a failover can have changed the connection's account.
         match self.broker.memory_account(conn) {
             Some(account) => self.table.set_account(slot, account),
             None => self.table.clear_account(slot),
         }
         self.table.account(slot);
+
         self.update_output_full(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
         let output = connection.pending_bytes();
-        let crossed = if connection.above_high_water {
-            output < LOW_WATER_BYTES
-        } else {
-            output > HIGH_WATER_BYTES
-        };
-        connection.above_high_water ^= crossed;
+        if output > HIGH_WATER_BYTES {
+            connection.above_high_water = true;
+        } else if output < LOW_WATER_BYTES {
+            connection.above_high_water = false;
+        }
         let flow_paused = connection.above_high_water || connection.near_capacity;
         if connection.flow_paused != flow_paused {
             connection.flow_paused = flow_paused;
             self.broker.set_paused(self.now, conn, flow_paused, &mut self.table);
         }
+
         let Some(connection) = self.table.slab.get(slot) else { return };
         let deadline = connection.deadline(self.table.shared.settings.stalled_max);
         // A deadline in the past must not make the worker spin.
+        let soonest = self.now.instant + Duration::from_millis(1);
         let deadline = deadline.map(|deadline| deadline.max(soonest));
-        let more =
-            (connection.readable || connection.has_unparsed) && connection.accepts_input(requests);
-        if (more || connection.has_deferred) && !self.table.is_suspended(slot) {
+        let has_input = (connection.readable || connection.has_unparsed)
+            && connection.accepts_input(max_in_flight);
+        if (has_input || connection.has_deferred) && !self.table.is_suspended(slot) {
             self.table.queue(slot);
         }
         self.table.arm(slot, deadline);
@@ -614,12 +672,14 @@ fn write(
     output: &mut Option<Box<WriteBuffer>>,
 ) -> io::Result<bool> {
     if output.is_some() {
+        // The new output must not overtake the pending output.
         keep_unwritten(ready, buffer, 0, output);
     } else if ready.is_empty() {
         write_buffer(socket, buffer, output)?;
     } else {
         write_frames(socket, ready, buffer, output)?;
     }
+
     match output {
         Some(output) if !blocked => output.write_to(socket),
         Some(_) => Ok(false),
@@ -663,6 +723,7 @@ fn write_frames(
         *slice = IoSlice::new(frame);
         count += 1;
     }
+
     let written = match socket.write_vectored(&slices[..count]) {
         Ok(written) => written,
         Err(error) if is_retryable(&error) => 0,
@@ -697,7 +758,7 @@ fn trim(out: &mut Outbox) {
     if out.buffer().capacity() > OUTBOX_BYTES {
         *out.buffer() = BytesMut::new();
     }
-    if out.requests.capacity() > 2048 {
+    if out.requests.capacity() > OUTBOX_REQUESTS {
         out.requests = Vec::new();
     }
 }

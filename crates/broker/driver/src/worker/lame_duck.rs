@@ -61,6 +61,7 @@ impl<R: BrokerApi> Worker<R> {
         } else if self.lame_duck.is_some() {
             self.lame_duck = None;
         }
+
         let changes = self.table.shared.broker_changes.load(Ordering::Relaxed);
         if changes != self.announcement.changes || self.announcement.is_pending() {
             self.announce_brokers(changes);
@@ -71,27 +72,32 @@ impl<R: BrokerApi> Worker<R> {
     fn announce_brokers(&mut self, changes: usize) {
         let table = &mut self.table;
         let state = &mut self.announcement;
-        if std::mem::replace(&mut state.changes, changes) != changes {
+        if state.changes != changes {
+            state.changes = changes;
             state.connections = table.slab.slots().into_iter().map(|slot| table.id(slot)).collect();
         }
+
         let rest = state.connections.len().saturating_sub(CONNECTIONS_PER_ITERATION);
         for conn in state.connections.drain(rest..) {
             table.notice(conn, Notice::BrokersChanged);
         }
     }
 
+    /// Notifies further clients, and disconnects the share `step / LAME_DUCK_STEPS` of all clients.
     #[cold]
     fn continue_lame_duck(&mut self, step: usize) {
         if !self.table.shared.keeps_accepting.load(Ordering::Relaxed) {
             self.acceptor = None;
         }
+
         let table = &mut self.table;
         let state = self.lame_duck.get_or_insert_with(|| {
             let connections = table.slab.slots().into_iter().map(|slot| table.id(slot)).collect();
             Box::new(LameDuck { connections, notified: 0, disconnected: 0 })
         });
+
         let LameDuck { connections, notified, disconnected } = &mut **state;
-        let mut send = |done: &mut usize, target: usize, notice: Notice| {
+        let mut send_up_to = |done: &mut usize, target: usize, notice: Notice| {
             let end = target.clamp(*done, *done + CONNECTIONS_PER_ITERATION);
             // The table ignores the ids of connections that have closed.
             for conn in &connections[*done..end] {
@@ -99,8 +105,10 @@ impl<R: BrokerApi> Worker<R> {
             }
             *done = end;
         };
-        send(notified, connections.len(), Notice::LameDuck);
+        send_up_to(notified, connections.len(), Notice::LameDuck);
+
+        // A client is disconnected only after it has been notified.
         let due = (connections.len() * step).div_ceil(LAME_DUCK_STEPS);
-        send(disconnected, due.min(*notified), Notice::Draining);
+        send_up_to(disconnected, due.min(*notified), Notice::Draining);
     }
 }

@@ -9,14 +9,14 @@ use crate::broker_access::BrokerApi;
 use crate::clock::read_clocks;
 use crate::transport::socket::Socket;
 use crate::worker::Worker;
-use crate::worker::event_loop::EVENTS;
+use crate::worker::event_loop::{EVENTS, PollMode};
 
 impl<R: BrokerApi> Worker<R> {
     /// Runs one iteration without waiting.
     pub(crate) fn step(&mut self) {
         // The time since the last step was idle, and must not count as overload.
         self.now = read_clocks();
-        self.iterate(&mut Events::with_capacity(EVENTS), false);
+        self.iterate(&mut Events::with_capacity(EVENTS), PollMode::NonBlocking);
     }
 
     /// Returns `true` if the next iteration would not wait.
@@ -46,7 +46,8 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn on_memory_event(&mut self, conn: ConnId) {
         let Some(connection) = self.table.slab.find(conn) else { return };
         let Socket::Memory(socket) = &connection.socket else { return };
-        (connection.readable, connection.hangup) = (true, socket.is_closed());
+        connection.readable = true;
+        connection.hangup = socket.is_closed();
         self.table.queue(conn.slot);
     }
 }

@@ -17,6 +17,7 @@ impl<R: BrokerApi> Worker<R> {
         if out.requests.is_empty() {
             return;
         }
+
         let conn = self.id(slot);
         let mut requests = std::mem::take(&mut out.requests);
         let authenticating =
@@ -33,6 +34,7 @@ impl<R: BrokerApi> Worker<R> {
             let now = self.now.instant;
             self.table.charge(slot, |limiter| limiter.received(now, messages, 0));
         }
+
         if self.tracing.is_some() {
             self.otel_requests(slot, &mut requests);
         }
@@ -42,18 +44,23 @@ impl<R: BrokerApi> Worker<R> {
         self.table.shared.counters.count_published(&requests);
         #[cfg(feature = "round-trip")]
         self.table.round_trip.publishes(&mut requests);
+
         let mut requests = RequestQueue::from(requests);
+        // New requests must not overtake deferred ones.
         if !has_deferred {
             self.execute_slice(conn, &mut requests);
         }
         if !requests.is_empty()
             && let Some(connection) = self.table.slab.get(slot)
         {
-            if !std::mem::replace(&mut connection.has_deferred, true) {
+            if !connection.has_deferred {
+                connection.has_deferred = true;
                 self.table.shared.counters.yields.fetch_add(1, Ordering::Relaxed);
             }
             self.table.deferred.entry(slot).or_default().append(&mut requests);
         }
+
+        // The outbox gets the allocation back.
         requests.clear();
         out.requests = requests.into();
     }
@@ -93,13 +100,16 @@ impl<R: BrokerApi> Worker<R> {
         if is_publish {
             self.broker.publish_run(self.now, conn, requests, &mut self.table);
         }
+        // A request that has started no run is executed singly.
         if requests.len() == before
             && let Some((token, request)) = requests.pop_front()
         {
             self.execute(conn, token, request);
         }
+
         let units =
             if is_publish { before - requests.len() + self.table.delivered } else { CHECK_UNITS };
+        // Only the outermost connection drains the inboxes, which limits the recursion.
         if self.processing.len() == 1 && self.table.should_drain() {
             self.drain_inboxes(Some(conn.slot));
         }

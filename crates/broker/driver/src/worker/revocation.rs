@@ -52,24 +52,25 @@ impl<R: BrokerApi> Worker<R> {
             scan.due = None;
             return;
         };
-        if scan.slots.is_empty()
-            && (scan.version != version || scan.next_expiry_ms <= self.now.unix_ms)
-        {
-            scan.has_new_lists = std::mem::replace(&mut scan.version, version) != version;
+
+        let has_new_lists = scan.version != version;
+        let has_expired_chain = scan.next_expiry_ms <= self.now.unix_ms;
+        if scan.slots.is_empty() && (has_new_lists || has_expired_chain) {
+            scan.has_new_lists = has_new_lists;
+            scan.version = version;
             scan.next_expiry_ms = i64::MAX;
             scan.slots = self.table.slab.slots();
         }
+
         let end = Instant::now() + SCAN_TIME;
         while let Some(slot) = self.revocation.slots.pop() {
+            let Some(connection) = self.table.slab.get(slot) else { continue };
             // A connection that is still opening is checked at the end of its handshakes.
-            let connection = self
-                .table
-                .slab
-                .get(slot)
-                .filter(|c| c.session.is_some() && c.phase != Phase::Opening);
-            let Some(tls) = connection.and_then(|connection| connection.tls.as_ref()) else {
+            if connection.session.is_none() || connection.phase == Phase::Opening {
                 continue;
-            };
+            }
+            let Some(tls) = &connection.tls else { continue };
+
             let scan = &mut self.revocation;
             if !scan.has_new_lists && self.now.unix_ms < tls.chain_expires_ms {
                 scan.next_expiry_ms = scan.next_expiry_ms.min(tls.chain_expires_ms);
@@ -77,9 +78,11 @@ impl<R: BrokerApi> Worker<R> {
                 self.close(slot, reason, &mut Outbox::new());
             }
             if Instant::now() >= end {
+                // The scan stays due, so the next iteration continues it.
                 return;
             }
         }
+
         self.revocation.slots = Vec::new();
         self.revocation.due = Some(self.now.instant + CHECK_INTERVAL);
     }

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use broker_api::ShardId;
-use mio::Token;
 use mio::event::Event;
+use mio::{Registry, Token};
 use model::log_throttle::LogThrottle;
 use shard_client::{
     ClosedShardConnection, Gateway, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
@@ -26,10 +26,8 @@ use crate::shard_connection_state::{
 };
 use crate::transport::listener::ListenerInfo;
 use crate::transport::shard_connection_stream::ShardConnectionStream;
-use crate::transport::socket::Socket;
-use crate::transport::state::BridgedPeer;
 use crate::worker::Worker;
-use crate::worker::event_loop::{BACKOFF, BATCH_DELAY_MAX};
+use crate::worker::event_loop::{Accepted, BACKOFF, BATCH_DELAY_MAX};
 use crate::worker_queue::WorkerMessage;
 
 /// The first poll token of the shard connections. It is between those of connections and of
@@ -60,9 +58,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time for which it waits until other workers have read the last messages of direct routes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A connection that has been accepted but not started.
-type Accepted = (Socket, ListenerInfo, Option<Box<BridgedPeer>>);
 
 /// The shard connections of one worker.
 #[derive(Debug)]
@@ -121,6 +116,32 @@ impl WorkerShardConnections {
         }
     }
 
+    /// Starts to poll the stream of a new shard connection, which ends if that fails.
+    fn add_socket(
+        &mut self,
+        id: ShardConnectionId,
+        mut stream: ShardConnectionStream,
+        registry: &Registry,
+        router: &mut ShardRouter,
+    ) {
+        self.stats.shard_conns_opened += 1;
+        let token = Token(FIRST_TOKEN + id.0 as usize % FIRST_TOKEN);
+        if let Err(error) = stream.register(registry, token) {
+            router.close_shard_conn(id, ShardConnectionError::Io(error.to_string()));
+            return;
+        }
+
+        // The TLS connection can already hold the first frames.
+        let socket = ShardConnectionSocket {
+            stream,
+            token,
+            is_readable: true,
+            has_hangup: false,
+            is_blocked: false,
+        };
+        self.sockets.insert(id, socket);
+    }
+
     /// Records a readiness event. Returns `false` if it is not for a shard connection.
     pub(super) fn on_event(&mut self, event: &Event) -> bool {
         if event.token().0 < FIRST_TOKEN {
@@ -146,37 +167,53 @@ impl WorkerShardConnections {
                 }
             }
         }
+
         for closed in router.take_closed() {
-            let ClosedShardConnection {
-                shard_conn,
-                peer,
-                error,
-                was_open,
-                connections,
-                dropped_messages,
-            } = closed;
-            self.sockets.remove(&shard_conn);
-            self.stats.shard_conns_lost += u64::from(was_open);
-            if shard_conn.is_direct() && connections > 0 {
-                tracing::warn!(
-                    node = %peer,
-                    routes = connections,
-                    dropped_messages,
-                    "a peer connection of direct routes has ended, and the live messages in flight on it are lost: {error}"
-                );
-            } else if connections > 0
-                || dropped_messages > 0
-                || matches!(error, ShardConnectionError::Version(_))
-            {
-                tracing::warn!(node = %peer, connections, dropped_messages, "shard connection ended while it had clients: {error}");
-            } else if was_open {
-                tracing::info!(node = %peer, "shard connection ended: {error}");
-            } else {
-                tracing::debug!(node = %peer, "shard connection was not opened: {error}");
-            }
+            self.on_closed(closed);
         }
     }
 
+    /// Closes the socket of a shard connection that has ended, and logs the reason.
+    fn on_closed(&mut self, closed: ClosedShardConnection) {
+        let ClosedShardConnection {
+            shard_conn,
+            peer,
+            error,
+            was_open,
+            connections,
+            dropped_messages,
+        } = closed;
+        self.sockets.remove(&shard_conn);
+        if was_open {
+            self.stats.shard_conns_lost += 1;
+        }
+
+        if shard_conn.is_direct() && connections > 0 {
+            tracing::warn!(
+                node = %peer,
+                routes = connections,
+                dropped_messages,
+                "a peer connection of direct routes has ended, and the live messages in flight on \
+                 it are lost: {error}"
+            );
+        } else if connections > 0
+            || dropped_messages > 0
+            || matches!(error, ShardConnectionError::Version(_))
+        {
+            tracing::warn!(
+                node = %peer,
+                connections,
+                dropped_messages,
+                "shard connection ended while it had clients: {error}"
+            );
+        } else if was_open {
+            tracing::info!(node = %peer, "shard connection ended: {error}");
+        } else {
+            tracing::debug!(node = %peer, "shard connection was not opened: {error}");
+        }
+    }
+
+    /// Logs newly dropped messages, and updates this worker's report for each shard.
     fn report(&mut self, unix_ms: i64, worker: u16, router: &ShardRouter) {
         let of_router = router.stats();
         let routing = router.routing_stats();
@@ -188,6 +225,7 @@ impl WorkerShardConnections {
                 "a change of the leader or a broken link has dropped up to {dropped} live messages"
             );
         }
+
         let stats = ShardConnectionStats {
             moved_requests: routing.moved,
             unavailable_requests: routing.unavailable,
@@ -203,23 +241,31 @@ impl WorkerShardConnections {
             failover: of_router.failover,
             ..self.stats
         };
-        for (shard, shard_conns) in &mut self.shards {
-            let Some(mut report) = shard_conns.reports.of(worker) else { continue };
-            let had_shard_conn = report.is_connected_to_leader || shard_conns.attached > 0;
+
+        for (shard, state) in &mut self.shards {
+            let Some(mut report) = state.reports.of(worker) else { continue };
+            // A shard connection can have been attached and lost since the last report.
+            let had_shard_conn = report.is_connected_to_leader || state.attached > 0;
             report.stats = stats;
-            report.attaching -= std::mem::take(&mut shard_conns.attached);
+            report.attaching -= std::mem::take(&mut state.attached);
             report.is_available = router.is_shard_available(*shard);
             report.completed_step =
                 router.gateway(*shard).and_then(Gateway::completed_handover_step);
             report.is_connected_to_leader = !router.needs_shard_conn(*shard);
             if had_shard_conn && !report.is_connected_to_leader {
-                shard_conns.reports.changed.notify_one();
+                state.reports.changed.notify_one();
             }
         }
     }
 }
 
 impl ShardConnectionSocket {
+    /// Returns `true` if the socket has accepted all output of its shard connection.
+    fn has_sent_all(&self, id: ShardConnectionId, router: &ShardRouter) -> bool {
+        !self.is_blocked && router.output(id).is_empty()
+    }
+
+    /// Writes the router's output, up to about [`WRITE_BYTES`], and adds its size to `sent`.
     fn write(
         &mut self,
         id: ShardConnectionId,
@@ -257,6 +303,7 @@ impl<R: BrokerApi> Worker<R> {
         let Some(router) = self.broker.router() else { return Some(message) };
         let now = self.now;
         let table = &mut self.table;
+
         match message {
             WorkerMessage::Deliver(conn, delivery) => {
                 router.forward(now, ShardId::META, conn, Output::Delivery(delivery), table);
@@ -285,6 +332,7 @@ impl<R: BrokerApi> Worker<R> {
             | WorkerMessage::Disconnected(_)
             | WorkerMessage::Trace(..)) => return Some(other),
         }
+
         if self.table.should_drain() {
             self.drain_inboxes(None);
         }
@@ -296,67 +344,58 @@ impl<R: BrokerApi> Worker<R> {
         else {
             return;
         };
-        let (id, mut stream) = match command {
+
+        match command {
             ShardConnectionCommand::Accept(node, stream) => {
-                (router.accept(self.now, shard, &node), stream)
+                let id = router.accept(self.now, shard, &node);
+                shard_conns.add_socket(id, stream, self.poll.registry(), router);
             }
             ShardConnectionCommand::Attach(leader, stream) => {
-                shard_conns.shards.entry(shard).and_modify(|shard_conn| shard_conn.attached += 1);
-                (router.dial(self.now, shard, &leader), stream)
+                shard_conns.shards.entry(shard).and_modify(|state| state.attached += 1);
+                let id = router.dial(self.now, shard, &leader);
+                shard_conns.add_socket(id, stream, self.poll.registry(), router);
             }
             ShardConnectionCommand::AcceptPeer(node, stream) => {
-                (router.accept_peer(self.now, &node), stream)
+                let id = router.accept_peer(self.now, &node);
+                shard_conns.add_socket(id, stream, self.poll.registry(), router);
             }
-            ShardConnectionCommand::AttachPeer(id, stream) if router.is_dialing(id) => (id, stream),
-            ShardConnectionCommand::AttachPeer(..) => return,
+            ShardConnectionCommand::AttachPeer(id, stream) if router.is_dialing(id) => {
+                shard_conns.add_socket(id, stream, self.poll.registry(), router);
+            }
+            // The router no longer waits for this stream.
+            ShardConnectionCommand::AttachPeer(..) => {}
             ShardConnectionCommand::EnableDirect(node, dialer) => {
                 shard_conns.dialer = Some(dialer);
-                return router.enable_direct_routes(&node);
+                router.enable_direct_routes(&node);
             }
-            ShardConnectionCommand::Leader(leader) => return router.set_leader(shard, &leader),
-            ShardConnectionCommand::ExtendWait => return router.extend_wait(self.now, shard),
+            ShardConnectionCommand::Leader(leader) => router.set_leader(shard, &leader),
+            ShardConnectionCommand::ExtendWait => router.extend_wait(self.now, shard),
             ShardConnectionCommand::Epoch(epoch) => {
                 let (epoch, quorum) = epoch.unzip();
-                shard_conns.shards.entry(shard).and_modify(|shard_conn| shard_conn.quorum = quorum);
-                return router.set_epoch(shard, epoch);
+                shard_conns.shards.entry(shard).and_modify(|state| state.quorum = quorum);
+                router.set_epoch(shard, epoch);
             }
-            ShardConnectionCommand::Handover(step) => {
-                return router.start_handover_step(shard, step);
-            }
+            ShardConnectionCommand::Handover(step) => router.start_handover_step(shard, step),
             ShardConnectionCommand::Confirmed { round, is_leader } => {
-                return router.on_confirmed(self.now, shard, round, is_leader, &mut self.table);
+                router.on_confirmed(self.now, shard, round, is_leader, &mut self.table);
             }
             ShardConnectionCommand::AddShard(dispatcher, reports) => {
                 shard_conns.shards.insert(shard, ShardState::new(reports));
-                return router.add_shard(shard, *dispatcher);
+                router.add_shard(shard, *dispatcher);
             }
             ShardConnectionCommand::Proxy(conn, command) => {
                 let now = self.now;
                 let owner = (shard, conn);
                 let table = &mut self.table;
-                return match command {
+                match command {
                     ProxyCommand::Open(login) => router.open_proxy(now, owner, login, table),
                     ProxyCommand::Request(id, request) => {
                         router.proxy_request(now, owner, id, request, table);
                     }
                     ProxyCommand::Close => router.close_proxy(now, owner, table),
-                };
+                }
             }
-        };
-        shard_conns.stats.shard_conns_opened += 1;
-        let token = Token(FIRST_TOKEN + id.0 as usize % FIRST_TOKEN);
-        if let Err(error) = stream.register(self.poll.registry(), token) {
-            return router.close_shard_conn(id, ShardConnectionError::Io(error.to_string()));
         }
-        // The TLS connection can already hold the first frames.
-        let socket = ShardConnectionSocket {
-            stream,
-            token,
-            is_readable: true,
-            has_hangup: false,
-            is_blocked: false,
-        };
-        shard_conns.sockets.insert(id, socket);
     }
 
     /// Keeps a new connection until the brokers can be reached, or returns it if they can be now.
@@ -365,24 +404,26 @@ impl<R: BrokerApi> Worker<R> {
         else {
             return Some(accepted);
         };
-        let protocol = self.table.shared.settings.protocols.get(accepted.1.protocol);
+
+        let protocol = self.table.shared.settings.protocols.get(accepted.info.protocol);
         let works_without_home =
             protocol.is_some_and(|protocol| protocol.shard_routing().works_without_home);
         if router.is_available() || (works_without_home && router.is_any_available()) {
             return Some(accepted);
         }
+
         if shard_conns.waiting.len() < WAITING_MAX {
             shard_conns.waiting.push_back((self.now.instant + WAIT_MAX, accepted));
         } else {
-            self.expire_waiting(accepted.1);
+            self.expire_waiting(accepted.info);
         }
         None
     }
 
     fn expire_waiting(&mut self, info: ListenerInfo) {
-        self.shard_conns
-            .iter_mut()
-            .for_each(|shard_conns| shard_conns.stats.expired_connections += 1);
+        if let Some(shard_conns) = &mut self.shard_conns {
+            shard_conns.stats.expired_connections += 1;
+        }
         self.table.shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
         self.release_slot(info.admission);
         if let Some(suppressed) = self.log.admit(self.now.unix_ms) {
@@ -403,10 +444,10 @@ impl<R: BrokerApi> Worker<R> {
             let is_available = router.is_available();
             let now = self.now.instant;
             match shard_conns.waiting.pop_front_if(|(until, _)| is_available || *until <= now) {
-                Some((_, (socket, info, bridged))) if is_available => {
-                    self.adopt(socket, info, bridged);
+                Some((_, Accepted { stream, info, bridged })) if is_available => {
+                    self.adopt(stream, info, bridged);
                 }
-                Some((_, (_, info, _))) => self.expire_waiting(info),
+                Some((_, Accepted { info, .. })) => self.expire_waiting(info),
                 None => return,
             }
         }
@@ -431,8 +472,9 @@ impl<R: BrokerApi> Worker<R> {
         else {
             return;
         };
-        // A poll reports a limited number of sockets, and a shard connection must not seem silent
-        // for that.
+
+        // A poll reports a limited number of sockets. All are therefore read before a deadline is
+        // checked, so that none is mistaken for silent.
         let is_due =
             router.shard_conn_deadline().is_some_and(|deadline| deadline <= self.now.instant);
         let readable =
@@ -457,11 +499,16 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         };
         let Some(socket) = shard_conns.sockets.get_mut(&id) else { return false };
-        self.table.shard_conns.iter_mut().for_each(|table| table.reading = id.shard());
+        if let Some(table) = &mut self.table.shard_conns {
+            // A publisher that the deliveries of this read slow down is reached through this shard.
+            table.reading = id.shard();
+        }
+
         let read = socket.stream.read(&mut shard_conns.buffer, &mut |bytes| {
             shard_conns.stats.bytes_received += bytes.len() as u64;
             router.receive(self.now, id, bytes, &mut self.table);
         });
+
         socket.is_readable = false;
         match read {
             Ok(0) => router.close_shard_conn(id, ShardConnectionError::Ended),
@@ -482,14 +529,19 @@ impl<R: BrokerApi> Worker<R> {
         {
             return;
         }
+
         let started_at = Instant::now();
         let mut batch_due = started_at + BATCH_DELAY_MAX;
         self.broker.begin_batch();
-        while self.broker.router().is_some_and(|router| router.run_turn(self.now, &mut self.table))
-        {
+        while let Some(router) = self.broker.router() {
+            let has_run = router.run_turn(self.now, &mut self.table);
+            if !has_run {
+                break;
+            }
             if self.table.should_drain() {
                 self.drain_inboxes(None);
             }
+
             let now = Instant::now();
             if now >= started_at + REMOTE_TIME {
                 break;
@@ -510,25 +562,30 @@ impl<R: BrokerApi> Worker<R> {
         else {
             return;
         };
+
         if let Some(table) = &mut self.table.shard_conns {
             table.paced.sort_unstable();
             table.paced.dedup();
-            table.paced.drain(..).for_each(|(source, publisher)| router.pace(source, publisher));
+            for (source, publisher) in table.paced.drain(..) {
+                router.pace(source, publisher);
+            }
         }
+
         router.poll(self.now, &mut self.table);
         while let Some((shard, round)) = router.take_confirm() {
-            if let Some(quorum) =
-                shard_conns.shards.get(&shard).and_then(|shard_conn| shard_conn.quorum.as_ref())
+            if let Some(state) = shard_conns.shards.get(&shard)
+                && let Some(quorum) = &state.quorum
             {
                 self.table.confirm(quorum, shard, round);
             }
         }
-        while let Some(((shard_conn, to), dialer)) =
-            router.take_dial().zip(shard_conns.dialer.as_ref())
+        while let Some((shard_conn, to)) = router.take_dial()
+            && let Some(dialer) = &shard_conns.dialer
         {
             // The receiver ends only at shutdown.
             let _ = dialer.send(PeerDial { to, worker: self.table.worker, shard_conn });
         }
+
         shard_conns.write(router);
         shard_conns.report(self.now.unix_ms, self.table.worker, router);
         self.table.finish_queries(|conn| router.tenant(conn));
@@ -539,15 +596,18 @@ impl<R: BrokerApi> Worker<R> {
         let (Some(shard_conns), Some(router)) = (&self.shard_conns, self.broker.router()) else {
             return timeout;
         };
+
         let is_busy = |(id, socket): (&ShardConnectionId, &ShardConnectionSocket)| {
             socket.is_readable || (!socket.is_blocked && !router.output(*id).is_empty())
         };
-        let own = if shard_conns.sockets.iter().any(is_busy)
+        let can_progress = shard_conns.sockets.iter().any(is_busy)
             || (router.is_available() && !shard_conns.waiting.is_empty())
-            || (router.has_work() && !self.table.is_congested())
-        {
+            || (router.has_work() && !self.table.is_congested());
+
+        let until_work = if can_progress {
             Some(Duration::ZERO)
         } else if router.has_ready() || router.has_work() {
+            // The work waits for the end of a congestion.
             Some(BACKOFF)
         } else {
             let waiting = shard_conns.waiting.front().map(|(until, _)| *until);
@@ -555,7 +615,7 @@ impl<R: BrokerApi> Worker<R> {
             let next = deadlines.into_iter().flatten().min();
             next.map(|next| next.saturating_duration_since(Instant::now()))
         };
-        [timeout, own].into_iter().flatten().min()
+        [timeout, until_work].into_iter().flatten().min()
     }
 
     /// Sends the last requests of the closed connections before the worker stops.
@@ -565,21 +625,31 @@ impl<R: BrokerApi> Worker<R> {
             return;
         };
         router.remove_closed(self.now, &mut self.table);
+
         let started_at = Instant::now();
         loop {
-            shard_conns.sockets.values_mut().for_each(|socket| socket.is_blocked = false);
+            // The poll no longer runs, so each pass tries the blocked sockets again.
+            for socket in shard_conns.sockets.values_mut() {
+                socket.is_blocked = false;
+            }
             shard_conns.write(router);
+
+            // The socket of direct routes stays until the other worker has read it to its end.
             let elapsed = started_at.elapsed();
             shard_conns.sockets.retain(|id, socket| {
-                let is_sent = !socket.is_blocked && router.output(*id).is_empty();
-                let mut has_drained = |socket: &mut ShardConnectionSocket| {
-                    socket.stream.finish(&mut shard_conns.buffer)
-                };
-                !(id.is_direct() && (elapsed >= DRAIN_TIMEOUT || (is_sent && has_drained(socket))))
+                if !id.is_direct() {
+                    return true;
+                }
+                if elapsed >= DRAIN_TIMEOUT {
+                    return false;
+                }
+                let has_drained = socket.has_sent_all(*id, router)
+                    && socket.stream.finish(&mut shard_conns.buffer);
+                !has_drained
             });
+
             let is_done = |(id, socket): (&ShardConnectionId, &ShardConnectionSocket)| {
-                let is_sent = !socket.is_blocked && router.output(*id).is_empty();
-                !id.is_direct() && (is_sent || elapsed >= FLUSH_TIMEOUT)
+                !id.is_direct() && (socket.has_sent_all(*id, router) || elapsed >= FLUSH_TIMEOUT)
             };
             if shard_conns.sockets.iter().all(is_done) {
                 return;

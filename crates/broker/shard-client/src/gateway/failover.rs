@@ -44,13 +44,13 @@ impl Gateway {
         conn: ConnId,
         host: &mut dyn Host,
     ) -> bool {
-        let is_lost = self.resumption.is_lost(conn);
-        if is_lost == Some(true) {
+        let Some(is_lost) = self.resumption.is_lost(conn) else { return false };
+        if is_lost {
             // The closed brokers of this process are freed only after their last connection.
             self.unregister(now, conn, host);
             self.resumption.interrupt(now, conn, host);
         }
-        is_lost.is_some()
+        true
     }
 
     /// Interrupts or closes some of the connections that have lost their brokers, and restores some
@@ -59,15 +59,21 @@ impl Gateway {
         for _ in 0..LOST_PER_POLL {
             let Some(conn) = self.lost.pop_front() else { break };
             if self.departed.remove(&conn) {
+                // The client has closed during a handover, so there is no session to tell.
                 self.unregister(now, conn, host);
-            } else if !self.interrupt_if_lost(now, conn, host) {
+                continue;
+            }
+            let is_resumable = self.interrupt_if_lost(now, conn, host);
+            if !is_resumable {
                 host.notice(conn, broker_api::Notice::BrokerClosed);
             }
         }
+
         self.resumption.on_timeout(now, self.is_available(), host);
         if !self.can_restore() {
             return;
         }
+
         self.begin_batch();
         for _ in 0..STEPS_PER_POLL {
             if let Some((conn, step)) = self.resumption.next_step(now, host) {
@@ -102,11 +108,14 @@ impl Gateway {
         let address = client.address.ip();
         let is_allowed =
             self.tenants().is_none_or(|tenants| tenants.is_address_allowed(address, now.unix_ms));
-        if is_allowed && self.connect(now, conn, client) {
+        let is_accepted = is_allowed && self.connect(now, conn, client);
+
+        if is_accepted {
             if let Some(tenants) = self.tenants() {
                 host.set_rate_limit(conn, &tenants.rate_limits(conn));
             }
         } else if self.leader.is_closed() {
+            // These brokers have closed too, so the connection waits for the next ones.
             self.set_epoch(None);
             self.lost.push_back(conn);
         } else {

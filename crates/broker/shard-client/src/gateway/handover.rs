@@ -83,7 +83,9 @@ impl Gateway {
                 uplink.confirm_step(completed);
             }
         } else {
-            self.leader.shard_conns_mut().values_mut().for_each(|link| link.start_step(step));
+            for downlink in self.leader.shard_conns_mut().values_mut() {
+                downlink.start_step(step);
+            }
         }
     }
 }

@@ -55,13 +55,18 @@ impl Leader {
         Ok(())
     }
 
+    /// Handles a frame that concerns the whole shard connection.
     fn on_shard_conn_frame(
         &mut self,
         id: ShardConnectionId,
         frame: ToLeader,
         host: &mut dyn Host,
     ) -> Result<(), ShardConnectionError> {
-        let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else { return Ok(()) };
+        let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else {
+            debug_assert!(false, "the frame has just been read from this shard connection");
+            return Ok(());
+        };
+
         match frame {
             ToLeader::Hello { version: VERSION } => {
                 let epoch = self.connections.epoch.ok_or(ShardConnectionError::NotLeader)?;
@@ -72,12 +77,12 @@ impl Leader {
             ToLeader::KeepAlive => {}
             ToLeader::Handover(step) => shard_conn.completed_step = Some(step),
             ToLeader::Pace(publisher) => host.pace(publisher),
-            ToLeader::Described(query, found) => {
+            ToLeader::Described(query, described) => {
                 let by_id = |(target, details)| {
                     Some((*shard_conn.connections.get::<Target>(&target)?, details))
                 };
-                let found = found.into_iter().filter_map(by_id).collect();
-                host.on_described(query, &shard_conn.transport.peer, found);
+                let described = described.into_iter().filter_map(by_id).collect();
+                host.on_described(query, &shard_conn.transport.peer, described);
             }
             ToLeader::Connect(_)
             | ToLeader::Request(..)
@@ -89,6 +94,7 @@ impl Leader {
         Ok(())
     }
 
+    /// Handles a frame of one client connection. An error ends the whole shard connection.
     fn on_connection_frame(
         &mut self,
         now: Now,
@@ -98,9 +104,13 @@ impl Leader {
         host: &mut dyn Host,
     ) -> Result<(), ShardConnectionError> {
         let connections = &mut self.connections;
-        let Some(shard_conn) = connections.shard_conns.get_mut(&id) else { return Ok(()) };
+        let Some(shard_conn) = connections.shard_conns.get_mut(&id) else {
+            debug_assert!(false, "the frame has just been read from this shard connection");
+            return Ok(());
+        };
+
+        // Only requests take credit. A frame that cannot be decoded counts as a request.
         let cost = request_cost(body.len());
-        let known = shard_conn.connections.get(&target).copied();
         let frame = decode(body);
         if matches!(frame, Ok(ToLeader::Request(..)) | Err(_)) {
             shard_conn.owed += cost;
@@ -108,11 +118,13 @@ impl Leader {
                 return Err(ShardConnectionError::Backlog);
             }
         }
-        let remote = known.and_then(|conn| connections.slots.remote(conn));
-        match (frame, known) {
+
+        let known_conn = shard_conn.connections.get(&target).copied();
+        match (frame, known_conn) {
             (Ok(ToLeader::Request(request_id, request)), _) => {
-                if let (Some(conn), Some(remote)) =
-                    (known, remote.filter(|remote| !remote.has_failed))
+                if let Some(conn) = known_conn
+                    && let Some(remote) = connections.slots.remote(conn)
+                    && !remote.has_failed
                 {
                     remote.requests.push_back((request_id, request));
                     remote.costs.push_back(cost);
@@ -120,6 +132,8 @@ impl Leader {
                     connections.waiting_bytes += cost;
                     connections.schedule_remote(conn);
                 } else {
+                    // The connection was refused or has failed. Its request is dropped, so the
+                    // credit is free at once.
                     shard_conn.credit += cost;
                 }
             }
@@ -151,9 +165,14 @@ impl Leader {
         let mut conn = host.reserve();
         let mut taken = Vec::new();
         while self.connections.slots.is_taken(conn) {
-            taken.push(std::mem::replace(&mut conn, host.reserve()));
+            taken.push(conn);
+            conn = host.reserve();
         }
-        taken.into_iter().for_each(|other| host.release(other));
+
+        // An earlier release would let the host return the same slot again.
+        for unused in taken {
+            host.release(unused);
+        }
         conn
     }
 
@@ -177,18 +196,30 @@ impl Leader {
         if !is_accepted && self.is_closed() {
             // The shard connection ends at the next poll, and the connection may continue with the
             // next leader.
-            return host.release(conn);
-        }
-        let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else { return };
-        let Some(tenants) = self.dispatcher.get().filter(|_| is_accepted) else {
             host.release(conn);
-            return shard_conn.transport.send(target, &ToBroker::Refused);
+            return;
+        }
+
+        let Some(shard_conn) = self.connections.shard_conns.get_mut(&id) else {
+            debug_assert!(false, "the frame has just been read from this shard connection");
+            return;
         };
+        let tenants = match self.dispatcher.get() {
+            Some(tenants) if is_accepted => tenants,
+            Some(_) | None => {
+                host.release(conn);
+                shard_conn.transport.send(target, &ToBroker::Refused);
+                return;
+            }
+        };
+
         self.remote_count += 1;
         shard_conn.connections.insert(target, conn);
         let node = &shard_conn.transport.peer;
         let tenant = tenants.tenant_of(conn);
         host.observe(conn, Activity::Connected { node, client, tenant });
+
+        // The connection's node needs its initial state. The next poll sends the tenant.
         let limits = tenants.rate_limits(conn);
         if !limits.is_empty() {
             shard_conn.transport.send(target, &ToBroker::RateLimit(limits));
@@ -210,7 +241,8 @@ impl Leader {
     /// Ends the client connections of ended shard connections that have waited for this round or an
     /// earlier one.
     pub(super) fn close_unlinked(&mut self, round: u64) {
-        while let Some((_, conn)) = self.connections.unlinked.pop_front_if(|entry| entry.0 <= round)
+        while let Some((_, conn)) =
+            self.connections.unlinked.pop_front_if(|(awaited, _)| *awaited <= round)
         {
             self.begin_close(conn);
         }
@@ -226,6 +258,7 @@ impl Leader {
         let shard_conn = self.connections.shard_conns.remove(&id)?;
         let mut conns: Vec<_> = shard_conn.connections.into_values().collect();
         conns.sort_unstable();
+
         if self.epoch().is_none() {
             conns.iter().for_each(|conn| self.begin_close(*conn));
         } else if !conns.is_empty() {
@@ -244,24 +277,36 @@ impl Leader {
     pub(crate) fn run_turn(&mut self, now: Now, host: &mut dyn Host) {
         let Some(conn) = self.connections.ready.pop_front() else { return };
         let mut units = 0;
-        while units < TURN_UNITS
-            && let Some(spent) =
-                self.execute_run(now, conn, host).or_else(|| self.execute_next(now, conn, host))
-        {
+        while units < TURN_UNITS {
+            let executed =
+                self.execute_run(now, conn, host).or_else(|| self.execute_next(now, conn, host));
+            // The connection has no more requests, or is blocked.
+            let Some(spent) = executed else { break };
             units += spent;
         }
-        let Some(remote) = self.connections.slots.remote(conn) else { return };
+
+        let Some(remote) = self.connections.slots.remote(conn) else {
+            debug_assert!(false, "a remote connection is removed only at the end of its turn");
+            return;
+        };
         remote.is_ready = false;
         if remote.requests.is_empty() {
+            debug_assert!(remote.costs.is_empty(), "only waiting requests have a cost");
+            debug_assert_eq!(
+                remote.shard_conn_cost, 0,
+                "executed requests have freed their credit"
+            );
             if remote.is_closing {
                 self.disconnect(now, conn, host);
                 self.remote_count -= 1;
                 host.observe(conn, Activity::Disconnected);
-                return host.release(conn);
+                host.release(conn);
+                return;
             }
             remote.requests.shrink_to_fit();
             remote.costs.shrink_to_fit();
         }
+
         if remote.credit >= CREDIT_STEP {
             let credit = ToBroker::Credit(std::mem::take(&mut remote.credit));
             self.connections.send_control(conn, &credit);
@@ -273,34 +318,46 @@ impl Leader {
     /// `None` if the next request must be executed singly.
     fn execute_run(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Option<usize> {
         let connections = &mut self.connections;
-        let tenants = self.dispatcher.get_mut().filter(|_| connections.epoch.is_some())?;
+        let tenants = match self.dispatcher.get_mut() {
+            Some(tenants) if connections.epoch.is_some() => tenants,
+            Some(_) | None => return None,
+        };
         let served = connections.slots.get_mut(conn).filter(|served| !served.is_blocked())?;
         let waiting = &mut served.remote.as_deref_mut()?.requests;
         if !matches!(waiting.front(), Some((_, Request::Publish(_)))) || host.is_traced() {
             return None;
         }
-        // The sink neither adds requests nor removes connections.
+
+        // The sink borrows all connections, so the queue is taken out for the call. That is safe,
+        // because the sink neither adds requests nor removes connections.
         let mut requests = std::mem::take(waiting);
         connections.delivered = 0;
         tenants.publish_run(now, conn, &mut requests, &mut LeaderSink(connections, host));
         connections.slots.remote(conn)?.requests = requests;
+
         let count = connections.release_credit(conn);
         (count > 0).then_some(count + connections.delivered)
     }
 
     /// Executes the next request of a remote connection, and returns its units of work.
+    /// Returns `None` if the connection has no request or is blocked.
     fn execute_next(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Option<usize> {
         let connections = &mut self.connections;
         let served = connections.slots.get_mut(conn).filter(|served| !served.is_blocked())?;
         let remote = served.remote.as_deref_mut()?;
         let (id, request) = remote.requests.pop_front()?;
         connections.release_credit(conn);
-        let tenants = self.dispatcher.get_mut().filter(|_| connections.epoch.is_some());
-        if tenants.as_ref().is_none_or(|tenants| tenants.is_closed()) {
-            connections.dropped_messages += u64::from(is_unacknowledged(&request));
+
+        // After the end of the epoch, the request is dropped.
+        let brokers = self.dispatcher.get_mut();
+        let tenants = if connections.epoch.is_some() { brokers } else { None };
+        let is_closed = tenants.as_ref().is_none_or(|tenants| tenants.is_closed());
+        if is_closed && is_unacknowledged(&request) {
+            connections.dropped_messages += 1;
         }
         let Some(tenants) = tenants else { return Some(1) };
-        // A trace sees only the messages that pass the leader.
+
+        // A trace sees only the messages that pass the leader, so it revokes direct routes.
         if let Request::Shard(shard_request) = &request
             && let ShardRequest::Direct(
                 DirectRequest::Open(DirectRouteId { number, .. }, _)
@@ -310,12 +367,14 @@ impl Leader {
         {
             connections.send(conn, Output::Notice(DirectNotice::Revoked(*number).into()), host);
         }
+
         let is_light =
             matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_)));
+        let request_units = if is_light { 1 } else { REQUEST_UNITS };
         connections.delivered = 0;
         host.observe(conn, Activity::Request(&request));
         tenants.request(now, conn, id, request, &mut LeaderSink(connections, host));
-        Some(connections.delivered + if is_light { 1 } else { REQUEST_UNITS })
+        Some(connections.delivered + request_units)
     }
 
     /// Asks the nodes for the details of the remote connections in `count` slots. Returns the number
@@ -330,6 +389,7 @@ impl Leader {
                 .filter(|remote| remote.shard_conn == *id)
                 .map(|remote| remote.target)
                 .collect();
+
             if !targets.is_empty() {
                 shard_conn
                     .transport

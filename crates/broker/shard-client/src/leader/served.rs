@@ -199,7 +199,8 @@ impl Connections {
     #[inline]
     pub(super) fn send(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
         if conn.worker != self.worker {
-            // A deposed leader publishes the wills of clients that continue with the next one.
+            // A deposed leader publishes the wills of clients that continue with the next one, so
+            // its transient messages must not be delivered.
             if self.is_deposed && output.transient().is_some() {
                 self.dropped_messages += 1;
             } else {
@@ -207,19 +208,27 @@ impl Connections {
             }
             return;
         }
+
         if self.epoch.is_none() {
             // The connection is about to be disconnected.
-            self.dropped_messages += u64::from(output.is_at_most_once());
+            if output.is_at_most_once() {
+                self.dropped_messages += 1;
+            }
             return;
         }
         if matches!(output, Output::Notice(Notice::BrokerClosed)) {
-            return self.closed.push(conn);
+            // The next poll decides whether this is a failover, which the connection may survive.
+            self.closed.push(conn);
+            return;
         }
+
+        // A full gate takes no transient message that would wait behind other output.
         if self.gate.memory() > GATE_BYTES_MAX
             && output.transient().is_some()
             && self.gate.bytes_of(conn) > 0
         {
-            return self.drop_transient(conn, &output, host);
+            self.drop_transient(conn, &output, host);
+            return;
         }
         match self.gate.admit(conn, output) {
             Some(output) => self.send_admitted(conn, output, host),
@@ -231,23 +240,35 @@ impl Connections {
     /// Sends output that has passed the gate to a connection of this worker.
     #[inline]
     pub(super) fn send_admitted(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
+        // Output can outlive its connection, in the gate or on its way from another worker.
         let Some(served) = self.slots.get_mut(conn) else { return };
-        let Some(remote) = served.remote.as_deref_mut() else { return output.send(conn, host) };
+        let Some(remote) = served.remote.as_deref_mut() else {
+            output.send(conn, host);
+            return;
+        };
         let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) else {
-            self.dropped_messages += u64::from(output.is_at_most_once());
+            // The shard connection has ended, and its connections have yet to be removed.
+            if output.is_at_most_once() {
+                self.dropped_messages += 1;
+            }
             return;
         };
         if remote.is_closing {
             return;
         }
+
         if shard_conn.is_slow()
             && let Some(message) = output.transient()
         {
-            message.publisher.into_iter().for_each(|publisher| host.pace(publisher));
+            if let Some(publisher) = message.publisher {
+                host.pace(publisher);
+            }
             if shard_conn.is_overflowing() {
-                return self.drop_transient(conn, &output, host);
+                self.drop_transient(conn, &output, host);
+                return;
             }
         }
+
         if matches!(output, Output::Notice(Notice::PublishingBlocked(_))) {
             // This notice follows every change of the tenant.
             self.changed.push(conn);
@@ -260,12 +281,21 @@ impl Connections {
         }
     }
 
+    /// Reports a dropped transient message to the counters and to the worker of its receiver.
     fn drop_transient(&mut self, conn: ConnId, output: &Output, host: &mut dyn Host) {
-        let (Some(served), Some(message)) = (self.slots.get_mut(conn), output.transient()) else {
+        let Some(message) = output.transient() else {
+            debug_assert!(false, "only transient messages are dropped");
             return;
         };
+        // The gate can still hold output of a connection that has ended.
+        let Some(served) = self.slots.get_mut(conn) else { return };
         host.observe(conn, Activity::Dropped { protocol: served.protocol, message });
-        let Some(remote) = &mut served.remote else { return host.on_overflow(conn) };
+
+        let Some(remote) = &mut served.remote else {
+            host.on_overflow(conn);
+            return;
+        };
+        // One unsent report covers all further drops.
         if let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn)
             && remote.overflow_end <= shard_conn.transport.sent()
         {
@@ -278,8 +308,9 @@ impl Connections {
     /// connection.
     pub(super) fn fail(&mut self, conn: ConnId, cause: &dyn std::fmt::Display) {
         if let Some(remote) = self.slots.remote(conn)
-            && !std::mem::replace(&mut remote.has_failed, true)
+            && !remote.has_failed
         {
+            remote.has_failed = true;
             tracing::warn!("closing a connection of another node: {cause}");
             self.send_control(conn, &ToBroker::Notice(Notice::BrokerClosed));
         }
@@ -288,9 +319,10 @@ impl Connections {
     /// Sends a frame that needs no order with the output to a remote connection. Returns `false` for
     /// any other connection.
     pub(super) fn send_control(&mut self, conn: ConnId, frame: &ToBroker) -> bool {
-        let Some(remote) = self.slots.remote(conn).filter(|_| conn.worker == self.worker) else {
+        if conn.worker != self.worker {
             return false;
-        };
+        }
+        let Some(remote) = self.slots.remote(conn) else { return false };
         if let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) {
             shard_conn.transport.send(remote.target, frame);
         }
@@ -299,8 +331,9 @@ impl Connections {
 
     fn throttle(&mut self, conn: ConnId, host: &mut dyn Host) {
         if let Some(served) = self.slots.get_mut(conn)
-            && !std::mem::replace(&mut served.is_throttled, true)
+            && !served.is_throttled
         {
+            served.is_throttled = true;
             self.throttled.push(conn);
             self.changed.push(conn);
             self.schedule(conn, host);
@@ -321,12 +354,19 @@ impl Connections {
     /// Releases the credit of the requests that have left the queue of a remote connection, and
     /// returns their number.
     pub(super) fn release_credit(&mut self, conn: ConnId) -> usize {
-        let Some(remote) = self.slots.remote(conn) else { return 0 };
+        let Some(remote) = self.slots.remote(conn) else {
+            debug_assert!(false, "the requests have just been taken from this connection");
+            return 0;
+        };
+        debug_assert!(remote.costs.len() >= remote.requests.len(), "each request has a cost");
         let count = remote.costs.len() - remote.requests.len();
         let cost: usize = remote.costs.drain(..count).sum();
+
+        // The shard connection can have got its credit earlier, while this connection was blocked.
         let shard_conn_cost = cost.min(remote.shard_conn_cost);
         remote.shard_conn_cost -= shard_conn_cost;
         remote.credit += cost;
+        debug_assert!(cost <= self.waiting_bytes, "the sum covers all waiting requests");
         self.waiting_bytes -= cost;
         if let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) {
             shard_conn.credit += shard_conn_cost;
@@ -336,7 +376,10 @@ impl Connections {
 
     /// Makes the requests of a connection run or wait, according to its state.
     pub(super) fn schedule(&mut self, conn: ConnId, host: &mut dyn Host) {
-        let Some(served) = self.slots.get(conn) else { return };
+        let Some(served) = self.slots.get(conn) else {
+            debug_assert!(false, "only a served connection is scheduled");
+            return;
+        };
         if served.remote.is_some() {
             self.schedule_remote(conn);
         } else {
@@ -344,13 +387,22 @@ impl Connections {
         }
     }
 
+    /// Queues a remote connection that has work, or frees the shared credit of a blocked one.
     pub(super) fn schedule_remote(&mut self, conn: ConnId) {
-        let Some(served) = self.slots.get_mut(conn) else { return };
+        let Some(served) = self.slots.get_mut(conn) else {
+            debug_assert!(false, "only a served connection is scheduled");
+            return;
+        };
         let is_blocked = served.is_blocked();
-        let Some(remote) = served.remote.as_deref_mut() else { return };
+        let Some(remote) = served.remote.as_deref_mut() else {
+            debug_assert!(false, "the host schedules the connections of this node");
+            return;
+        };
+
         if !is_blocked {
             let has_work = remote.is_closing || !remote.requests.is_empty();
-            if has_work && !std::mem::replace(&mut remote.is_ready, true) {
+            if has_work && !remote.is_ready {
+                remote.is_ready = true;
                 self.ready.push_back(conn);
             }
         } else if self.waiting_bytes < PARKED_BYTES_MAX
@@ -405,8 +457,10 @@ impl ConnectionSink for LeaderSink<'_> {
     }
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
-        match self.0.slots.get(conn).filter(|_| conn.worker == self.0.worker) {
-            Some(&ServedConnection { protocol, remote: Some(_), .. }) => {
+        match self.0.slots.get(conn) {
+            Some(&ServedConnection { protocol, remote: Some(_), .. })
+                if conn.worker == self.0.worker =>
+            {
                 self.1.observe(conn, Activity::Routed { protocol, to_streams, to_queues });
             }
             Some(_) | None => self.1.count_routed(conn, to_streams, to_queues),

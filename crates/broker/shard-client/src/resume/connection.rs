@@ -15,7 +15,7 @@ use std::time::Instant;
 use broker_api::{
     AccessRequest, AttachSession, Authenticate, Credentials, DeliveryTag, Notice, Published,
     QueueRequest, Reply, Request, RequestError, RequestId, SendRetained, SessionClaim,
-    SessionRequest, Settle, Settlement, ShardRequest, WriteRequest,
+    SessionRequest, Settle, Settlement, ShardRequest, Subscribe, WriteRequest,
 };
 use bytes::Bytes;
 
@@ -194,12 +194,14 @@ impl ResumableConnection {
             Attachment::Claimed(request) => request.len(),
             Attachment::None | Attachment::Unclaimed => 0,
         };
+        let subscription_map = if self.subscriptions.is_empty() { 0 } else { SUBSCRIPTIONS_BYTES };
+
         size_of::<Self>()
             + attachment
             + self.login.as_ref().map_or(0, EncodedRequest::len)
             + self.tenant.as_ref().map_or(0, EncodedRequest::len)
             + self.prefetch_limits.len() * SUBSCRIPTION_BYTES
-            + usize::from(!self.subscriptions.is_empty()) * SUBSCRIPTIONS_BYTES
+            + subscription_map
             + self.sent.capacity() * size_of::<SentRequest>()
             + self.saved_bytes
             + self.queued_bytes
@@ -211,19 +213,23 @@ impl ResumableConnection {
         if let Request::Shard(shard_request) = &mut request {
             self.publishes_directly |= matches!(**shard_request, ShardRequest::PublishDirectly);
             if let ShardRequest::EndRead(read) = &mut **shard_request {
+                // The brokers know the read by its number. No request has the number 0.
                 let sent = self.sent.iter().find(|sent| sent.id == Some(*read));
                 *read = RequestId(sent.map_or(0, |sent| sent.number));
             }
         }
+
         if let Request::Queue(QueueRequest::SetPrefetch { prefetch_id, size }) = request {
             self.prefetch_limits.insert(prefetch_id, size);
         } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &request {
             atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
         }
         self.forget_cancelled(&request);
+
         if id.is_none() && !needs_reply(&request) {
             return (None, request);
         }
+
         if let Request::Session(SessionRequest::Attach(attach)) = &mut request {
             attach.claim = Some(SessionClaim::New);
         }
@@ -231,6 +237,7 @@ impl ResumableConnection {
         self.number(id, recovery, request)
     }
 
+    /// Gives a request the next number, and keeps its recovery until the reply arrives.
     fn number(
         &mut self,
         id: Option<RequestId>,
@@ -309,7 +316,9 @@ impl ResumableConnection {
     fn retain_held(&mut self, mut keep: impl FnMut(&HeldRequest) -> bool) {
         self.held.retain(|held| {
             let is_kept = keep(held);
-            self.queued_bytes -= if is_kept { 0 } else { held.bytes };
+            if !is_kept {
+                self.queued_bytes -= held.bytes;
+            }
             is_kept
         });
     }
@@ -330,16 +339,16 @@ impl ResumableConnection {
         reply: Reply,
         output: &mut impl FnMut(Output),
     ) -> Result<(), Failure> {
-        let index = self.sent.binary_search_by_key(&number, |sent| sent.number).ok();
-        let Some(SentRequest { id, recovery, bytes, .. }) =
-            index.and_then(|at| self.sent.remove(at))
-        else {
-            return Ok(());
-        };
+        let position = self.sent.binary_search_by_key(&number, |sent| sent.number).ok();
+        let answered = position.and_then(|position| self.sent.remove(position));
+        // An interruption or a failure forgets the requests in flight.
+        let Some(SentRequest { id, recovery, bytes, .. }) = answered else { return Ok(()) };
+        debug_assert!(self.saved_bytes >= bytes, "a sent request is charged until its reply");
         self.saved_bytes -= bytes;
         if self.sent.is_empty() {
             self.sent.shrink_to(IDLE_CAPACITY);
         }
+
         match recovery {
             Recovery::Repeat(request) => self.confirm(*request, &reply),
             Recovery::Fail | Recovery::Close | Recovery::LastMessage => {}
@@ -362,6 +371,7 @@ impl ResumableConnection {
                 }
             }
         }
+
         if let Some(id) = id {
             output(Output::Reply(id, reply));
         }
@@ -370,37 +380,46 @@ impl ResumableConnection {
 
     /// Records the effect of a request on the subscriptions and the session.
     fn confirm(&mut self, request: Request, reply: &Reply) {
-        if let Request::Session(SessionRequest::Unsubscribe(number)) = request {
-            self.remove_subscription(number);
-        } else if let Request::Session(SessionRequest::Detach(_)) = request {
-            self.attachment = Attachment::None;
-        } else if let (Request::Shard(shard_request), Reply::Done) = (&request, reply)
-            && matches!(**shard_request, ShardRequest::Adopt(_))
-        {
-            // Another shard has verified the login, and this one has adopted the connection.
-            self.login = Some(EncodedRequest::new(&request));
-        } else if let (Request::Access(AccessRequest::SelectTenant(_)), Reply::Done) =
-            (&request, reply)
-        {
-            self.tenant = Some(EncodedRequest::new(&request));
-        } else if let (Request::Queue(QueueRequest::Consume(consume)), Reply::Subscribed) =
-            (&request, reply)
-        {
-            self.add_subscription(consume.number, Some(EncodedRequest::new(&request)));
-        } else if let (
-            Request::Session(SessionRequest::Subscribe(mut subscribe)),
-            Reply::Subscribed,
-        ) = (request, reply)
-        {
-            let number = subscribe.number;
-            self.remove_subscription(number);
-            if !subscribe.durable {
-                subscribe.send_retained = SendRetained::Never;
-                let encoded = (!subscribe.manual_ack).then(|| {
-                    EncodedRequest::new(&Request::Session(SessionRequest::Subscribe(subscribe)))
-                });
-                self.add_subscription(number, encoded);
+        match (&request, reply) {
+            (Request::Session(SessionRequest::Unsubscribe(number)), _) => {
+                self.remove_subscription(*number);
             }
+            (Request::Session(SessionRequest::Detach(_)), _) => self.attachment = Attachment::None,
+            // Another shard has verified the login, and this one has adopted the connection.
+            (Request::Shard(shard_request), Reply::Done)
+                if matches!(**shard_request, ShardRequest::Adopt(_)) =>
+            {
+                self.login = Some(EncodedRequest::new(&request));
+            }
+            (Request::Access(AccessRequest::SelectTenant(_)), Reply::Done) => {
+                self.tenant = Some(EncodedRequest::new(&request));
+            }
+            (Request::Queue(QueueRequest::Consume(consume)), Reply::Subscribed) => {
+                self.add_subscription(consume.number, Some(EncodedRequest::new(&request)));
+            }
+            _ => {}
+        }
+
+        if let Request::Session(SessionRequest::Subscribe(subscribe)) = request
+            && matches!(reply, Reply::Subscribed)
+        {
+            self.on_subscribed(subscribe);
+        }
+    }
+
+    /// Records a subscription that the leader has accepted, in place of any with its number.
+    fn on_subscribed(&mut self, mut subscribe: Subscribe) {
+        let number = subscribe.number;
+        if subscribe.durable {
+            // The leader stores it with the session.
+            self.remove_subscription(number);
+        } else if subscribe.manual_ack {
+            self.add_subscription(number, None);
+        } else {
+            // The client must not get the retained messages again after a failover.
+            subscribe.send_retained = SendRetained::Never;
+            let request = Request::Session(SessionRequest::Subscribe(subscribe));
+            self.add_subscription(number, Some(EncodedRequest::new(&request)));
         }
     }
 
@@ -427,15 +446,18 @@ impl ResumableConnection {
         }
     }
 
+    /// Keeps the request that restores the session, unless the leader has refused to attach it.
     fn on_attached(&mut self, attach: AttachSession, reply: &Reply) {
         let Reply::SessionAttached(attached) = reply else { return };
-        self.attachment = attached.claim.map_or(Attachment::Unclaimed, |number| {
-            let claim = Some(SessionClaim::Replay(number));
-            let attach = AttachSession { clean: false, claim, ..attach };
-            Attachment::Claimed(EncodedRequest::new(&Request::Session(SessionRequest::Attach(
-                attach,
-            ))))
-        });
+        let Some(number) = attached.claim else {
+            self.attachment = Attachment::Unclaimed;
+            return;
+        };
+
+        let claim = Some(SessionClaim::Replay(number));
+        let attach = AttachSession { clean: false, claim, ..attach };
+        let request = Request::Session(SessionRequest::Attach(attach));
+        self.attachment = Attachment::Claimed(EncodedRequest::new(&request));
     }
 
     fn on_login_restored(&mut self, reply: &Reply) -> Result<(), Failure> {
@@ -458,20 +480,27 @@ impl ResumableConnection {
         if matches!(reply, Reply::Error(RequestError::Locked)) {
             return Err(("another connection has its session", Notice::SessionTakenOver));
         }
-        let attached = if let Reply::SessionAttached(it) = reply { Some(it) } else { None };
-        let Some(attached) = attached.filter(|attached| attached.claim.is_some()) else {
+        let attached = if let Reply::SessionAttached(attached) = reply
+            && attached.claim.is_some()
+        {
+            attached
+        } else {
             return Err(("the leader has refused the claim of its session", Notice::BrokerClosed));
         };
+
+        // A receipt in the session's state shows that an earlier leader has executed the publish.
         let rows: BTreeMap<_, _> = attached.state.iter().map(|(key, value)| (key, value)).collect();
         self.retain_held(|held| {
             let Request::Publish(publish) = &held.request else { return true };
-            let receipt = publish.extras.session_state.as_ref().filter(|_| held.is_repeat);
-            let is_stored = receipt.is_some_and(|(key, value)| rows.get(key) == Some(&value));
-            if let Some(id) = held.id.filter(|_| is_stored) {
+            let receipt = publish.extras.session_state.as_ref();
+            let is_stored =
+                held.is_repeat && receipt.is_some_and(|(key, value)| rows.get(key) == Some(&value));
+            if is_stored && let Some(id) = held.id {
                 output(Output::Reply(id, Reply::Published(Published { matched: 1, queues: 0 })));
             }
             !is_stored
         });
+
         self.phase = Phase::LimitingPrefetch(0);
         Ok(())
     }
@@ -506,6 +535,7 @@ impl ResumableConnection {
         self.check_resumable(is_planned)?;
         self.phase = Phase::Waiting;
         output(Output::Notice(Notice::Interrupted));
+
         let mut repeated = Vec::new();
         for SentRequest { id, recovery, bytes, .. } in std::mem::take(&mut self.sent) {
             self.saved_bytes -= bytes;
@@ -515,11 +545,30 @@ impl ResumableConnection {
                 output(Output::Reply(id, Reply::Error(RequestError::UnknownOutcome)));
             }
         }
-        repeated.into_iter().rev().for_each(|(id, request)| self.hold_first(id, *request));
+        for (id, request) in repeated.into_iter().rev() {
+            self.hold_first(id, *request);
+        }
         for held in &mut self.held {
             remove_transient_tags(&mut held.request);
         }
+
         // The acknowledgements go first, because the writes that make them durable rely on them.
+        let in_doubt = self.take_acks_in_doubt();
+        let tags = self.tags.interrupt(in_doubt);
+        if !tags.is_empty() {
+            let settle = Settle { tags, outcome: Settlement::Ack };
+            self.hold_first(None, Request::Session(SessionRequest::Settle(settle)));
+        }
+
+        if self.publishes_directly {
+            self.hold_first(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
+        }
+        Ok(())
+    }
+
+    /// Returns the tags that the held requests acknowledge. Removes the held settlements, except
+    /// for rejections and for those whose reply the session awaits.
+    fn take_acks_in_doubt(&mut self) -> Vec<DeliveryTag> {
         let mut in_doubt = Vec::new();
         self.retain_held(|held| {
             if let Request::Session(SessionRequest::PutState(put)) = &held.request {
@@ -528,25 +577,18 @@ impl ResumableConnection {
             let Request::Session(SessionRequest::Settle(settle)) = &held.request else {
                 return true;
             };
-            in_doubt.extend(settle.tags.iter().filter(|_| settle.outcome == Settlement::Ack));
+            if settle.outcome == Settlement::Ack {
+                in_doubt.extend(&settle.tags);
+            }
             held.id.is_some() || settle.outcome == Settlement::Reject
         });
-        let tags = self.tags.interrupt(in_doubt);
-        if !tags.is_empty() {
-            self.hold_first(
-                None,
-                Request::Session(SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack })),
-            );
-        }
-        if self.publishes_directly {
-            self.hold_first(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
-        }
-        Ok(())
+        in_doubt
     }
 
     /// Returns the next request that restores the connection. `None` means that it has to wait, or
     /// that it is active.
     pub(super) fn next_request(&mut self) -> Result<Option<NumberedRequest>, Failure> {
+        // The loop skips the phases that have nothing to restore.
         loop {
             let (request, recovery) = match self.phase {
                 Phase::LoggingIn { is_sent: false } => {
@@ -574,17 +616,15 @@ impl ResumableConnection {
                     (attach.decode(), Recovery::RestoreSession)
                 }
                 Phase::LimitingPrefetch(from) => {
-                    self.phase = Phase::Subscribing(0);
                     let Some((&prefetch_id, &size)) = self.prefetch_limits.range(from..).next()
                     else {
+                        self.phase = Phase::Subscribing(0);
                         continue;
                     };
-                    self.phase =
-                        prefetch_id.checked_add(1).map_or(self.phase, Phase::LimitingPrefetch);
-                    return Ok(Some((
-                        None,
-                        QueueRequest::SetPrefetch { prefetch_id, size }.into(),
-                    )));
+                    let next_id = prefetch_id.checked_add(1);
+                    self.phase = next_id.map_or(Phase::Subscribing(0), Phase::LimitingPrefetch);
+                    let request = QueueRequest::SetPrefetch { prefetch_id, size };
+                    return Ok(Some((None, request.into())));
                 }
                 Phase::Subscribing(from) => {
                     let Some((&number, encoded)) = self.subscriptions.range(from..).next() else {
@@ -604,6 +644,7 @@ impl ResumableConnection {
                 | Phase::Delayed
                 | Phase::Failed => return Ok(None),
             };
+
             let request = request.ok_or(("its state cannot be decoded", Notice::BrokerClosed))?;
             return Ok(Some(self.number(None, recovery, request)));
         }
@@ -615,12 +656,14 @@ impl ResumableConnection {
             return None;
         }
         let Some(HeldRequest { id, request, bytes, .. }) = self.held.pop_front() else {
+            debug_assert_eq!(self.queued_bytes, 0, "only held requests are charged as queued");
             self.phase = Phase::Active;
             self.deadline = None;
             self.held = VecDeque::new();
             return None;
         };
         self.queued_bytes -= bytes;
+
         // The exchange of the message can have ended with the previous leader.
         let routing = &self.client.routing;
         if self.is_closed && routing.needs_handover && is_unconfirmed(&request, routing) {
@@ -659,7 +702,8 @@ impl ResumableConnection {
 
     /// Returns `true` if the request with this id is a message of a closed connection.
     pub(super) fn is_last_message(&self, RequestId(number): RequestId) -> bool {
-        self.is_closed && self.sent.iter().any(|it| it.number == number && it.is_last_message())
+        self.is_closed
+            && self.sent.iter().any(|sent| sent.number == number && sent.is_last_message())
     }
 
     /// Records that the session has ended. Returns `true` if the next leader must hear of it.

@@ -41,11 +41,16 @@ impl InterceptingHost<'_> {
 
 impl ConnectionSink for InterceptingHost<'_> {
     fn deliver(&mut self, conn: ConnId, mut delivery: Delivery) {
-        let Some(tag) = delivery.tag else { return self.host.deliver(conn, delivery) };
-        match self
+        let Some(tag) = delivery.tag else {
+            self.host.deliver(conn, delivery);
+            return;
+        };
+
+        // There is no action for a connection that is not resumable.
+        let action = self
             .resumption
-            .update(conn, |connection| connection.tags.on_delivery(tag, &mut delivery))
-        {
+            .update(conn, |connection| connection.tags.on_delivery(tag, &mut delivery));
+        match action {
             Some(DeliveryAction::Deliver) | None => return self.host.deliver(conn, delivery),
             Some(DeliveryAction::Drop) => {}
             Some(DeliveryAction::Acknowledge) => {
@@ -55,8 +60,11 @@ impl ConnectionSink for InterceptingHost<'_> {
                     .push_back((conn, SessionRequest::Settle(settle).into()));
             }
         }
+
         // The session does not see this delivery, so it still counts on the credit.
-        if let (Some(_), &[number]) = (delivery.deliveries, delivery.matched.as_slice()) {
+        if delivery.deliveries.is_some()
+            && let &[number] = delivery.matched.as_slice()
+        {
             let refund = QueueRequest::Credit { number, change: CreditChange::Add(1) };
             self.resumption.corrections.push_back((conn, refund.into()));
         }
@@ -74,6 +82,7 @@ impl ConnectionSink for InterceptingHost<'_> {
         if let Notice::ConsumerCancelled(number) = notice {
             self.resumption.update(conn, |connection| connection.remove_subscription(number));
         }
+
         if let Notice::Shard(inner) = &notice
             && let ShardNotice::Login(login) = &**inner
             && let Some(connection) = self.resumption.connections.get_mut(&conn)
@@ -84,22 +93,26 @@ impl ConnectionSink for InterceptingHost<'_> {
             }
             connection.has_other_home = login.home != ShardId::META;
         }
+
         if notice == Notice::BrokerClosed
             && self.resumption.handover.is_some()
-            && self.resumption.connections.get(&conn).is_some_and(|it| it.phase == Phase::Active)
+            && let Some(connection) = self.resumption.connections.get(&conn)
+            && connection.phase == Phase::Active
         {
             let reason = "it consumes through a queue, a binding or messages that are not stored";
             return self.resumption.fail(conn, (reason, notice), self.host);
         }
-        let is_last = matches!(notice, Notice::Kicked | Notice::BrokerClosed);
-        let has_no_session = || {
+
+        let ends_connection = if notice == Notice::SessionTakenOver {
+            // A closed connection has no session that could act on the notice.
             self.resumption.connections.get(&conn).is_some_and(|connection| connection.is_closed)
+        } else {
+            matches!(notice, Notice::Kicked | Notice::BrokerClosed)
         };
-        if (is_last || (notice == Notice::SessionTakenOver && has_no_session()))
-            && self.is_restoring(conn)
-        {
+        if ends_connection && self.is_restoring(conn) {
             return self.resumption.fail(conn, ("the leader has ended it", notice), self.host);
         }
+
         self.host.notice(conn, notice);
     }
 
@@ -112,10 +125,11 @@ impl ConnectionSink for InterceptingHost<'_> {
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
-        let is_full = self.resumption.connections.get_mut(&conn).is_some_and(|connection| {
+        let mut is_full = false;
+        if let Some(connection) = self.resumption.connections.get_mut(&conn) {
             connection.is_suspended = is_suspended;
-            connection.is_full
-        });
+            is_full = connection.is_full;
+        }
         self.host.suspend_requests(conn, is_suspended || is_full);
     }
 

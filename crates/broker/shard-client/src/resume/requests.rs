@@ -39,6 +39,7 @@ impl Recovery {
     #[expect(clippy::wildcard_enum_match_arm, reason = "a request is not repeated unless listed")]
     pub(super) fn of(request: &Request, has_session: bool) -> Self {
         let repeat = |request| Self::Repeat(Box::new(request));
+
         match request {
             Request::Publish(publish) if can_repeat(publish, has_session) => {
                 repeat(Request::Publish(publish.clone()))
@@ -50,24 +51,23 @@ impl Recovery {
             Request::Read(ReadRequest::Batches(read)) => {
                 repeat(Request::Read(ReadRequest::Batches(read.clone())))
             }
+
             Request::Access(AccessRequest::Authenticate(login)) => {
                 Self::Login(Bytes::copy_from_slice(&login.client))
             }
             Request::Session(SessionRequest::Attach(attach)) => {
                 copy(attach).map_or(Self::Close, |attach| Self::Attach(Box::new(attach)))
             }
-            Request::Session(SessionRequest::Detach(DetachSession {
-                expiry,
-                discard_will,
-                keep,
-                handover: _,
-            })) => {
-                let expiry = *expiry;
-                let discard_will = *discard_will;
-                let keep = keep.clone();
-                let detach = DetachSession { expiry, discard_will, keep, handover: None };
+            Request::Session(SessionRequest::Detach(detach)) => {
+                let detach = DetachSession {
+                    expiry: detach.expiry,
+                    discard_will: detach.discard_will,
+                    keep: detach.keep.clone(),
+                    handover: None,
+                };
                 repeat(Request::Session(SessionRequest::Detach(detach)))
             }
+
             Request::Consumer(command) if can_repeat_operation(&command.operation) => {
                 repeat(Request::Consumer(command.clone()))
             }
@@ -125,7 +125,8 @@ fn can_repeat(publish: &Publish, has_session: bool) -> bool {
     }
 }
 
-/// Records that were acquired in vain are delivered again when their locks expire.
+/// Returns `true` if an operation can be executed twice. The records that a lost reply has acquired
+/// are delivered again when their locks expire.
 fn can_repeat_operation(operation: &ConsumerOperation) -> bool {
     matches!(
         operation,

@@ -49,12 +49,14 @@ impl Tags {
         if !tag.is_stable() {
             return DeliveryAction::Deliver;
         }
+
         // A queue marks its messages itself. A session gets the records of a log in order.
         if !delivery.queued {
             let below = self.received_below.entry(tag.source).or_default();
             delivery.redelivered |= self.was_interrupted && tag.offset < *below;
             *below = u64::max(*below, tag.offset + 1);
         }
+
         match self.states.insert(tag, TagState::Current) {
             None | Some(TagState::Current) => DeliveryAction::Deliver,
             Some(TagState::Earlier) => DeliveryAction::Drop,
@@ -79,6 +81,7 @@ impl Tags {
                 is_ack || settle.outcome == Settlement::Reject
             }
         });
+
         if is_ack {
             self.last_acknowledged.clone_from(&settle.tags);
             self.last_acknowledged.shrink_to(IDLE_CAPACITY.max(2 * settle.tags.len()));
@@ -101,6 +104,7 @@ impl Tags {
         self.was_interrupted = true;
         self.states.retain(|_, state| *state != TagState::Acknowledged);
         self.states.values_mut().for_each(|state| *state = TagState::Earlier);
+
         in_doubt.extend(&self.last_acknowledged);
         in_doubt.retain(|tag| tag.is_stable());
         in_doubt.sort_unstable();

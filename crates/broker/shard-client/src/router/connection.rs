@@ -220,16 +220,18 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a connection that is registered on `entry`.
-    pub(super) fn new(client: &Client, entry: ShardId, is_resumable: bool) -> Self {
+    pub(super) fn new(client: &Client, entry: ShardId, kind: ConnectionKind) -> Self {
+        let is_resumable = kind == ConnectionKind::Resumable && entry == ShardId::META;
+
         Self {
             address: client.address,
             protocol: client.protocol,
             routing: client.routing,
-            kind: if is_resumable { ConnectionKind::Resumable } else { ConnectionKind::Plain },
+            kind,
             entry,
             login: None,
             unidentified: Some(Box::new(client.clone())),
-            attachments: vec![Attachment::new(entry, is_resumable && entry == ShardId::META)],
+            attachments: vec![Attachment::new(entry, is_resumable)],
             pending: VecDeque::new(),
             gathers: BTreeMap::new(),
             hold: None,
@@ -265,11 +267,10 @@ impl Connection {
         };
         let client = Client { routing, protocol: Client::INTERNAL, ..Client::new(address, 0) };
         Self {
-            kind: ConnectionKind::Proxy,
             login: Some(login),
             unidentified: None,
             attachments: Vec::new(),
-            ..Self::new(&client, ShardId::META, false)
+            ..Self::new(&client, ShardId::META, ConnectionKind::Proxy)
         }
     }
 
@@ -379,13 +380,31 @@ impl Connections {
         (*generation == conn.generation).then_some(&mut **connection)
     }
 
+    /// Like [`Self::get`], for a connection that a caller has already found.
+    #[inline]
+    pub(super) fn get_known(&self, conn: ConnId) -> Option<&Connection> {
+        let connection = self.get(conn);
+        debug_assert!(connection.is_some(), "a connection is not removed while it is handled");
+        connection
+    }
+
+    /// Like [`Self::get_mut`], for a connection that a caller has already found.
+    #[inline]
+    pub(super) fn get_known_mut(&mut self, conn: ConnId) -> Option<&mut Connection> {
+        let connection = self.get_mut(conn);
+        debug_assert!(connection.is_some(), "a connection is not removed while it is handled");
+        connection
+    }
+
     pub(super) fn insert(&mut self, conn: ConnId, connection: Connection) {
         let slot = conn.slot as usize;
         if self.slots.len() <= slot {
             self.slots.resize_with(slot + 1, || None);
         }
         let replaced = self.slots[slot].replace((conn.generation, Box::new(connection)));
-        self.count += usize::from(replaced.is_none());
+        if replaced.is_none() {
+            self.count += 1;
+        }
     }
 
     pub(super) fn remove(&mut self, conn: ConnId) -> Option<Box<Connection>> {

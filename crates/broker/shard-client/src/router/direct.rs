@@ -107,18 +107,16 @@ impl ShardRouter {
     fn on_peer_frame(&mut self, cx: &mut Context<'_>, peer: Peer, frame: PeerFrame) {
         match frame {
             PeerFrame::KeepAlive => {}
-            PeerFrame::Join(number, receiver) => self.on_join(cx, number, (receiver, peer)),
+            PeerFrame::Join(number, receiver) => self.on_join(cx, number, receiver, peer),
             PeerFrame::Stop(number) => self.stop_route(cx, number),
             PeerFrame::Pace(number) => {
-                self.direct
-                    .by_number
-                    .get(&number)
-                    .into_iter()
-                    .for_each(|publisher| cx.host.pace(*publisher));
+                if let Some(&publisher) = self.direct.by_number.get(&number) {
+                    cx.host.pace(publisher);
+                }
             }
             PeerFrame::Message(number, subject, record, receivers) => {
-                let publisher = self.publisher_id((peer, number));
                 let route = (peer, number);
+                let publisher = self.publisher_id(route);
                 self.direct
                     .receivers
                     .deliver(route, subject, record, publisher, receivers, cx.host);
@@ -143,10 +141,11 @@ impl ShardRouter {
 
     /// Ends the routes from and to a connection, because its login or its home's leader has changed.
     pub(super) fn leave_direct_routes(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        if self.close_route(cx, conn) {
+        let was_held = self.close_route(cx, conn);
+        if was_held {
             self.release_held(cx, conn);
         }
-        self.leave_incoming(cx, conn, false);
+        self.leave_incoming(cx, conn);
     }
 
     /// Removes the state of a connection, after its last request.
@@ -165,8 +164,11 @@ impl ShardRouter {
     ) {
         let outgoing = self.routes_to(Peer::Remote(id));
         let incoming = self.routes_from(id);
-        let closed = self.direct.shard_conns.close(id, error, outgoing.len() + incoming.len());
-        self.direct.closed.extend(closed);
+        let route_count = outgoing.len() + incoming.len();
+        if let Some(closed) = self.direct.shard_conns.close(id, error, route_count) {
+            self.direct.closed.push(closed);
+        }
+
         outgoing.into_iter().for_each(|number| self.stop_route(cx, number));
         incoming.into_iter().for_each(|route| self.end_incoming(route));
     }

@@ -43,8 +43,13 @@ impl SplitRequest {
     }
 }
 
+/// Returns the replies in the order of their parts.
+fn replies_of(parts: Vec<(ShardId, Option<Reply>)>) -> impl Iterator<Item = Reply> {
+    parts.into_iter().filter_map(|(_, reply)| reply)
+}
+
 impl ShardRouter {
-    /// Sends the parts of a request.
+    /// Sends the parts of a request. `attempts` is the number of times that it was repeated.
     pub(super) fn scatter(
         &mut self,
         cx: &mut Context<'_>,
@@ -54,7 +59,8 @@ impl ShardRouter {
         merge: Merge,
         parts: Parts,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+
         // A query that waits for records must not wait for its shard, and adds no load to it.
         let is_poll = matches!(merge, Merge::Read(..) | Merge::Tail(..));
         let items = if let Merge::Read(items, _) = &merge { items.len() } else { parts.len() };
@@ -72,6 +78,7 @@ impl ShardRouter {
         let number = self.last_id;
         self.state_bytes += gather.bytes;
         connection.gathers.insert(number, Box::new(gather));
+
         if parts.is_empty() {
             return self.finish(cx, conn, number);
         }
@@ -88,6 +95,7 @@ impl ShardRouter {
         }
     }
 
+    /// Sends a read to the shard of its partitions, or splits it if they are on several shards.
     pub(super) fn read(
         &mut self,
         cx: &mut Context<'_>,
@@ -96,7 +104,7 @@ impl ShardRouter {
         hops: u8,
         read: Read,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let tenant = connection.tenant();
         let home = connection.home();
         let shard_of = |item: &ReadItem| {
@@ -104,12 +112,14 @@ impl ShardRouter {
             placed.and_then(|placed| placed.shard(item.partition)).unwrap_or(home)
         };
         let shards: Vec<_> = read.items.iter().map(shard_of).collect();
+
         let first = shards.first().copied().unwrap_or(home);
         if shards.iter().all(|shard| *shard == first) {
             let outgoing =
                 OutgoingRequest::new(Some(id), Request::Read(ReadRequest::Batches(read)));
             return self.send(cx, first, conn, OutgoingRequest { hops, ..outgoing });
         }
+
         let (merge, parts) = split::split_read(read, &shards);
         self.scatter(cx, conn, id, 0, merge, parts);
     }
@@ -124,12 +134,14 @@ impl ShardRouter {
         tail: Tail,
     ) {
         self.cancel_tail(cx, conn, tail.number);
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let home = connection.home();
         let Some(placed) = self.placements.find(connection.tenant(), (&tail.stream).into()) else {
+            // Without a placement, the whole request goes to the home.
             let outgoing = OutgoingRequest::new(Some(id), Request::Read(ReadRequest::Tail(tail)));
             return self.send(cx, home, conn, OutgoingRequest { hops: attempts, ..outgoing });
         };
+
         let shards = placed.stream.shards.clone();
         match split::split_tail(&tail, &shards) {
             Ok(parts) => self.scatter(cx, conn, id, attempts, Merge::Tail(tail, shards), parts),
@@ -139,14 +151,14 @@ impl ShardRouter {
 
     /// Ends the split tail request with this subscription number. Returns `false` if there is none.
     pub(super) fn cancel_tail(&mut self, cx: &mut Context<'_>, conn: ConnId, number: u32) -> bool {
-        let Some(connection) = self.connections.get(conn) else { return false };
-        let has_number = |gather: &SplitRequest| matches!(&gather.merge, Merge::Tail(tail, _) if tail.number == number);
-        let Some((&found, _)) = connection.gathers.iter().find(|(_, gather)| has_number(gather))
-        else {
-            return false;
-        };
-        self.end_parts(cx, conn, found);
-        if let Some(gather) = self.take_gather(conn, found) {
+        let Some(connection) = self.connections.get_known(conn) else { return false };
+        let same_tail = connection.gathers.iter().find(
+            |(_, gather)| matches!(&gather.merge, Merge::Tail(tail, _) if tail.number == number),
+        );
+        let Some((&gather_number, _)) = same_tail else { return false };
+
+        self.end_parts(cx, conn, gather_number);
+        if let Some(gather) = self.take_gather(conn, gather_number) {
             self.paths.emit(cx, conn, Output::Reply(gather.id, Reply::Done));
         }
         true
@@ -160,7 +172,7 @@ impl ShardRouter {
         id: RequestId,
         inspect: InspectStreams,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let merge = Merge::Listing(inspect.detail.clone());
         let parts = vec![(connection.home(), Request::Read(ReadRequest::Inspect(inspect)))];
         self.scatter(cx, conn, id, 0, merge, parts);
@@ -175,7 +187,7 @@ impl ShardRouter {
         id: RequestId,
         attempts: u8,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         let mut shards = std::mem::take(&mut connection.unflushed);
         let needs_home = attempts == 0 || shards.contains(&home);
@@ -196,18 +208,24 @@ impl ShardRouter {
         index: usize,
         reply: Reply,
     ) {
+        // The parts of a cancelled tail request still reply.
         let Some(gather) = self.gather(conn, number) else { return };
         let is_unanswered = split::is_unanswered(&reply);
         let has_moved = matches!(reply, Reply::Moved(..));
-        gather.parts[index].1 = Some(reply);
+        let (_, part_reply) = &mut gather.parts[index];
+        debug_assert!(part_reply.is_none(), "each part has one reply");
+        *part_reply = Some(reply);
         gather.missing -= 1;
         let is_complete = gather.missing == 0;
         let now = cx.now.instant;
+
         match &gather.merge {
-            // The client asks again for the partitions of a failed shard, after the others' poll.
+            // The first result or move ends the long poll on the other shards. A failure does not:
+            // the client asks again for those partitions after the poll.
             Merge::Read(..) if !is_complete && (has_moved || !is_unanswered) => {
                 self.end_parts(cx, conn, number)
             }
+            // The timer delays the repetition, unless the other parts have records to report.
             Merge::Tail(..) if is_unanswered && !gather.is_ending => {
                 self.set_timer(conn, number, now + TAIL_RETRY_DELAY);
                 if is_complete && self.has_records(conn, number) {
@@ -216,6 +234,7 @@ impl ShardRouter {
             }
             Merge::Tail(tail, _) if !gather.is_ending => {
                 let is_polling = matches!(tail.from, StartPosition::Offsets(_));
+                // A start needs the offsets of all shards. It has a timer if a part has failed.
                 if is_complete && (is_polling || gather.timer.is_none()) {
                     self.finish(cx, conn, number);
                 } else if is_polling {
@@ -245,7 +264,10 @@ impl ShardRouter {
 
     /// Makes a split request stop waiting at this time, or earlier.
     fn set_timer(&mut self, conn: ConnId, number: u64, at: Instant) {
-        let Some(gather) = self.gather(conn, number) else { return };
+        let Some(gather) = self.gather(conn, number) else {
+            debug_assert!(false, "the caller has found the split request");
+            return;
+        };
         if gather.timer.is_none_or(|other| at < other) {
             if let Some(other) = gather.timer.replace(at) {
                 self.timers.remove(&(other, conn, number));
@@ -268,27 +290,26 @@ impl ShardRouter {
 
     /// Tells the parts that still wait for records to reply.
     fn end_parts(&mut self, cx: &mut Context<'_>, conn: ConnId, number: u64) {
+        // A request that has ended, or whose connection has, has no parts that wait.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let Some(gather) = connection.gathers.get_mut(&number) else { return };
-        if std::mem::replace(&mut gather.is_ending, true) {
+        if gather.is_ending {
             return;
         }
+        gather.is_ending = true;
+
         if let Merge::Tail(tail, _) = &gather.merge {
             for shard in gather.unanswered() {
-                self.paths.request(
-                    cx,
-                    shard,
-                    conn,
-                    None,
-                    Request::Session(SessionRequest::Unsubscribe(tail.number)),
-                );
+                let request = Request::Session(SessionRequest::Unsubscribe(tail.number));
+                self.paths.request(cx, shard, conn, None, request);
             }
-            return;
-        }
-        let all = connection.pending.iter();
-        for pending in all.filter(|pending| matches!(pending.waiter, Waiter::Part(gather_number, _) if gather_number == number)) {
-            let request = ShardRequest::EndRead(RequestId(pending.id)).into();
-            self.paths.request(cx, pending.shard, conn, None, request);
+        } else {
+            for pending in &connection.pending {
+                if matches!(pending.waiter, Waiter::Part(owner, _) if owner == number) {
+                    let request = ShardRequest::EndRead(RequestId(pending.id)).into();
+                    self.paths.request(cx, pending.shard, conn, None, request);
+                }
+            }
         }
     }
 
@@ -300,6 +321,7 @@ impl ShardRouter {
 
     /// Removes the timer and the memory charge of a split request.
     pub(super) fn forget_gather(&mut self, conn: ConnId, number: u64, gather: &SplitRequest) {
+        debug_assert!(self.state_bytes >= gather.bytes, "a split request is charged until it ends");
         self.state_bytes -= gather.bytes;
         if let Some(at) = gather.timer {
             self.timers.remove(&(at, conn, number));
@@ -308,18 +330,22 @@ impl ShardRouter {
 
     /// Merges the replies to all parts, and answers the session or continues with further parts.
     fn finish(&mut self, cx: &mut Context<'_>, conn: ConnId, number: u64) {
-        let Some(gather) = self.take_gather(conn, number) else { return };
+        let Some(gather) = self.take_gather(conn, number) else {
+            debug_assert!(false, "a split request finishes once");
+            return;
+        };
         let SplitRequest { id, merge, parts, attempts, .. } = *gather;
-        let by_shard = parts.into_iter().filter_map(|(shard, reply)| Some((shard, reply?)));
-        let mut replies = by_shard.collect::<Vec<_>>().into_iter();
-        let all =
-            |replies: std::vec::IntoIter<(ShardId, Reply)>| replies.map(|part| part.1).collect();
+
         let reply = match merge {
-            Merge::Read(items, max_bytes) => split::merge_read(items, max_bytes, all(replies)),
+            Merge::Read(items, max_bytes) => {
+                split::merge_read(items, max_bytes, replies_of(parts).collect())
+            }
             Merge::Tail(tail, shards) => {
                 let is_polling = matches!(tail.from, StartPosition::Offsets(_));
-                match split::merge_tail(&tail, &shards, replies.collect()) {
+                let by_shard = parts.into_iter().filter_map(|(shard, reply)| Some((shard, reply?)));
+                match split::merge_tail(&tail, &shards, by_shard.collect()) {
                     Some(reply) => reply,
+                    // A poll is repeated without a limit. Only the attempts of a start count.
                     None if is_polling => return self.tail(cx, conn, id, 0, tail),
                     None if attempts < ATTEMPTS_MAX => {
                         return self.tail(cx, conn, id, attempts + 1, tail);
@@ -327,40 +353,44 @@ impl ShardRouter {
                     None => Reply::Error(RequestError::ShardUnavailable),
                 }
             }
-            Merge::Barrier => {
-                // A request can have moved on from a shard after its part was sent.
-                let Some(connection) = self.connections.get(conn) else { return };
-                if connection.retries > 0 || connection.move_barriers > 0 {
-                    let outgoing = OutgoingRequest::new(Some(id), ShardRequest::Barrier.into());
-                    return self.submit(cx, conn, outgoing);
-                }
-                if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
-                    return self.barrier(cx, conn, id, attempts + 1);
-                }
-                // Only the barrier of a closed connection has this id.
-                if id == RequestId::NONE {
-                    self.closing.insert((cx.now.instant, conn));
-                    return;
-                }
-                Reply::Done
-            }
-            Merge::First => match replies.next() {
-                Some((_, reply)) if !split::is_unanswered(&reply) => reply,
+            Merge::Barrier => return self.finish_barrier(cx, conn, id, attempts),
+            Merge::First => match replies_of(parts).next() {
+                Some(reply) if !split::is_unanswered(&reply) => reply,
                 Some(_) | None => Reply::Done,
             },
-            Merge::Listing(detail) => match replies.next() {
-                Some((_, Reply::StreamDetails(page))) => {
+            Merge::Listing(detail) => match replies_of(parts).next() {
+                Some(Reply::StreamDetails(page)) => {
                     return self.complete_page(cx, conn, id, page, &detail);
                 }
-                Some((_, reply)) => reply,
+                Some(reply) => reply,
                 None => Reply::Error(RequestError::ShardUnavailable),
             },
-            Merge::Contents(page, at) => split::merge_contents(page, &at, all(replies)),
-            Merge::Usage(page) => split::merge_usage(page, all(replies)),
+            Merge::Contents(page, positions) => {
+                split::merge_contents(page, &positions, replies_of(parts).collect())
+            }
+            Merge::Usage(page) => split::merge_usage(page, replies_of(parts).collect()),
         };
         self.paths.emit(cx, conn, Output::Reply(id, reply));
     }
 
+    /// Answers a barrier whose parts have replied. Repeats it instead if an earlier request has
+    /// moved on from a shard after the part for that shard was sent.
+    fn finish_barrier(&mut self, cx: &mut Context<'_>, conn: ConnId, id: RequestId, attempts: u8) {
+        let Some(connection) = self.connections.get_known(conn) else { return };
+        if connection.retries > 0 || connection.move_barriers > 0 {
+            // As a new request, the barrier is held until the moved ones have been sent again.
+            self.submit(cx, conn, OutgoingRequest::new(Some(id), ShardRequest::Barrier.into()));
+        } else if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
+            self.barrier(cx, conn, id, attempts + 1);
+        } else if id == RequestId::NONE {
+            // Only the barrier of a closed connection has this id.
+            self.closing.insert((cx.now.instant, conn));
+        } else {
+            self.paths.emit(cx, conn, Output::Reply(id, Reply::Done));
+        }
+    }
+
+    /// Asks the other shards for the usage or the contents that the home's page lacks.
     fn complete_page(
         &mut self,
         cx: &mut Context<'_>,
@@ -369,9 +399,10 @@ impl ShardRouter {
         page: StreamPage,
         detail: &StreamDetail,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let tenant = connection.tenant();
         let home = connection.home();
+
         let (merge, parts) = if *detail == StreamDetail::Usage {
             let mut shards = self.placements.shards_of(tenant);
             shards.retain(|shard| *shard != home);

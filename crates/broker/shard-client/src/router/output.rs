@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use broker_api::{ConnId, Login, Notice, Reply, RequestError, RequestId, ShardId, ShardNotice};
+use broker_api::{
+    ConnId, Login, Notice, Reply, Request, RequestError, RequestId, ShardId, ShardNotice,
+};
 
 use super::ShardRouter;
 use super::connection::{
-    ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned, Waiter,
+    Connection, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned, Waiter,
 };
 use super::path::{Context, Event};
 use super::send::HOPS_MAX;
@@ -24,6 +26,14 @@ enum DetachReason {
     /// The shard has lost its leader.
     Failed,
     TenantChanged,
+}
+
+/// The effect of a request that ends without its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    None,
+    /// The shard may have executed the request.
+    Unknown,
 }
 
 impl ShardRouter {
@@ -48,7 +58,7 @@ impl ShardRouter {
         conn: ConnId,
         event: Event,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         match event {
             Event::Output(Output::Reply(id, reply)) => self.on_reply(cx, shard, conn, id, reply),
             Event::Output(Output::Notice(notice)) => {
@@ -69,7 +79,7 @@ impl ShardRouter {
                 }
             }
             Event::Refused if connection.login.is_none() => cx.host.on_refused(conn),
-            Event::Refused => self.on_lost(cx, shard, conn, false),
+            Event::Refused => self.on_lost(cx, shard, conn, DetachReason::Refused),
         }
     }
 
@@ -83,30 +93,30 @@ impl ShardRouter {
         id: RequestId,
         mut reply: Reply,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.observe_reply(shard, &mut reply);
+
         let pending = connection.take_pending(id);
         self.state_bytes -= pending.as_ref().map_or(0, PendingRequest::copy_bytes);
         let (waiter, hops, is_essential) = match pending {
             Some(PendingRequest { waiter, hops, is_essential, .. }) => (waiter, hops, is_essential),
+            // A shard uses this id to return a request that was sent without one.
             None if id == RequestId::NONE => (Waiter::None, 0, false),
+            // The request has already been failed or repeated.
             None => return,
         };
+
         match reply {
             // A part for several partitions fails instead, because they can be on several shards.
             Reply::Moved(to, request)
                 if !(matches!(waiter, Waiter::Part(..)) && can_be_split(&request)) =>
             {
+                // The next transmission derives this waiter from the request again.
                 let waiter =
                     if let Waiter::Unacknowledged(_) = waiter { Waiter::None } else { waiter };
                 let outgoing = OutgoingRequest::for_waiter(waiter, *request);
-                self.on_moved(
-                    cx,
-                    shard,
-                    conn,
-                    to,
-                    OutgoingRequest { hops, is_essential, ..outgoing },
-                );
+                let outgoing = OutgoingRequest { hops, is_essential, ..outgoing };
+                self.on_moved(cx, shard, conn, to, outgoing);
             }
             reply => self.complete(cx, shard, conn, waiter, reply),
         }
@@ -138,45 +148,22 @@ impl ShardRouter {
                 self.paths.emit(cx, conn, Output::Reply(id, reply));
             }
             Waiter::Part(number, index) => self.on_part(cx, conn, number, index, reply),
-            Waiter::Subscribe(id, number) => {
-                if let Some(connection) = self.connections.get_mut(conn)
-                    && let Some(at) =
-                        connection.subscribing.iter().position(|pending| *pending == number)
-                {
-                    connection.subscribing.remove(at);
-                }
-                if matches!(reply, Reply::Error(_)) {
-                    self.forget_subscription(cx, conn, number);
-                }
-                if let Some(id) = id {
-                    self.paths.emit(cx, conn, Output::Reply(id, reply));
-                }
-            }
+            Waiter::Subscribe(id, number) => self.on_subscribe_reply(cx, conn, id, number, reply),
             Waiter::Any(id, _) => {
                 if self.connections.get(conn).is_some_and(|connection| connection.home() != shard) {
                     mark_unknown_streams(&mut reply);
                 }
                 self.paths.emit(cx, conn, Output::Reply(id, reply));
             }
+
+            // The remaining requests are the router's own.
             Waiter::Adopt if matches!(reply, Reply::Done) => {}
-            Waiter::Adopt => {
-                let is_home =
-                    self.connections.get(conn).is_some_and(|connection| connection.home() == shard);
-                if is_home && matches!(reply, Reply::Error(RequestError::PermissionDenied)) {
-                    self.paths.emit(cx, conn, Output::Notice(Notice::Kicked));
-                } else if is_home
-                    && let Reply::Error(error) = &reply
-                    && let Some(suppressed) = self.log.admit(cx.now.unix_ms)
-                {
-                    tracing::warn!(%shard, suppressed, "a shard has refused a connection: {error}");
-                }
-                let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
-                self.on_lost(cx, shard, conn, is_unknown);
-            }
+            Waiter::Adopt => self.on_adoption_failed(cx, shard, conn, &reply),
             Waiter::Hold(HoldReason::Relay) => self.on_stage(cx, shard, conn, &reply),
             Waiter::Hold(hold) => self.end_hold(cx, conn, hold),
             Waiter::Move => {
                 if let Some(connection) = self.connections.get_mut(conn) {
+                    debug_assert!(connection.move_barriers > 0, "each move barrier is counted");
                     connection.move_barriers -= 1;
                 }
                 self.release_returned(cx, conn);
@@ -184,15 +171,69 @@ impl ShardRouter {
         }
     }
 
+    fn on_subscribe_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        id: Option<RequestId>,
+        number: u32,
+        reply: Reply,
+    ) {
+        if let Some(connection) = self.connections.get_mut(conn)
+            && let Some(position) =
+                connection.subscribing.iter().position(|pending| *pending == number)
+        {
+            connection.subscribing.remove(position);
+        }
+
+        if matches!(reply, Reply::Error(_)) {
+            self.forget_subscription(cx, conn, number);
+        }
+        if let Some(id) = id {
+            self.paths.emit(cx, conn, Output::Reply(id, reply));
+        }
+    }
+
+    /// Ends the attachment to a shard that has not accepted the connection's login.
+    fn on_adoption_failed(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        reply: &Reply,
+    ) {
+        let is_home =
+            self.connections.get(conn).is_some_and(|connection| connection.home() == shard);
+        if is_home && let Reply::Error(error) = reply {
+            if matches!(error, RequestError::PermissionDenied) {
+                self.paths.emit(cx, conn, Output::Notice(Notice::Kicked));
+            } else if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
+                tracing::warn!(%shard, suppressed, "a shard has refused a connection: {error}");
+            }
+        }
+
+        let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
+        let reason = if is_unknown { DetachReason::Failed } else { DetachReason::Refused };
+        self.on_lost(cx, shard, conn, reason);
+    }
+
+    /// Handles the notices that are meant for the router, and passes the others to the session.
     fn on_notice(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, notice: Notice) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let is_home = shard == connection.home();
         let is_proxy = connection.kind == ConnectionKind::Proxy;
-        let is_passed = match notice {
-            Notice::BrokerClosed => return self.on_lost(cx, shard, conn, true),
-            Notice::Interrupted => return self.on_interrupted(cx, shard, conn),
+
+        let is_for_session = match notice {
+            Notice::BrokerClosed => {
+                self.on_lost(cx, shard, conn, DetachReason::Failed);
+                false
+            }
+            Notice::Interrupted => {
+                self.on_interrupted(cx, shard, conn);
+                false
+            }
             Notice::Shard(notice) => {
-                return match *notice {
+                match *notice {
                     ShardNotice::Login(login) if shard == connection.entry && !is_proxy => {
                         self.on_login(cx, conn, login);
                     }
@@ -204,7 +245,8 @@ impl ShardRouter {
                     ShardNotice::Login(_)
                     | ShardNotice::Pipe(_)
                     | ShardNotice::Placement { .. } => {}
-                };
+                }
+                return;
             }
             Notice::ConsumerCancelled(number) => {
                 if is_home {
@@ -225,15 +267,16 @@ impl ShardRouter {
             | Notice::Interest(_)
             | Notice::BrokersChanged => true,
         };
+
         // A local client gets its notices from its own kernel.
-        if is_passed && !is_proxy {
+        if is_for_session && !is_proxy {
             cx.host.notice(conn, notice);
         }
     }
 
     /// Records the login of a connection, and passes it on to the connection's other shards.
     fn on_login(&mut self, cx: &mut Context<'_>, conn: ConnId, mut login: Login) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         // Shard 0 does not keep these names.
         if let Some(old) = &connection.login
             && login.identity.is_none()
@@ -242,46 +285,62 @@ impl ShardRouter {
             login.client.clone_from(&old.client);
             login.unverified_user.clone_from(&old.unverified_user);
         }
+
         if connection.login.as_ref() == Some(&login) {
             return;
         }
-        let has_moved = connection.login.as_ref().is_some_and(|old| old.tenant != login.tenant);
+        let has_new_tenant =
+            connection.login.as_ref().is_some_and(|old| old.tenant != login.tenant);
+
         connection.login = Some(login);
         connection.unidentified = None;
-        connection.hold.take_if(|hold| *hold == HoldReason::Login);
+        if connection.hold == Some(HoldReason::Login) {
+            connection.hold = None;
+        }
+        // Each shard gets a new introduction before the next publish.
         connection.attachments.iter_mut().for_each(|attachment| attachment.is_marked = false);
+
         let entry = connection.entry;
         let attached = connection.attachments.iter().map(|attachment| attachment.shard);
         let others: Vec<_> = attached.filter(|shard| *shard != entry).collect();
-        if has_moved {
+        if has_new_tenant {
+            // The subscriptions and the other attachments belong to the former tenant.
             connection.mirrors.clear();
             let numbers: Vec<_> = connection.subscriptions.keys().copied().collect();
-            numbers.into_iter().for_each(|number| self.forget_subscription(cx, conn, number));
-        }
-        for shard in others {
-            match has_moved {
-                true => self.detach(cx, shard, conn, DetachReason::TenantChanged),
-                false => self.adopt(cx, shard, conn),
+            for number in numbers {
+                self.forget_subscription(cx, conn, number);
+            }
+            for shard in others {
+                self.detach(cx, shard, conn, DetachReason::TenantChanged);
+            }
+        } else {
+            for shard in others {
+                self.adopt(cx, shard, conn);
             }
         }
+
         self.leave_direct_routes(cx, conn);
         self.release_held(cx, conn);
     }
 
     /// Continues without a shard whose gateway keeps the connection for the next leader.
     fn on_interrupted(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         if let Some(attachment) = connection.attachment(shard) {
+            // The next leader needs the connection's introduction too.
             attachment.is_marked = false;
         }
         if shard != connection.home() {
             return;
         }
+
         cx.host.notice(conn, Notice::Interrupted);
         // A barrier stays behind the writes that the next leader will get.
         let has_writes = connection.waits_for.contains(&shard)
             || self.paths.get(shard).is_some_and(|path| path.gateway.holds_write(conn));
         connection.is_home_drained = !has_writes;
+
+        // The requests that can do without the home end now. The others wait for its next leader.
         let can_end =
             |number: &u64| connection.gathers.get(number).is_some_and(|gather| gather.can_end());
         let ended: Vec<u64> = connection.gathers.keys().copied().filter(can_end).collect();
@@ -295,74 +354,104 @@ impl ShardRouter {
                     || matches!(waiter, Waiter::Part(number, _) if ended.contains(number)))
         };
         for pending in connection.take_pending_if(need_not_wait) {
-            self.fail(cx, conn, pending, false);
+            self.fail(cx, conn, pending, Effect::None);
         }
         self.leave_direct_routes(cx, conn);
     }
 
-    /// Handles the end of an attachment. `was_executing` is `false` if the shard has refused the
-    /// connection, so that its requests had no effect.
-    fn on_lost(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, was_executing: bool) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+    /// Handles the end of an attachment, after which the connection either closes or continues.
+    fn on_lost(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        reason: DetachReason,
+    ) {
+        let Some(connection) = self.connections.get_known(conn) else { return };
         if !connection.is_attached(shard) {
             return;
         }
-        let is_home = shard == connection.home();
-        let routing = connection.routing;
+        if self.can_continue_without(connection, shard) {
+            self.continue_without(cx, shard, conn, reason);
+        } else {
+            self.close_after_loss(cx, shard, conn, reason);
+        }
+    }
+
+    fn can_continue_without(&self, connection: &Connection, shard: ShardId) -> bool {
         let is_logged_in = connection.login.as_ref().is_some_and(|login| !login.must_authenticate);
-        let is_lost_login =
-            |pending: &PendingRequest| pending.shard == shard && pending.is_essential && !is_home;
-        let is_served = connection.attachments.iter().any(|attachment| {
-            attachment.shard != shard && self.paths.is_available(attachment.shard)
-        });
-        let can_continue = match connection.kind {
+        match connection.kind {
             ConnectionKind::Proxy => true,
             ConnectionKind::Closing => false,
-            ConnectionKind::Plain | ConnectionKind::Resumable if is_home => {
-                routing.works_without_home && is_logged_in && is_served
+            ConnectionKind::Plain | ConnectionKind::Resumable if shard == connection.home() => {
+                let has_other_shard = connection.attachments.iter().any(|attachment| {
+                    attachment.shard != shard && self.paths.is_available(attachment.shard)
+                });
+                connection.routing.works_without_home && is_logged_in && has_other_shard
             }
             ConnectionKind::Plain | ConnectionKind::Resumable if shard == connection.entry => {
-                is_logged_in && !connection.pending.iter().any(is_lost_login)
+                let loses_essential_request = connection
+                    .pending
+                    .iter()
+                    .any(|pending| pending.shard == shard && pending.is_essential);
+                is_logged_in && !loses_essential_request
             }
             ConnectionKind::Plain | ConnectionKind::Resumable => true,
-        };
-        if !can_continue {
-            let is_counted = shard != ShardId::META
-                && connection.attachment(shard).is_some_and(|attachment| attachment.is_resumable);
-            self.closed += u64::from(
-                was_executing && !is_counted && connection.kind != ConnectionKind::Closing,
-            );
-            connection.attachments.retain(|attachment| attachment.shard != shard);
-            self.paths.disconnect(cx, shard, conn);
-            return self.close(cx, conn);
         }
-        let is_restored = match connection.kind {
-            ConnectionKind::Proxy => connection.mirrors.contains(&shard),
-            ConnectionKind::Plain | ConnectionKind::Resumable | ConnectionKind::Closing => {
-                is_home || shard == ShardId::META || connection.mirrors.contains(&shard)
-            }
-        };
+    }
+
+    /// Closes a connection that cannot continue without a shard.
+    fn close_after_loss(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        reason: DetachReason,
+    ) {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        let is_counted_by_gateway = shard != ShardId::META
+            && connection.attachment(shard).is_some_and(|attachment| attachment.is_resumable);
+        let was_open = connection.kind != ConnectionKind::Closing;
+        if reason == DetachReason::Failed && was_open && !is_counted_by_gateway {
+            self.closed += 1;
+        }
+
+        connection.attachments.retain(|attachment| attachment.shard != shard);
+        self.paths.disconnect(cx, shard, conn);
+        self.close(cx, conn);
+    }
+
+    /// Detaches a connection from a lost shard, and tells its session if that concerns it.
+    fn continue_without(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        reason: DetachReason,
+    ) {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        let is_home = shard == connection.home();
+        let is_mirror = connection.mirrors.contains(&shard);
+        let is_proxy = connection.kind == ConnectionKind::Proxy;
         if shard == connection.entry {
             connection.entry = ShardId::META;
         }
+
         let has_partitions = is_home || shard != ShardId::META;
-        let is_affected = match connection.kind {
+        let is_affected = if is_proxy {
             // Only the pulls of a local client end without a reply.
-            ConnectionKind::Proxy => is_restored,
-            ConnectionKind::Plain | ConnectionKind::Resumable | ConnectionKind::Closing => {
-                routing.works_without_home || routing.receives_consumer_output
-            }
+            is_mirror
+        } else {
+            connection.routing.works_without_home || connection.routing.receives_consumer_output
         };
-        if was_executing && has_partitions && is_affected {
+        if reason == DetachReason::Failed && has_partitions && is_affected {
             self.paths.emit(cx, conn, Output::Notice(Notice::Interrupted));
         }
-        self.detach(
-            cx,
-            shard,
-            conn,
-            if was_executing { DetachReason::Failed } else { DetachReason::Refused },
-        );
-        if is_restored {
+
+        self.detach(cx, shard, conn, reason);
+        // Any other shard is attached again by the next request for it.
+        let is_always_needed = is_mirror || (!is_proxy && (is_home || shard == ShardId::META));
+        if is_always_needed {
             self.attach_later(cx, shard, conn);
         }
         if is_home {
@@ -381,30 +470,26 @@ impl ShardRouter {
     }
 
     /// Removes a connection from a shard, and repeats or fails its requests in flight there.
-    fn detach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, end: DetachReason) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+    fn detach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, reason: DetachReason) {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.attachments.retain(|attachment| attachment.shard != shard);
-        let has_waiting = connection.waiting_bytes > 0;
-        connection.unflushed.retain(|other| *other != shard || has_waiting);
+        // A request that still waits can be for this shard, and the next barrier must cover it.
+        if connection.waiting_bytes == 0 {
+            connection.unflushed.retain(|other| *other != shard);
+        }
         let lost = connection.take_pending_if(|pending| pending.shard == shard);
-        let can_repeat = end == DetachReason::Failed;
         self.paths.disconnect(cx, shard, conn);
         self.update_suspension(cx, conn);
+
+        let effect = if reason == DetachReason::Refused { Effect::None } else { Effect::Unknown };
         let mut repeated = Vec::new();
         for mut pending in lost {
             self.state_bytes -= pending.copy_bytes();
-            let copy = pending.copy.take().filter(|_| can_repeat && pending.hops < HOPS_MAX);
-            let Some((request, _)) = copy else {
-                self.fail(cx, conn, pending, end != DetachReason::Refused);
-                continue;
-            };
-            let PendingRequest { mut waiter, hops, is_query, is_essential, .. } = pending;
-            // The message of a session may be stored twice, so its repetition is like a first attempt.
-            if let (&Waiter::Session(id), false) = (&waiter, is_query || is_essential) {
-                waiter = Waiter::Repeated(id);
+            let can_repeat = reason == DetachReason::Failed && pending.hops < HOPS_MAX;
+            match pending.copy.take() {
+                Some((request, _)) if can_repeat => repeated.push(repetition_of(pending, *request)),
+                Some(_) | None => self.fail(cx, conn, pending, effect),
             }
-            let outgoing = OutgoingRequest::for_waiter(waiter, *request);
-            repeated.push(OutgoingRequest { hops: hops + 1, is_essential, ..outgoing });
         }
         if !repeated.is_empty() {
             self.repeat(cx, shard, conn, repeated);
@@ -417,17 +502,20 @@ impl ShardRouter {
         cx: &mut Context<'_>,
         conn: ConnId,
         pending: PendingRequest,
-        is_unknown: bool,
+        effect: Effect,
     ) {
         let PendingRequest { shard, waiter, is_query, .. } = pending;
         let reply = match waiter {
             Waiter::Any(id, request) if !self.paths.is_available(shard) => {
                 return self.send_to_any(cx, conn, id, *request);
             }
+            // Its failure would only end the attachment, which has already ended.
             Waiter::Adopt => return,
             // The subscription is sent again with the next attachment.
             Waiter::Subscribe(..) => Reply::Subscribed,
-            _ if is_unknown && !is_query => Reply::Error(RequestError::UnknownOutcome),
+            _ if effect == Effect::Unknown && !is_query => {
+                Reply::Error(RequestError::UnknownOutcome)
+            }
             Waiter::None
             | Waiter::Session(_)
             | Waiter::Unacknowledged(_)
@@ -439,6 +527,20 @@ impl ShardRouter {
         };
         self.complete(cx, shard, conn, waiter, reply);
     }
+}
+
+/// Returns the next attempt of a request whose shard has failed.
+fn repetition_of(pending: PendingRequest, request: Request) -> OutgoingRequest {
+    let PendingRequest { mut waiter, hops, is_query, is_essential, .. } = pending;
+    // The message of a session, which is essential, may be stored twice. So its repetition is like
+    // a first attempt.
+    if let Waiter::Session(id) = waiter
+        && !is_query
+        && !is_essential
+    {
+        waiter = Waiter::Repeated(id);
+    }
+    OutgoingRequest { hops: hops + 1, is_essential, ..OutgoingRequest::for_waiter(waiter, request) }
 }
 
 /// Reports the streams that a shard other than the home does not know as unavailable.

@@ -106,8 +106,13 @@ pub(super) struct ShardPaths {
 impl ShardPaths {
     pub(super) fn new(worker: u16, meta: Gateway) -> Self {
         let paths = vec![ShardPath::new(ShardId::META, meta)];
-        let (events, owners, delayed) = Default::default();
-        Self { worker, paths, events, owners, delayed }
+        Self {
+            worker,
+            paths,
+            events: VecDeque::new(),
+            owners: HashMap::new(),
+            delayed: HashMap::new(),
+        }
     }
 
     pub(super) fn add(&mut self, shard: ShardId, gateway: Gateway) {
@@ -164,7 +169,8 @@ impl ShardPaths {
 
     /// Returns `true` if a request of a connection waits for a shard. It searches all that do.
     pub(super) fn has_waiting(&self, shard: ShardId, conn: ConnId) -> bool {
-        self.get(shard).is_some_and(|path| path.waiting.iter().rev().any(|it| it.conn == conn))
+        self.get(shard)
+            .is_some_and(|path| path.waiting.iter().rev().any(|waiting| waiting.conn == conn))
     }
 
     /// Returns an available shard, preferably one that this node leads.
@@ -201,6 +207,7 @@ impl ShardPaths {
         call(gateway, &mut ShardHost { worker, shard, events, owners, delayed, host })
     }
 
+    /// Registers a connection on a shard. Returns `false` if the shard does not take it.
     pub(super) fn connect(
         &mut self,
         now: Now,
@@ -209,10 +216,12 @@ impl ShardPaths {
         client: Client,
         is_resumable: bool,
     ) -> bool {
-        self.get_mut(shard).is_some_and(|path| match is_resumable {
-            true => path.gateway.connect_resumable(now, conn, client),
-            false => path.gateway.connect(now, conn, client),
-        })
+        let Some(path) = self.get_mut(shard) else { return false };
+        if is_resumable {
+            path.gateway.connect_resumable(now, conn, client)
+        } else {
+            path.gateway.connect(now, conn, client)
+        }
     }
 
     #[inline]
@@ -253,14 +262,21 @@ struct ShardHost<'a> {
     host: &'a mut dyn Host,
 }
 
+/// Whether the router must see the output for a connection of this worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Routing {
+    Required,
+    Optional,
+}
+
 impl ShardHost<'_> {
-    /// Queues output for the router, unless `can_pass` is set and no event precedes it.
+    /// Passes output on, or queues it if the router must see it or if other events precede it.
     #[inline]
-    fn output(&mut self, conn: ConnId, output: Output, can_pass: bool) {
+    fn output(&mut self, conn: ConnId, output: Output, routing: Routing) {
         let is_own = conn.worker == self.worker;
         if !is_own && self.shard != ShardId::META {
             self.host.post(self.shard, conn, output);
-        } else if !is_own || (can_pass && self.events.is_empty()) {
+        } else if !is_own || (routing == Routing::Optional && self.events.is_empty()) {
             output.send(conn, self.host);
         } else {
             self.events.push_back((self.shard, conn, Event::Output(output)));
@@ -270,17 +286,18 @@ impl ShardHost<'_> {
 
 impl ConnectionSink for ShardHost<'_> {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
-        let can_pass = (self.owners.is_empty() || !self.owners.contains_key(&conn))
-            && (self.delayed.is_empty() || !self.delayed.contains_key(&conn));
-        self.output(conn, Output::Delivery(delivery), can_pass);
+        let needs_router = (!self.owners.is_empty() && self.owners.contains_key(&conn))
+            || (!self.delayed.is_empty() && self.delayed.contains_key(&conn));
+        let routing = if needs_router { Routing::Required } else { Routing::Optional };
+        self.output(conn, Output::Delivery(delivery), routing);
     }
 
     fn reply(&mut self, conn: ConnId, id: RequestId, reply: Reply) {
-        self.output(conn, Output::Reply(id, reply), false);
+        self.output(conn, Output::Reply(id, reply), Routing::Required);
     }
 
     fn notice(&mut self, conn: ConnId, notice: Notice) {
-        self.output(conn, Output::Notice(notice), false);
+        self.output(conn, Output::Notice(notice), Routing::Required);
     }
 
     fn flush(&mut self) {

@@ -12,8 +12,8 @@ use super::path::Context;
 impl ShardRouter {
     /// Handles the queued output of the home, until barriers are in flight.
     pub(super) fn release_returned(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        while let Some(connection) =
-            self.connections.get_mut(conn).filter(|connection| connection.move_barriers == 0)
+        while let Some(connection) = self.connections.get_mut(conn)
+            && connection.move_barriers == 0
         {
             match connection.returned.pop_front() {
                 Some(Returned::Move) => self.send_move_barriers(cx, conn),
@@ -29,12 +29,14 @@ impl ShardRouter {
         }
     }
 
+    /// Sends a barrier to each data shard, apart from the home, that can still return a write.
     fn send_move_barriers(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let mut hosts: Vec<_> = self.shards().collect();
         let others = [ShardId::META, connection.home()];
         hosts.retain(|shard| !others.contains(shard) && self.can_return(*shard, conn, connection));
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.move_barriers = hosts.len();
         for shard in hosts {
             let barrier = ShardRequest::Barrier.into();
@@ -44,6 +46,7 @@ impl ShardRouter {
 
     /// Sends the queued requests of a closed connection without waiting.
     pub(super) fn flush_returned(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        // The connection can have been refused, and then it was never registered.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         for returned in std::mem::take(&mut connection.returned) {
             if let Returned::Request(shard, mut outgoing) = returned {

@@ -22,16 +22,23 @@ use crate::placements::KnownPlacement;
 
 /// The result of looking up a request.
 enum Route {
-    /// The shard, and whether the connection ends if the request cannot be sent there.
-    Shard(ShardId, bool),
+    /// A shard that needs no placement.
+    Shard {
+        shard: ShardId,
+        /// The connection ends if the request cannot be sent.
+        is_essential: bool,
+    },
     /// The shard that a placement of this version names.
     Placed(ShardId, u64),
     /// A barrier on the former shard of a partition is needed first.
     AfterMove(ShardId),
     /// The home, for lack of a placement.
     Unplaced,
+    /// Any available shard can answer.
     Any,
+    /// The home, but the request succeeds without it.
     Monitoring,
+    /// The request can concern several shards.
     Several,
     /// The connection's login is needed first.
     Unknown,
@@ -55,6 +62,7 @@ impl ShardRouter {
         conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
+        // The requests of a connection that was refused or removed are dropped.
         let Some(connection) = self.connections.get(conn) else { return };
         if connection.is_held() || !connection.held.is_empty() {
             self.begin_wait(cx, conn, &mut outgoing);
@@ -68,11 +76,12 @@ impl ShardRouter {
 
     /// Routes the held requests, until one has to wait again.
     pub(super) fn release_held(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        while let Some(connection) =
-            self.connections.get_mut(conn).filter(|connection| !connection.is_held())
+        while let Some(connection) = self.connections.get_mut(conn)
+            && !connection.is_held()
         {
             let Some(mut outgoing) = connection.held.pop_front() else {
-                return connection.held.shrink_to_fit();
+                connection.held.shrink_to_fit();
+                return;
             };
             self.end_wait(cx, conn, &mut outgoing);
             self.route(cx, conn, outgoing);
@@ -89,64 +98,87 @@ impl ShardRouter {
         !is_drained && (connection.is_attached(shard) || is_waiting())
     }
 
+    /// Looks up the route of a request. Returns `None` only if the connection does not exist.
     #[inline]
     fn find_route(&self, conn: ConnId, request: &Request) -> Option<Route> {
-        let connection = self.connections.get(conn)?;
+        let connection = self.connections.get_known(conn)?;
         let destination = request.destination(connection.routing.publishes_directly);
         let home = connection.home();
         let tenant = connection.tenant();
+
         // The home must learn the publisher of a message, to keep it from its own subscriptions.
         let passes_home = connection.has_no_local
             && connection.kind != ConnectionKind::Proxy
             && broker::is_routed_write(request)
             && (self.paths.is_available(home) || self.can_return(home, conn, connection));
-        let route = |placed: &KnownPlacement, shard: Option<ShardId>| {
-            let shard = shard.filter(|_| !passes_home)?;
-            let former = placed.former.iter().find(|&&(former, version)| {
-                let mut attachments = connection.attachments.iter();
-                former != shard
-                    && !attachments.any(|it| it.shard == former && it.barrier_version >= version)
-                    && self.can_return(former, conn, connection)
-            });
-            Some(former.map_or(Route::Placed(shard, placed.version), |(former, _)| {
-                Route::AfterMove(*former)
-            }))
+        let route_to = |placed: &KnownPlacement, shard: Option<ShardId>| match shard {
+            Some(shard) if !passes_home => self.placed_route(conn, connection, placed, shard),
+            Some(_) | None => Route::Unplaced,
         };
+
         Some(match destination {
-            Destination::Login => Route::Shard(connection.entry, true),
+            Destination::Login => Route::Shard { shard: connection.entry, is_essential: true },
             _ if connection.login.is_none() => Route::Unknown,
-            Destination::Meta => Route::Shard(ShardId::META, false),
+            Destination::Meta => Route::Shard { shard: ShardId::META, is_essential: false },
             Destination::Home
             | Destination::Receiver
-            | Destination::Address(Address::Queue(_), _) => Route::Shard(home, true),
+            | Destination::Address(Address::Queue(_), _) => {
+                Route::Shard { shard: home, is_essential: true }
+            }
             Destination::Any { .. } => Route::Any,
             Destination::Monitoring { .. } => Route::Monitoring,
             Destination::Several(_) => Route::Several,
             Destination::Partition(stream, partition) => {
-                let placed = self.placements.find(tenant, stream);
-                placed
-                    .and_then(|placed| route(placed, placed.shard(partition)))
-                    .unwrap_or(Route::Unplaced)
+                match self.placements.find(tenant, stream) {
+                    Some(placed) => route_to(placed, placed.shard(partition)),
+                    None => Route::Unplaced,
+                }
             }
             Destination::Address(Address::Subject(exchange, subject), key) => {
-                let placed = self.placements.capturing(tenant, exchange, subject);
-                let shard = |placed: &KnownPlacement| {
-                    placed.stream.shard_of(subject, key, publisher_number(conn, request))
-                };
-                placed.and_then(|placed| route(placed, shard(placed))).unwrap_or(Route::Unplaced)
+                match self.placements.capturing(tenant, exchange, subject) {
+                    Some(placed) => {
+                        let publisher = publisher_number(conn, request);
+                        route_to(placed, placed.stream.shard_of(subject, key, publisher))
+                    }
+                    None => Route::Unplaced,
+                }
             }
         })
+    }
+
+    /// Returns the route to `shard`, or to a former shard of the stream that needs a barrier first.
+    #[inline]
+    fn placed_route(
+        &self,
+        conn: ConnId,
+        connection: &Connection,
+        placed: &KnownPlacement,
+        shard: ShardId,
+    ) -> Route {
+        for &(former, move_version) in &placed.former {
+            if former == shard {
+                continue;
+            }
+            let has_sent_barrier = connection.attachments.iter().any(|attachment| {
+                attachment.shard == former && attachment.barrier_version >= move_version
+            });
+            if !has_sent_barrier && self.can_return(former, conn, connection) {
+                return Route::AfterMove(former);
+            }
+        }
+        Route::Placed(shard, placed.version)
     }
 
     /// Sends a request to its shard. No earlier request of the connection may be held.
     #[inline]
     pub(super) fn route(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: OutgoingRequest) {
+        // `route_session` and `route_directly` return the request unless they have sent or held it.
         let Some(outgoing) = self.route_session(cx, conn, outgoing) else { return };
         let Some(route) = self.find_route(conn, &outgoing.request) else { return };
         // The records of a partition have no order with live messages.
         let outgoing = match route {
             Route::Placed(..) | Route::AfterMove(_) => Some(outgoing),
-            Route::Shard(..)
+            Route::Shard { .. }
             | Route::Unplaced
             | Route::Any
             | Route::Monitoring
@@ -154,34 +186,43 @@ impl ShardRouter {
             | Route::Unknown => self.route_directly(cx, conn, outgoing),
         };
         let Some(mut outgoing) = outgoing else { return };
+
         let version = self.placements.version();
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         if connection.is_home_drained && self.paths.is_available(home) {
             connection.is_home_drained = false;
         }
+
         match route {
-            Route::Shard(shard, is_essential) => {
+            Route::Shard { shard, is_essential } => {
                 outgoing.is_essential = is_essential;
                 self.send(cx, shard, conn, outgoing);
             }
-            Route::Placed(shard, placed_at) => {
-                let can_overtake = connection.unplaced_since.is_some_and(|at| at < placed_at)
-                    || (connection.precedes_subscription(&outgoing.request)
-                        && self.paths.is_available(home));
-                if can_overtake
+            Route::Placed(shard, placed_version) => {
+                // The home can still have an earlier request that this one must not overtake.
+                let can_overtake =
+                    connection.unplaced_since.is_some_and(|since| since < placed_version)
+                        || (connection.precedes_subscription(&outgoing.request)
+                            && self.paths.is_available(home));
+                let needs_barrier = can_overtake
                     && shard != home
-                    && self.connections.get(conn).is_some_and(|it| self.can_return(home, conn, it))
-                {
-                    return self.hold(cx, conn, HoldReason::Barrier, outgoing);
+                    && self
+                        .connections
+                        .get(conn)
+                        .is_some_and(|connection| self.can_return(home, conn, connection));
+                if needs_barrier {
+                    self.hold(cx, conn, HoldReason::Barrier, outgoing);
+                } else {
+                    self.send(cx, shard, conn, outgoing);
                 }
-                self.send(cx, shard, conn, outgoing);
             }
             Route::AfterMove(former) => {
                 if let Some(attachment) = connection.attachment(former) {
                     attachment.barrier_version = version;
                 }
-                // That shard sends the writes of a user with denies through the home.
+                // That shard sends the writes of a user with denies through the home. Version 0
+                // precedes every placement, so a barrier on the home follows.
                 connection.unplaced_since = Some(0);
                 self.hold(cx, conn, HoldReason::Move(former), outgoing);
             }
@@ -191,9 +232,10 @@ impl ShardRouter {
             }
             Route::Any => {
                 if let Waiter::Session(id) = outgoing.waiter {
-                    return self.send_to_any(cx, conn, id, outgoing.request);
+                    self.send_to_any(cx, conn, id, outgoing.request);
+                } else {
+                    self.send(cx, home, conn, outgoing);
                 }
-                self.send(cx, home, conn, outgoing);
             }
             // The gateway asks for a report again when it has restored the connection.
             Route::Monitoring
@@ -232,7 +274,8 @@ impl ShardRouter {
         outgoing: OutgoingRequest,
     ) {
         self.hold_first(cx, conn, hold, outgoing);
-        let Some(connection) = self.connections.get(conn) else { return };
+
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let (shard, request) = match hold {
             HoldReason::Login => (connection.entry, ShardRequest::DescribeLogin),
             HoldReason::Move(former) => (former, ShardRequest::Barrier),
@@ -240,23 +283,21 @@ impl ShardRouter {
                 (connection.home(), ShardRequest::Barrier)
             }
         };
-        let outgoing = OutgoingRequest::for_waiter(Waiter::Hold(hold), request.into());
-        self.send(
-            cx,
-            shard,
-            conn,
-            OutgoingRequest { is_essential: hold == HoldReason::Login, ..outgoing },
-        );
+        let mut awaited = OutgoingRequest::for_waiter(Waiter::Hold(hold), request.into());
+        awaited.is_essential = hold == HoldReason::Login;
+        self.send(cx, shard, conn, awaited);
     }
 
     /// Continues after the reply that the held requests have waited for.
     pub(super) fn end_hold(&mut self, cx: &mut Context<'_>, conn: ConnId, hold: HoldReason) {
+        // The held requests of a removed connection have ended with it.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         match connection.hold.take_if(|current| *current == hold) {
             Some(HoldReason::Barrier) => connection.pass_barrier(),
             Some(HoldReason::Route | HoldReason::Move(_) | HoldReason::Relay) => {}
             // The kernel has not described the login.
             Some(HoldReason::Login) => return self.close(cx, conn),
+            // The requests were released in another way.
             None => return,
         }
         self.release_held(cx, conn);
@@ -270,13 +311,14 @@ impl ShardRouter {
         id: RequestId,
         request: Request,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let home = connection.home();
         let attached = connection.attachments.iter().map(|attachment| attachment.shard);
         // Shard 0 has no copy of the streams.
         let others = attached.chain(self.shards()).filter(|shard| *shard != ShardId::META);
         let is_available = |shard: &ShardId| self.paths.is_available(*shard);
         let shard = [home].into_iter().chain(others).find(is_available).unwrap_or(home);
+
         if let Some(copy) = copy_for_any(&request, shard == home) {
             let outgoing = OutgoingRequest::for_waiter(Waiter::Any(id, Box::new(request)), copy);
             self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });

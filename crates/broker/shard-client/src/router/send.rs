@@ -9,7 +9,8 @@ use broker_api::{
 
 use super::ShardRouter;
 use super::connection::{
-    Attachment, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned, Waiter,
+    Attachment, Connection, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned,
+    Waiter,
 };
 use super::path::{Context, Event, WaitingRequest};
 use crate::destination::{can_be_split, is_query, request_bytes};
@@ -50,6 +51,31 @@ pub(super) struct DelayedRetry {
     outgoing: OutgoingRequest,
 }
 
+/// Returns the copy of a request that the router sends again if `shard` fails, and its memory.
+#[inline]
+fn copy_for_failover(
+    connection: &Connection,
+    shard: ShardId,
+    waiter: &Waiter,
+    request: &Request,
+    is_essential: bool,
+) -> Option<(Box<Request>, usize)> {
+    // The gateway of the home repeats requests itself. A client that does not publish directly
+    // follows the leaders of its partitions, so it must hear of the failure.
+    let has_session = is_essential && connection.session.is_some();
+    let is_repeated_by_router = shard != connection.home()
+        && connection.kind == ConnectionKind::Resumable
+        && (connection.routing.publishes_directly || has_session);
+    let can_wait = matches!(
+        waiter,
+        Waiter::Session(_)
+            | Waiter::Repeated(_)
+            | Waiter::Move
+            | Waiter::Hold(HoldReason::Relay | HoldReason::Move(_))
+    );
+    if is_repeated_by_router && can_wait { repeatable_copy(request, has_session) } else { None }
+}
+
 impl ShardRouter {
     /// Sends a request to a shard, or queues it for that shard.
     #[inline]
@@ -60,7 +86,7 @@ impl ShardRouter {
         conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         // The session of a Kafka producer with `acks=0` waits for the reply, but its client does not.
         let needs_flush = matches!(outgoing.waiter, Waiter::None)
             || (matches!(outgoing.request, Request::Write(_))
@@ -68,21 +94,26 @@ impl ShardRouter {
         if needs_flush && !connection.unflushed.contains(&shard) {
             connection.unflushed.push(shard);
         }
+
         let Some(path) = self.paths.get(shard) else {
             // This node has yet to learn of the shard.
             return self.delay(cx, conn, Some(shard), outgoing);
         };
+        // The request must not overtake one of its connection that waits for this shard.
         let is_first = connection.waiting_bytes == 0 || path.waiting.is_empty();
-        let is_kept = || !path.gateway.is_available() && connection.is_resumable_on(shard);
-        if is_first && (path.is_ready() || is_kept()) {
+        let gateway_takes_request =
+            path.is_ready() || (!path.gateway.is_available() && connection.is_resumable_on(shard));
+        if is_first && gateway_takes_request {
             return self.transmit(cx, shard, conn, outgoing);
         }
+
         let now = cx.now.instant;
         let is_lost = !path.gateway.is_available()
             && path.down_since.is_some_and(|since| now >= since + WAIT_MAX);
         if is_first && is_lost && !outgoing.is_essential {
             return self.reject(cx, shard, conn, outgoing);
         }
+
         connection.waits_for.insert(shard);
         self.begin_wait(cx, conn, &mut outgoing);
         if let Some(path) = self.paths.get_mut(shard) {
@@ -100,40 +131,37 @@ impl ShardRouter {
         conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
+        // A request that has waited is dropped if its connection is gone.
         let Some(connection) = self.connections.get(conn) else { return };
-        if !connection.is_attached(shard) && !self.attach(cx, shard, conn) {
+        let is_attached = connection.is_attached(shard) || self.attach(cx, shard, conn);
+        if !is_attached {
             return self.reject(cx, shard, conn, outgoing);
         }
         self.prepare(cx, shard, conn, &mut outgoing);
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let OutgoingRequest { mut waiter, request, hops, is_essential, .. } = outgoing;
-        if let (Waiter::None, Request::Publish(publish), 1..) = (&waiter, &request, hops) {
+        if hops > 0
+            && matches!(waiter, Waiter::None)
+            && let Request::Publish(publish) = &request
+        {
             waiter = Waiter::Unacknowledged(Box::new(publish.to.clone()));
         }
+
         // A request that has moved needs an id, so that its hops are counted.
-        let id = (hops > 0 || !matches!(waiter, Waiter::None)).then(|| {
+        let needs_id = hops > 0 || !matches!(waiter, Waiter::None);
+        let id = if needs_id {
             self.last_id += 1;
             let id = self.last_id;
             let is_query = is_query(&request);
-            // The gateway of the home repeats requests itself. A client that does not publish
-            // directly follows the leaders of its partitions, so it must hear of the failure.
-            let has_session = is_essential && connection.session.is_some();
-            let is_repeatable = shard != connection.home()
-                && connection.kind == ConnectionKind::Resumable
-                && (connection.routing.publishes_directly || has_session)
-                && matches!(
-                    waiter,
-                    Waiter::Session(_)
-                        | Waiter::Repeated(_)
-                        | Waiter::Move
-                        | Waiter::Hold(HoldReason::Relay | HoldReason::Move(_))
-                );
-            let copy = is_repeatable.then(|| repeatable_copy(&request, has_session)).flatten();
+            let copy = copy_for_failover(connection, shard, &waiter, &request, is_essential);
             let pending = PendingRequest { id, shard, waiter, hops, is_query, is_essential, copy };
             self.state_bytes += pending.copy_bytes();
             connection.pending.push_back(pending);
-            RequestId(id)
-        });
+            Some(RequestId(id))
+        } else {
+            None
+        };
         self.paths.request(cx, shard, conn, id, request);
     }
 
@@ -146,46 +174,59 @@ impl ShardRouter {
         conn: ConnId,
         outgoing: &mut OutgoingRequest,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let is_home = shard == connection.home();
+
         if outgoing.is_authorized && !is_home && broker::is_routed_write(&outgoing.request) {
             self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
         } else if matches!(outgoing.request, Request::Publish(_)) {
+            // The connection introduces itself once, before its first publish on the shard.
             if let Some(attachment) = connection.attachment(shard)
-                && !std::mem::replace(&mut attachment.is_marked, true)
-                && let Some(request) = connection.introduction(shard)
+                && !attachment.is_marked
             {
-                self.paths.request(cx, shard, conn, None, request.into());
+                attachment.is_marked = true;
+                if let Some(request) = connection.introduction(shard) {
+                    self.paths.request(cx, shard, conn, None, request.into());
+                }
             }
         } else if matches!(outgoing.request, Request::Consumer(_)) {
+            // A consumer sends its output only to the subscriptions on its own shard.
             if !is_home {
                 self.mirror(cx, shard, conn);
             }
-        } else if let (Request::Read(ReadRequest::Batches(read)), Waiter::Part(number, _)) =
-            (&mut outgoing.request, &outgoing.waiter)
+        } else if let Request::Read(ReadRequest::Batches(read)) = &mut outgoing.request
+            && let Waiter::Part(number, _) = &outgoing.waiter
             && connection.gathers.get(number).is_none_or(|gather| gather.is_ending)
         {
+            // Another part has already ended the long poll.
             read.wait_ms = 0;
         }
     }
 
     /// Registers a connection on a further shard, with its login and its subscriptions.
+    /// Returns `false` if the connection has no login or is closing, or the shard does not take it.
     pub(super) fn attach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) -> bool {
-        let Some(connection) = self.connections.get_mut(conn) else { return false };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return false };
         let is_home = shard == connection.home();
         let is_resumable = is_home && connection.kind == ConnectionKind::Resumable;
-        if connection.login.is_none()
-            || connection.kind == ConnectionKind::Closing
-            || !self.paths.connect(cx.now, shard, conn, connection.client(), is_resumable)
-        {
+        if connection.login.is_none() || connection.kind == ConnectionKind::Closing {
             return false;
         }
+        let is_connected =
+            self.paths.connect(cx.now, shard, conn, connection.client(), is_resumable);
+        if !is_connected {
+            return false;
+        }
+
         connection.attachments.push(Attachment::new(shard, is_resumable));
-        connection.awaits_home &= !is_home;
+        if is_home {
+            connection.awaits_home = false;
+        }
         let has_subscriptions = (is_home && connection.kind != ConnectionKind::Proxy)
             || connection.mirrors.contains(&shard);
         let now = cx.now;
         let is_paused = connection.is_paused;
+
         self.adopt(cx, shard, conn);
         if is_paused {
             self.paths.call(cx, shard, |gateway, host| gateway.set_paused(now, conn, true, host));
@@ -215,10 +256,13 @@ impl ShardRouter {
         outgoing: OutgoingRequest,
     ) {
         self.stats.unavailable += 1;
-        self.dropped_messages += u64::from(is_unacknowledged(&outgoing.request));
+        if is_unacknowledged(&outgoing.request) {
+            self.dropped_messages += 1;
+        }
         if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
             tracing::warn!(%shard, suppressed, "failed to send a request: its shard is unavailable");
         }
+
         let is_proxy = self
             .connections
             .get(conn)
@@ -226,19 +270,20 @@ impl ShardRouter {
         if outgoing.is_essential && !is_proxy {
             return self.close(cx, conn);
         }
-        // The caller can be in the middle of sending the parts of a split request.
+
+        // The caller can be in the middle of sending the parts of a split request. So the error is
+        // queued as an event, as if the request were in flight and the shard had replied.
         let waiter = outgoing.waiter;
         if let Some(connection) = self.connections.get_mut(conn)
             && !matches!(waiter, Waiter::None)
         {
             self.last_id += 1;
             let id = self.last_id;
-            let hops = HOPS_MAX;
             let pending = PendingRequest {
                 id,
                 shard,
                 waiter,
-                hops,
+                hops: HOPS_MAX,
                 is_query: true,
                 is_essential: false,
                 copy: None,
@@ -252,9 +297,9 @@ impl ShardRouter {
     /// Tells the session that its connection cannot continue.
     pub(super) fn close(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         if let Some(connection) = self.connections.get_mut(conn)
-            && std::mem::replace(&mut connection.kind, ConnectionKind::Closing)
-                != ConnectionKind::Closing
+            && connection.kind != ConnectionKind::Closing
         {
+            connection.kind = ConnectionKind::Closing;
             cx.host.notice(conn, Notice::BrokerClosed);
         }
     }
@@ -268,10 +313,14 @@ impl ShardRouter {
         conn: ConnId,
         mut repeated: Vec<OutgoingRequest>,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.waits_for.insert(shard);
         repeated.iter_mut().for_each(|outgoing| self.begin_wait(cx, conn, outgoing));
-        let Some(path) = self.paths.get_mut(shard) else { return };
+
+        let Some(path) = self.paths.get_mut(shard) else {
+            debug_assert!(false, "a shard that had requests in flight has a path");
+            return;
+        };
         let since = cx.now.instant;
         for outgoing in repeated.into_iter().rev() {
             path.waiting.push_front(WaitingRequest { conn, outgoing, since });
@@ -292,20 +341,28 @@ impl ShardRouter {
         if self.is_returned_message(from, conn, &outgoing.request) {
             return self.hold_returned(cx, conn, outgoing);
         }
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let shard = to.unwrap_or(connection.home());
-        connection.is_home_drained &= to.is_some() || !broker::is_routed_write(&outgoing.request);
+        if to.is_none() && broker::is_routed_write(&outgoing.request) {
+            connection.is_home_drained = false;
+        }
         outgoing.is_authorized = to.is_some();
         if can_be_split(&outgoing.request) {
             // Its partitions can be on several shards, so it waits for their placement.
             return self.delay(cx, conn, None, outgoing);
         }
+
         let is_from_home = from == connection.home();
         // The first move from the home is not counted, so that a request stays without an id.
-        outgoing.hops += u8::from(outgoing.hops > 0 || !is_from_home);
+        if outgoing.hops > 0 || !is_from_home {
+            outgoing.hops += 1;
+        }
         if !is_from_home || connection.move_barriers == 0 {
             return self.send_again(cx, shard, conn, outgoing);
         }
+
+        // An earlier write can still come back from the former shard, and must be sent first.
         self.begin_wait(cx, conn, &mut outgoing);
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.returned.push_back(Returned::Request(shard, Box::new(outgoing)));
@@ -320,7 +377,8 @@ impl ShardRouter {
         conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
-        let has_delayed = self.connections.get(conn).is_some_and(|it| it.retries > 0);
+        let has_delayed =
+            self.connections.get(conn).is_some_and(|connection| connection.retries > 0);
         if has_delayed || outgoing.hops > PROMPT_HOPS {
             // The delay counts this move again.
             outgoing.hops = outgoing.hops.saturating_sub(1);
@@ -329,6 +387,8 @@ impl ShardRouter {
         self.send(cx, shard, conn, outgoing);
     }
 
+    /// Sends a request after [`RETRY_DELAY`], or fails it if it has moved too often. Without a
+    /// `shard`, it is routed again then.
     fn delay(
         &mut self,
         cx: &mut Context<'_>,
@@ -339,6 +399,7 @@ impl ShardRouter {
         if outgoing.hops >= HOPS_MAX {
             return self.reject(cx, shard.unwrap_or_default(), conn, outgoing);
         }
+
         outgoing.hops += 1;
         self.begin_wait(cx, conn, &mut outgoing);
         if let Some(connection) = self.connections.get_mut(conn) {
@@ -352,17 +413,20 @@ impl ShardRouter {
         });
     }
 
+    /// Sends the delayed requests that are due.
     pub(super) fn run_retries(&mut self, cx: &mut Context<'_>) {
         let now = cx.now.instant;
         while let Some(retry) = self.retries.pop_front_if(|retry| retry.at <= now) {
             let DelayedRetry { conn, shard, mut outgoing, .. } = retry;
             self.end_wait(cx, conn, &mut outgoing);
             let Some(connection) = self.connections.get_mut(conn) else {
+                // The connection has closed. A message that its client will not repeat is lost.
                 if is_unacknowledged(&outgoing.request) {
                     self.reject(cx, shard.unwrap_or_default(), conn, outgoing);
                 }
                 continue;
             };
+
             connection.retries -= 1;
             match shard {
                 Some(shard) => self.send(cx, shard, conn, outgoing),
@@ -387,6 +451,7 @@ impl ShardRouter {
         self.update_suspension(cx, conn);
     }
 
+    /// Releases the charge of [`Self::begin_wait`].
     pub(super) fn end_wait(
         &mut self,
         cx: &mut Context<'_>,
@@ -394,6 +459,7 @@ impl ShardRouter {
         outgoing: &mut OutgoingRequest,
     ) {
         let bytes = std::mem::take(&mut outgoing.bytes);
+        debug_assert!(self.waiting_bytes >= bytes, "a waiting request is charged");
         self.waiting_bytes -= bytes;
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.waiting_bytes -= bytes;
@@ -406,11 +472,13 @@ impl ShardRouter {
 
     /// Suspends a connection while one of its shards does, or while too many of its requests wait.
     pub(super) fn update_suspension(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        // A delayed request or a blocked route can outlive its connection.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let is_suspended = connection.waiting_bytes >= SUSPEND_BYTES
             || connection.live_run.is_blocked
             || connection.attachments.iter().any(|attachment| attachment.is_suspended);
-        if std::mem::replace(&mut connection.is_suspended, is_suspended) != is_suspended {
+        if connection.is_suspended != is_suspended {
+            connection.is_suspended = is_suspended;
             cx.host.suspend_requests(conn, is_suspended);
         }
     }
@@ -418,79 +486,105 @@ impl ShardRouter {
     /// Follows the availability of each shard, and sends or fails the requests that wait for it.
     pub(super) fn poll_paths(&mut self, cx: &mut Context<'_>) {
         let now = cx.now.instant;
-        for at in 0..self.paths.len() {
-            let path = self.paths.at(at);
+        for index in 0..self.paths.len() {
+            let path = self.paths.at(index);
             let is_available = path.gateway.is_available();
-            if std::mem::replace(&mut path.was_available, is_available) && !is_available {
+            if path.was_available && !is_available {
                 path.losses += 1;
             }
-            path.down_since = (!is_available).then(|| path.down_since.unwrap_or(now));
-            path.retry_at.take_if(|at| *at <= now);
+            path.was_available = is_available;
+            path.retry_at.take_if(|retry_at| *retry_at <= now);
+
             if is_available {
-                self.resume_path(cx, at);
+                path.down_since = None;
+                self.resume_path(cx, index);
             } else {
-                self.expire_path(cx, at);
+                path.down_since.get_or_insert(now);
+                self.expire_path(cx, index);
             }
-            let path = self.paths.at(at);
-            let next = if is_available { Some(now + CONGESTION_INTERVAL) } else { path.expire_at };
-            let next = [next.filter(|_| !path.waiting.is_empty()), path.retry_at];
-            next.into_iter().flatten().for_each(|at| self.poll_again_at(at));
+
+            let path = self.paths.at(index);
+            let retry_at = path.retry_at;
+            let check_at =
+                if is_available { Some(now + CONGESTION_INTERVAL) } else { path.expire_at };
+            if !path.waiting.is_empty()
+                && let Some(check_at) = check_at
+            {
+                self.poll_again_at(check_at);
+            }
+            if let Some(retry_at) = retry_at {
+                self.poll_again_at(retry_at);
+            }
         }
     }
 
-    fn resume_path(&mut self, cx: &mut Context<'_>, at: usize) {
-        let shard = self.paths.at(at).shard;
-        self.paths.at(at).expire_at = None;
-        self.watch_placements(cx, at);
+    /// Attaches the connections that wait for an available shard, and sends its waiting requests.
+    fn resume_path(&mut self, cx: &mut Context<'_>, index: usize) {
+        let shard = self.paths.at(index).shard;
+        self.paths.at(index).expire_at = None;
+        self.watch_placements(cx, index);
+
         for _ in 0..PER_POLL {
-            let path = self.paths.at(at);
-            let is_due = path.retry_at.is_none();
-            let Some(conn) = path.detached.pop_front_if(|_| is_due) else { break };
-            if self.connections.get(conn).is_some_and(|connection| !connection.is_attached(shard))
-                && !self.attach(cx, shard, conn)
-            {
-                self.attach_later(cx, shard, conn);
+            let path = self.paths.at(index);
+            if path.retry_at.is_some() {
+                break;
+            }
+            let Some(conn) = path.detached.pop_front() else { break };
+            if self.connections.get(conn).is_some_and(|connection| !connection.is_attached(shard)) {
+                let is_attached = self.attach(cx, shard, conn);
+                if !is_attached {
+                    self.attach_later(cx, shard, conn);
+                }
             }
         }
+
         for _ in 0..PER_POLL {
-            let path = self.paths.at(at);
-            let is_ready = !path.waiting.is_empty() && path.is_ready();
-            let Some(waiting) = path.waiting.pop_front_if(|_| is_ready) else { break };
-            let WaitingRequest { conn, mut outgoing, .. } = waiting;
+            let path = self.paths.at(index);
+            if path.waiting.is_empty() || !path.is_ready() {
+                break;
+            }
+            let Some(WaitingRequest { conn, mut outgoing, .. }) = path.waiting.pop_front() else {
+                break;
+            };
             self.end_wait(cx, conn, &mut outgoing);
             self.transmit(cx, shard, conn, outgoing);
         }
     }
 
     /// Fails the requests that have waited too long for an unavailable shard.
-    fn expire_path(&mut self, cx: &mut Context<'_>, at: usize) {
+    fn expire_path(&mut self, cx: &mut Context<'_>, index: usize) {
         let now = cx.now.instant;
-        let path = self.paths.at(at);
-        if path.expire_at.is_some_and(|at| now < at) {
+        let path = self.paths.at(index);
+        if path.expire_at.is_some_and(|expire_at| now < expire_at) {
             return;
         }
         path.expire_at = Some(now + EXPIRE_INTERVAL);
         path.detached.retain(|conn| self.connections.get(*conn).is_some());
+
         let shard = path.shard;
         let down_since = path.down_since.unwrap_or(now);
         for mut waiting in std::mem::take(&mut path.waiting) {
             let conn = waiting.conn;
-            let until = match waiting.outgoing.is_essential {
-                true => waiting.since.max(down_since) + ESSENTIAL_WAIT_MAX,
-                false => down_since + WAIT_MAX,
+            let deadline = if waiting.outgoing.is_essential {
+                waiting.since.max(down_since) + ESSENTIAL_WAIT_MAX
+            } else {
+                down_since + WAIT_MAX
             };
-            let is_kept = self
+            // The gateway keeps the requests of a resumable connection for the next leader.
+            let is_resumable = self
                 .connections
                 .get(conn)
                 .is_some_and(|connection| connection.is_resumable_on(shard));
-            if !is_kept && now < until {
-                self.paths.at(at).waiting.push_back(waiting);
+            if !is_resumable && now < deadline {
+                self.paths.at(index).waiting.push_back(waiting);
                 continue;
             }
+
             self.end_wait(cx, conn, &mut waiting.outgoing);
-            match is_kept {
-                true => self.transmit(cx, shard, conn, waiting.outgoing),
-                false => self.reject(cx, shard, conn, waiting.outgoing),
+            if is_resumable {
+                self.transmit(cx, shard, conn, waiting.outgoing);
+            } else {
+                self.reject(cx, shard, conn, waiting.outgoing);
             }
         }
     }
@@ -504,6 +598,8 @@ impl ShardRouter {
         self.remove_direct_state(cx, conn);
         // The request that closes a direct route can have to wait too.
         self.flush_last_requests(cx, conn);
+
+        // The connection can have been refused, and then it was never registered.
         let Some(mut connection) = self.connections.remove(conn) else { return };
         self.waiting_bytes -= connection.held.iter().map(|held| held.bytes).sum::<usize>();
         self.state_bytes -=
@@ -513,50 +609,59 @@ impl ShardRouter {
             self.forget_gather(conn, number, &gather);
         }
         connection.subscriptions.values().for_each(|subscription| self.unindex(conn, subscription));
+
         for attachment in &connection.attachments {
             self.paths.disconnect(cx, attachment.shard, conn);
         }
     }
 
+    /// Sends the waiting and the held requests of a closed connection at once, in their order.
     fn flush_last_requests(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         while let Some(connection) = self.connections.get_mut(conn)
             && connection.waiting_bytes > 0
         {
             // The requests in the paths are older than the held ones, and those can join them.
-            for at in 0..self.paths.len() {
-                self.flush_path_of(cx, at, conn);
+            for index in 0..self.paths.len() {
+                self.flush_path_of(cx, index, conn);
             }
-            let Some(connection) = self.connections.get_mut(conn) else { return };
+            let Some(connection) = self.connections.get_known_mut(conn) else { return };
+            // Any other waiting requests are delayed retries, which end when they are due.
             let Some(mut outgoing) = connection.held.pop_front() else { return };
             connection.pass_barrier();
+
             // Shard 0 would return the requests, so a client without a login enters at the usual home.
+            let is_resumable = false;
             if let Some(client) = connection.unidentified.take()
                 && connection.entry == ShardId::META
-                && self.paths.connect(cx.now, ShardId::DEFAULT_HOME, conn, *client, false)
+                && self.paths.connect(cx.now, ShardId::DEFAULT_HOME, conn, *client, is_resumable)
             {
                 connection.entry = ShardId::DEFAULT_HOME;
-                connection.attachments.push(Attachment::new(connection.entry, false));
+                connection.attachments.push(Attachment::new(connection.entry, is_resumable));
             }
+
             let entry = connection.entry;
             let has_login = connection.login.is_some();
             self.end_wait(cx, conn, &mut outgoing);
-            match has_login {
-                true => self.route(cx, conn, outgoing),
-                false => self.transmit(cx, entry, conn, outgoing),
+            if has_login {
+                self.route(cx, conn, outgoing);
+            } else {
+                self.transmit(cx, entry, conn, outgoing);
             }
         }
     }
 
-    fn flush_path_of(&mut self, cx: &mut Context<'_>, at: usize, conn: ConnId) {
-        let path = self.paths.at(at);
+    /// Transmits the requests of a connection that wait in the path with this index.
+    fn flush_path_of(&mut self, cx: &mut Context<'_>, index: usize, conn: ConnId) {
+        let path = self.paths.at(index);
         if !path.waiting.iter().any(|waiting| waiting.conn == conn) {
             return;
         }
-        let (own, others): (Vec<_>, Vec<_>) =
-            path.waiting.drain(..).partition(|outgoing| outgoing.conn == conn);
+
+        let (of_connection, others): (Vec<_>, Vec<_>) =
+            path.waiting.drain(..).partition(|waiting| waiting.conn == conn);
         path.waiting = others.into();
         let shard = path.shard;
-        for WaitingRequest { mut outgoing, .. } in own {
+        for WaitingRequest { mut outgoing, .. } in of_connection {
             self.end_wait(cx, conn, &mut outgoing);
             self.transmit(cx, shard, conn, outgoing);
         }

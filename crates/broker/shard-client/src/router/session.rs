@@ -101,6 +101,7 @@ impl SessionPublisher {
             return None;
         };
         let placed = placements.capturing(tenant, exchange, subject)?;
+
         let is_plain = record.guarantee < DeliveryGuarantee::ExactlyOnce
             && !record.retain
             && record.properties.as_ref().is_none_or(|properties| properties.reply_to.is_none())
@@ -117,6 +118,7 @@ impl SessionPublisher {
         {
             return None;
         }
+
         let number = placed.stream.partition_of(subject, record.key.as_ref(), self.hash)?;
         Some(Partition { shard: placed.shard(number)?, stream: placed.stream.id, number })
     }
@@ -176,7 +178,7 @@ impl ShardRouter {
         conn: ConnId,
         outgoing: OutgoingRequest,
     ) -> Option<OutgoingRequest> {
-        let connection = self.connections.get_mut(conn)?;
+        let connection = self.connections.get_known_mut(conn)?;
         let home = connection.home();
         let tenant = connection.tenant();
         let Some(session) = connection.session.as_deref_mut() else {
@@ -184,14 +186,18 @@ impl ShardRouter {
                 let name = Bytes::copy_from_slice(&attach.name);
                 let hash = partition_hash(&attach.name);
                 let session = SessionPublisher { name, hash, ..SessionPublisher::default() };
-                self.state_bytes += connection.session.insert(Box::new(session)).memory();
+                self.state_bytes += session.memory();
+                connection.session = Some(Box::new(session));
             }
             return Some(outgoing);
         };
+
+        // Publishes, changes of subscriptions and the detach must follow the earlier messages.
         let mut partition = None;
         if let Request::Publish(publish) = &outgoing.request {
             partition = session.partition_of(cx.now.instant, &self.placements, tenant, publish);
         } else if let Request::Session(SessionRequest::Subscribe(subscribe)) = &outgoing.request {
+            // The home must see the session's messages to keep them from this subscription.
             session.needs_home |= subscribe.no_local;
         } else if !matches!(
             outgoing.request,
@@ -199,15 +205,18 @@ impl ShardRouter {
         ) {
             return Some(outgoing);
         }
+
         let shard = match partition {
             Some(to) if to.shard == home || session.partitions.binary_search(&to).is_ok() => {
                 to.shard
             }
-            // While the shard is down, the relay log at home takes the messages.
+            // This is the first direct message for the partition. While its shard is down, the
+            // relay log at home takes the messages instead.
             Some(to) if self.paths.is_available(to.shard) => {
                 if session.partitions.is_empty() {
                     session.version = self.placements.version();
                 }
+                // The home must first forward any earlier messages for the partition.
                 if session.has_used_home || self.paths.is_available(home) {
                     session.awaited = Some(AwaitedStage::Forwarded(to));
                     self.hold_first(cx, conn, HoldReason::Relay, outgoing);
@@ -217,16 +226,19 @@ impl ShardRouter {
                 session.add(to, &mut self.state_bytes);
                 to.shard
             }
+            // The request needs the home, and no earlier message has gone around it.
             Some(_) | None if session.partitions.is_empty() => {
                 session.has_used_home |= matches!(outgoing.request, Request::Publish(_));
                 return Some(outgoing);
             }
+            // The request needs the home, and must wait for the messages that went around it.
             Some(_) | None => {
                 self.hold_first(cx, conn, HoldReason::Relay, outgoing);
                 self.return_home(cx, conn);
                 return None;
             }
         };
+
         session.has_used_home |= shard == home;
         self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
         None
@@ -246,8 +258,12 @@ impl ShardRouter {
 
     /// Begins the change to the way through the home.
     fn return_home(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
-        let Some(session) = &mut connection.session else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        let Some(session) = &mut connection.session else {
+            debug_assert!(false, "only the messages of a session go around the home");
+            return;
+        };
+
         let mut shards: Vec<_> = session.partitions.iter().map(|to| to.shard).collect();
         shards.dedup();
         // No message is in flight on a shard that has failed or was removed since.
@@ -255,9 +271,11 @@ impl ShardRouter {
             connection.attachments.iter().any(|attachment| attachment.shard == *shard)
                 || self.paths.get(*shard).is_some_and(|path| !path.waiting.is_empty())
         });
-        (connection.hold, session.awaited) =
-            (Some(HoldReason::Relay), Some(AwaitedStage::Stored(shards.len())));
+
+        connection.hold = Some(HoldReason::Relay);
+        session.awaited = Some(AwaitedStage::Stored(shards.len()));
         if shards.is_empty() {
+            // No shard has to reply, so the stage is already complete.
             let home = connection.home();
             self.on_stage(cx, home, conn, &Reply::Done);
         }
@@ -278,7 +296,7 @@ impl ShardRouter {
             && session.is_some_and(|session| session.partitions.iter().any(|to| to.shard == from))
     }
 
-    /// Sends such a message through the home, behind those that the shard has stored.
+    /// Sends a returned message through the home, behind those that its shard has stored.
     pub(super) fn hold_returned(
         &mut self,
         cx: &mut Context<'_>,
@@ -286,8 +304,12 @@ impl ShardRouter {
         mut outgoing: OutgoingRequest,
     ) {
         self.begin_wait(cx, conn, &mut outgoing);
-        let Some(connection) = self.connections.get_mut(conn) else { return };
-        let Some(session) = &mut connection.session else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        let Some(session) = &mut connection.session else {
+            debug_assert!(false, "a returned message belongs to a session");
+            return;
+        };
+
         connection.held.insert(session.returned.min(connection.held.len()), outgoing);
         session.returned += 1;
         if session.awaited.is_none() {
@@ -303,36 +325,43 @@ impl ShardRouter {
         conn: ConnId,
         reply: &Reply,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         let now = cx.now.instant;
-        let Some(session) = connection.session.as_deref_mut() else { return };
-        match (session.awaited.take(), matches!(reply, Reply::Done)) {
-            (None, _) => return,
-            (Some(AwaitedStage::Forwarded(_)), _) if session.returned > 0 => {
+        let Some(session) = connection.session.as_deref_mut() else {
+            debug_assert!(false, "only a session awaits a stage");
+            return;
+        };
+        // The failure of another shard can have ended the stage.
+        let Some(awaited) = session.awaited.take() else { return };
+
+        let is_reached = matches!(reply, Reply::Done);
+        match awaited {
+            // A shard has returned messages meanwhile, and they must pass the home.
+            AwaitedStage::Forwarded(_) if session.returned > 0 => {
                 return self.return_home(cx, conn);
             }
-            (Some(AwaitedStage::Forwarded(to)), true) => session.add(to, &mut self.state_bytes),
-            (Some(AwaitedStage::Forwarded(_)), false) => session.begin_pause(now),
-            (Some(AwaitedStage::Stored(missing @ 2..)), true) => {
+            AwaitedStage::Forwarded(to) if is_reached => session.add(to, &mut self.state_bytes),
+            AwaitedStage::Forwarded(_) => session.begin_pause(now),
+            AwaitedStage::Stored(missing) if is_reached && missing > 1 => {
                 session.awaited = Some(AwaitedStage::Stored(missing - 1));
                 return;
             }
-            (Some(AwaitedStage::Stored(_)), true) => {
+            AwaitedStage::Stored(_) if is_reached => {
                 session.awaited = Some(AwaitedStage::Delivered);
-                let all = session.take_partitions(&mut self.state_bytes).into_iter();
-                let stage = PublishStage::Delivered(all.map(PartitionRef::from).collect());
+                let partitions = session.take_partitions(&mut self.state_bytes).into_iter();
+                let stage = PublishStage::Delivered(partitions.map(PartitionRef::from).collect());
                 return self.await_stage(cx, home, conn, stage);
             }
-            (Some(AwaitedStage::Delivered), true) => {
+            AwaitedStage::Delivered if is_reached => {
                 session.returned = 0;
                 session.begin_pause(now);
-                connection
-                    .attachments
-                    .iter_mut()
-                    .for_each(|attachment| attachment.is_marked = false);
+                // Each shard gets a new introduction before the next publish.
+                for attachment in &mut connection.attachments {
+                    attachment.is_marked = false;
+                }
             }
-            (Some(AwaitedStage::Stored(_) | AwaitedStage::Delivered), false) => {
+            AwaitedStage::Stored(_) | AwaitedStage::Delivered => {
                 self.closed += 1;
                 if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
                     tracing::warn!(
@@ -346,10 +375,13 @@ impl ShardRouter {
                 return self.close(cx, conn);
             }
         }
+
         let is_closed = session.is_closed;
         self.end_hold(cx, conn, HoldReason::Relay);
+        // The next poll removes a closed connection, unless its requests await another stage.
         if is_closed
-            && self.connections.get(conn).is_some_and(|it| it.hold != Some(HoldReason::Relay))
+            && let Some(connection) = self.connections.get(conn)
+            && connection.hold != Some(HoldReason::Relay)
         {
             self.closing.insert((now, conn));
         }
@@ -371,7 +403,8 @@ impl ShardRouter {
     /// Keeps a closed connection until a barrier has passed, if a shard can still return a write for which
     /// the client has not waited. Returns `false` for any other connection.
     fn flush_closed(&mut self, cx: &mut Context<'_>, conn: ConnId) -> bool {
-        let Some(connection) = self.connections.get(conn) else { return false };
+        let Some(connection) = self.connections.get_known(conn) else { return false };
+        // One of the paths is that of shard 0. A write moves only between data shards.
         let has_several_data_shards = self.paths.len() > 2;
         let is_flushed = connection.unflushed.is_empty() && !connection.is_held();
         if is_flushed
@@ -381,12 +414,15 @@ impl ShardRouter {
         {
             return false;
         }
+
         // The other members of its queue groups must get the messages meanwhile.
         for number in connection.subscriptions.keys().copied().collect::<Vec<_>>() {
             self.unsubscribe(cx, conn, None, number);
         }
+
         cx.host.retain(conn);
         self.closing.insert((cx.now.instant + CLOSING_MAX, conn));
+        // The id `NONE` makes the end of the barrier remove the connection.
         let barrier = OutgoingRequest::new(Some(RequestId::NONE), ShardRequest::Barrier.into());
         self.submit(cx, conn, barrier);
         true
@@ -424,10 +460,12 @@ impl ShardRouter {
     /// Lets the last requests of a connection go to the home without waiting. The held messages that its
     /// client will repeat are dropped, because they could overtake earlier ones.
     pub(super) fn stop_awaiting(&mut self, conn: ConnId) {
+        // Only a registered connection with a session awaits stages.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let Some(session) = &mut connection.session else { return };
         session.needs_home = true;
         session.take_partitions(&mut self.state_bytes);
+
         if connection.hold == Some(HoldReason::Relay) {
             connection.held.retain(|held| {
                 let is_repeated = matches!(

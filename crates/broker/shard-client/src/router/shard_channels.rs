@@ -61,7 +61,8 @@ impl ShardRouter {
         let conn = cx.host.reserve();
         if !path.gateway.connect(cx.now, conn, internal_client()) {
             path.retry_at = Some(cx.now.instant + RECONNECT_DELAY);
-            return cx.host.release(conn);
+            cx.host.release(conn);
+            return;
         }
         path.watcher = Some(conn);
         self.placements.begin_listing(shard);
@@ -74,21 +75,28 @@ impl ShardRouter {
         if self.worker != 0 {
             return;
         }
-        let count = self.paths.len();
-        if self.shard_channels.len() != (count - 1) * (count - 1) {
+
+        // Shard 0 has a channel to each of the n data shards, and each of these has n - 1.
+        let data_shards = self.paths.len() - 1;
+        if self.shard_channels.len() != data_shards * data_shards {
             self.add_shard_channels(cx.now.instant);
         }
-        for at in 0..self.shard_channels.len() {
-            let ShardChannel { from, to, state: ShardChannelState::Closed(until) } =
-                self.shard_channels[at]
-            else {
+
+        for index in 0..self.shard_channels.len() {
+            let ShardChannel { from, to, state } = self.shard_channels[index];
+            let ShardChannelState::Closed(until) = state else { continue };
+            // A gateway has an epoch only if this node leads the shard.
+            let Some(epoch) = self.gateway(from).and_then(|gateway| gateway.epoch()) else {
                 continue;
             };
-            let epoch = self.gateway(from).and_then(|gateway| gateway.epoch());
-            let Some(epoch) = epoch.filter(|_| self.paths.is_available(to)) else { continue };
-            match until <= cx.now.instant {
-                true => self.open_shard_channel(cx, at, epoch),
-                false => self.poll_again_at(until),
+            if !self.paths.is_available(to) {
+                continue;
+            }
+
+            if until <= cx.now.instant {
+                self.open_shard_channel(cx, index, epoch);
+            } else {
+                self.poll_again_at(until);
             }
         }
     }
@@ -98,37 +106,36 @@ impl ShardRouter {
         let shards: Vec<_> = self.shards().collect();
         for from in shards.iter().copied() {
             for to in shards[1..].iter().copied().filter(|to| *to != from) {
-                if let Err(at) =
-                    self.shard_channels.binary_search_by_key(&(from, to), |shard_channel| {
-                        (shard_channel.from, shard_channel.to)
-                    })
-                {
-                    self.shard_channels.insert(
-                        at,
-                        ShardChannel { from, to, state: ShardChannelState::Closed(now) },
-                    );
+                let position = self
+                    .shard_channels
+                    .binary_search_by_key(&(from, to), |channel| (channel.from, channel.to));
+                if let Err(index) = position {
+                    let state = ShardChannelState::Closed(now);
+                    self.shard_channels.insert(index, ShardChannel { from, to, state });
                 }
             }
         }
     }
 
-    fn open_shard_channel(&mut self, cx: &mut Context<'_>, at: usize, epoch: u64) {
-        let ShardChannel { from, to, .. } = &self.shard_channels[at];
+    fn open_shard_channel(&mut self, cx: &mut Context<'_>, index: usize, epoch: u64) {
+        let ShardChannel { from, to, .. } = self.shard_channels[index];
         let conn = cx.host.reserve();
-        let ends = [(*to, *from, false), (*from, *to, true)];
-        self.shard_channels[at].state = ShardChannelState::Open(conn);
+        self.shard_channels[index].state = ShardChannelState::Open(conn);
+
         // The initiator sends at once, so the other end opens first.
-        for (shard, peer, is_initiator) in ends {
-            if !self.paths.connect(cx.now, shard, conn, internal_client(), false) {
-                return self.close_shard_channel(cx, at);
+        for (shard, peer) in [(to, from), (from, to)] {
+            let is_initiator = shard == from;
+            let is_resumable = false;
+            if !self.paths.connect(cx.now, shard, conn, internal_client(), is_resumable) {
+                return self.close_shard_channel(cx, index);
             }
             let request = ShardRequest::OpenPipe { peer, is_initiator, epoch }.into();
             self.paths.request(cx, shard, conn, Some(RequestId(0)), request);
         }
     }
 
-    fn close_shard_channel(&mut self, cx: &mut Context<'_>, at: usize) {
-        let shard_channel = &mut self.shard_channels[at];
+    fn close_shard_channel(&mut self, cx: &mut Context<'_>, index: usize) {
+        let shard_channel = &mut self.shard_channels[index];
         let until = cx.now.instant + RECONNECT_DELAY;
         if let ShardChannelState::Open(conn) =
             std::mem::replace(&mut shard_channel.state, ShardChannelState::Closed(until))
@@ -142,7 +149,7 @@ impl ShardRouter {
         }
     }
 
-    /// Handles an event of one of the router's own connections. Any other has closed.
+    /// Handles an event of a watcher or a shard channel. Ignores that of a closed connection.
     #[inline]
     pub(super) fn on_internal_event(
         &mut self,
@@ -154,7 +161,8 @@ impl ShardRouter {
         if self.paths.get(shard).is_some_and(|path| path.watcher == Some(conn)) {
             return self.on_watcher_event(cx, shard, conn, event);
         }
-        let Some(at) = self
+
+        let Some(index) = self
             .shard_channels
             .iter()
             .position(|shard_channel| shard_channel.state == ShardChannelState::Open(conn))
@@ -162,18 +170,19 @@ impl ShardRouter {
             return;
         };
         if is_end(&event) {
-            self.close_shard_channel(cx, at);
+            self.close_shard_channel(cx, index);
         } else if let Event::Output(Output::Notice(Notice::Shard(notice))) = event
             && let ShardNotice::Pipe(message) = *notice
         {
             // The kernels limit what is in a shard channel, so it does not wait for a congested
             // shard.
-            let ShardChannel { from, to, .. } = self.shard_channels[at];
+            let ShardChannel { from, to, .. } = self.shard_channels[index];
             let other = if shard == from { to } else { from };
             self.paths.request(cx, other, conn, None, ShardRequest::Pipe(message).into());
         }
     }
 
+    /// Applies the placements that a shard reports, or ends its watcher until the next retry.
     fn on_watcher_event(
         &mut self,
         cx: &mut Context<'_>,
@@ -182,14 +191,14 @@ impl ShardRouter {
         event: Event,
     ) {
         if is_end(&event) {
-            let at = cx.now.instant + RECONNECT_DELAY;
+            let retry_at = cx.now.instant + RECONNECT_DELAY;
             if let Some(path) = self.paths.get_mut(shard) {
                 path.watcher = None;
-                path.retry_at = Some(at);
+                path.retry_at = Some(retry_at);
             }
             self.paths.disconnect(cx, shard, conn);
             cx.host.release(conn);
-            self.poll_again_at(at);
+            self.poll_again_at(retry_at);
         } else if let Event::Output(Output::Notice(Notice::Shard(notice))) = event
             && let ShardNotice::Placement { tenant, changes, is_complete } = *notice
         {

@@ -58,6 +58,7 @@ impl Connection {
 }
 
 impl ShardRouter {
+    /// Sends a subscription to the home, and records it if it can get the output of consumers.
     pub(super) fn subscribe(
         &mut self,
         cx: &mut Context<'_>,
@@ -65,7 +66,7 @@ impl ShardRouter {
         id: Option<RequestId>,
         subscribe: Subscribe,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
         let number = subscribe.number;
         if !connection.routing.receives_consumer_output || subscribe.durable {
@@ -73,21 +74,21 @@ impl ShardRouter {
                 OutgoingRequest::new(id, Request::Session(SessionRequest::Subscribe(subscribe)));
             return self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
         }
+
         connection.has_no_local |= subscribe.no_local;
         self.record(cx, conn, copy_subscription(&subscribe));
-        let request = Request::Session(SessionRequest::Subscribe(subscribe));
+
         let id = self.answer_without_home(cx, conn, id, Reply::Subscribed);
+        // Until the home confirms, a matching publish must not go straight to its partition.
         if let Some(connection) = self.connections.get_mut(conn)
             && id.is_some()
             && connection.routing.publishes_directly
         {
             connection.subscribing.push_back(number);
         }
-        self.send_to_home(
-            cx,
-            conn,
-            OutgoingRequest::for_waiter(Waiter::Subscribe(id, number), request),
-        );
+        let request = Request::Session(SessionRequest::Subscribe(subscribe));
+        let waiter = Waiter::Subscribe(id, number);
+        self.send_to_home(cx, conn, OutgoingRequest::for_waiter(waiter, request));
     }
 
     /// Sends a request of a leaf link to the home, and records its subscriptions like those of a
@@ -99,7 +100,7 @@ impl ShardRouter {
         id: Option<RequestId>,
         request: Box<LeafLinkRequest>,
     ) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.has_no_local = true;
         let home = connection.home();
         let mut waiter = id.map_or(Waiter::None, Waiter::Session);
@@ -107,6 +108,7 @@ impl ShardRouter {
             waiter = Waiter::Subscribe(id, subscribe.number);
             self.record(cx, conn, of_leaf_link(subscribe));
         }
+
         let outgoing =
             OutgoingRequest::for_waiter(waiter, Request::Session(SessionRequest::Link(request)));
         self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
@@ -114,12 +116,13 @@ impl ShardRouter {
 
     /// Records a subscription, and passes it on to the shards that need it.
     fn record(&mut self, cx: &mut Context<'_>, conn: ConnId, subscribe: Subscribe) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         for shard in connection.attached_mirrors() {
             let request =
                 Request::Session(SessionRequest::Subscribe(copy_subscription(&subscribe)));
             self.paths.request(cx, shard, conn, None, request);
         }
+
         let number = subscribe.number;
         let filter = subscribe.filter.clone();
         let shards = self.placements.push_subjects.shards_for(connection.tenant(), &filter);
@@ -128,6 +131,7 @@ impl ShardRouter {
             self.unindex(conn, &replaced);
         }
         self.subscriptions.insert(&filter, conn, number);
+
         shards.into_iter().for_each(|shard| self.mirror_soon(cx, shard, conn));
     }
 
@@ -140,7 +144,7 @@ impl ShardRouter {
         id: Option<RequestId>,
         reply: Reply,
     ) -> Option<RequestId> {
-        let connection = self.connections.get(conn)?;
+        let connection = self.connections.get_known(conn)?;
         let home = connection.home();
         let uses_others = connection.attachments.iter().any(|attachment| attachment.shard != home);
         if self.paths.is_available(home) || !uses_others || !connection.routing.works_without_home {
@@ -152,11 +156,13 @@ impl ShardRouter {
 
     /// Sends a change of a recorded subscription to the home, unless the next attachment covers it.
     fn send_to_home(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: OutgoingRequest) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
-        let is_silent = matches!(outgoing.waiter, Waiter::None | Waiter::Subscribe(None, _));
-        let is_away = || self.paths.owners.get(&conn).is_some_and(|(shard, _)| *shard != home);
-        if matches!(outgoing.waiter, Waiter::Subscribe(Some(_), _)) && is_away() {
+        let needs_no_reply = matches!(outgoing.waiter, Waiter::None | Waiter::Subscribe(None, _));
+        let subscribes_from_other_shard = matches!(outgoing.waiter, Waiter::Subscribe(Some(_), _))
+            && self.paths.owners.get(&conn).is_some_and(|(shard, _)| *shard != home);
+
+        if subscribes_from_other_shard {
             // The local client is on another shard, so its proxy subscribes at the home. As a mirror,
             // the home gets the subscriptions again after a failover.
             if !connection.mirrors.contains(&home) {
@@ -170,8 +176,11 @@ impl ShardRouter {
             {
                 self.send(cx, home, conn, outgoing);
             }
-        } else if is_silent && !connection.is_attached(home) && !self.paths.is_available(home) {
-            if !std::mem::replace(&mut connection.awaits_home, true) {
+        } else if needs_no_reply && !connection.is_attached(home) && !self.paths.is_available(home)
+        {
+            // The attachment will send all recorded subscriptions.
+            if !connection.awaits_home {
+                connection.awaits_home = true;
                 self.attach_later(cx, home, conn);
             }
         } else {
@@ -179,6 +188,7 @@ impl ShardRouter {
         }
     }
 
+    /// Ends the subscription or the tail request with this number on all shards that have it.
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
@@ -186,15 +196,17 @@ impl ShardRouter {
         mut id: Option<RequestId>,
         number: u32,
     ) {
-        if self.cancel_tail(cx, conn, number)
-            && let Some(id) = id.take()
-        {
+        // The step that answers the session takes the id, so that there is only one reply.
+        let was_split_tail = self.cancel_tail(cx, conn, number);
+        if was_split_tail && let Some(id) = id.take() {
             self.paths.emit(cx, conn, Output::Reply(id, Reply::Done));
         }
         let id = self.answer_without_home(cx, conn, id, Reply::Done);
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let mirrors = connection.attached_mirrors();
-        if let Some(id) = id.filter(|_| !mirrors.is_empty())
+        if let Some(id) = id
+            && !mirrors.is_empty()
             && let Some(removed) = connection.subscriptions.remove(&number)
         {
             // The reply must follow the last delivery from every shard.
@@ -205,12 +217,10 @@ impl ShardRouter {
                 .collect();
             return self.scatter(cx, conn, id, 0, Merge::First, parts);
         }
+
         self.forget_subscription(cx, conn, number);
-        self.send_to_home(
-            cx,
-            conn,
-            OutgoingRequest::new(id, Request::Session(SessionRequest::Unsubscribe(number))),
-        );
+        let request = Request::Session(SessionRequest::Unsubscribe(number));
+        self.send_to_home(cx, conn, OutgoingRequest::new(id, request));
     }
 
     /// Passes the limit of a group member to all its shards. Each of them counts for itself.
@@ -223,7 +233,7 @@ impl ShardRouter {
         remaining: u64,
     ) {
         let request = || Request::Session(SessionRequest::LimitSubscription { number, remaining });
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         for shard in connection.attached_mirrors() {
             self.paths.request(cx, shard, conn, None, request());
         }
@@ -233,16 +243,12 @@ impl ShardRouter {
 
     /// Removes a subscription from the record and from the mirrors.
     pub(super) fn forget_subscription(&mut self, cx: &mut Context<'_>, conn: ConnId, number: u32) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        // Only the subscriptions that can get the output of consumers are recorded.
         let Some(removed) = connection.subscriptions.remove(&number) else { return };
         for shard in connection.attached_mirrors() {
-            self.paths.request(
-                cx,
-                shard,
-                conn,
-                None,
-                Request::Session(SessionRequest::Unsubscribe(number)),
-            );
+            let request = Request::Session(SessionRequest::Unsubscribe(number));
+            self.paths.request(cx, shard, conn, None, request);
         }
         self.unindex(conn, &removed);
     }
@@ -268,7 +274,7 @@ impl ShardRouter {
                     && connection
                         .subscriptions
                         .get(number)
-                        .is_some_and(|it| it.filter.matches(subject))
+                        .is_some_and(|subscribe| subscribe.filter.matches(subject))
             })
         };
         let missing: Vec<_> = self.subscriptions.candidates(subject).filter(is_missing).collect();
@@ -277,7 +283,7 @@ impl ShardRouter {
 
     /// Makes a shard mirror the subscriptions, and attaches the connection to it if necessary.
     fn mirror_soon(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         if connection.is_attached(shard) {
             self.mirror(cx, shard, conn);
         } else if !connection.mirrors.contains(&shard)
@@ -305,7 +311,7 @@ impl ShardRouter {
         shard: ShardId,
         conn: ConnId,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         for subscribe in connection.subscriptions.values() {
             let request = Request::Session(SessionRequest::Subscribe(copy_subscription(subscribe)));
             self.paths.request(cx, shard, conn, None, request);

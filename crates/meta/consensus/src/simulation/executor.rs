@@ -61,6 +61,7 @@ impl Executor {
     fn next_task(&mut self) -> usize {
         self.polls_at_instant += 1;
         assert!(self.polls_at_instant < POLLS_PER_INSTANT_MAX, "a task is in a busy loop");
+
         loop {
             let mut woken = lock(&self.woken);
             woken.sort_unstable();
@@ -70,9 +71,11 @@ impl Executor {
                 }
             }
             drop(woken);
+
             if let Some(id) = self.ready.pop_front() {
                 return id;
             }
+
             assert!(!self.timers.is_empty(), "no task can make progress");
             if let Some(((deadline, _), waker)) = self.timers.pop_first() {
                 self.now = deadline;
@@ -93,24 +96,37 @@ pub fn run<T>(seed: u64, future: impl Future<Output = T>) -> T {
     let mut executor = Executor { seed, tasks: vec![None], ..Executor::default() };
     let waker = executor.schedule(MAIN);
     EXECUTOR.set(executor);
+
     let output = catch_unwind(AssertUnwindSafe(|| {
         let mut future = pin!(future);
         loop {
             let id = EXECUTOR.with_borrow_mut(Executor::next_task);
             if id != MAIN {
                 poll_task(id);
-            } else if let Poll::Ready(it) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-                return it;
+            } else if let Poll::Ready(output) =
+                future.as_mut().poll(&mut Context::from_waker(&waker))
+            {
+                return output;
             }
         }
     }));
+
     // A task can use the executor while it is dropped.
-    let take = |id: usize| EXECUTOR.with_borrow_mut(|it| it.tasks.get_mut(id).map(Option::take));
-    (0..).map_while(take).for_each(drop);
-    EXECUTOR.take().panic.map_or(output, Err).unwrap_or_else(|panic| resume_unwind(panic))
+    let take_task = |id: usize| {
+        EXECUTOR.with_borrow_mut(|executor| executor.tasks.get_mut(id).map(Option::take))
+    };
+    (0..).map_while(take_task).for_each(drop);
+
+    // The panic of a task takes precedence, because it can have caused that of the main future.
+    if let Some(panic) = EXECUTOR.take().panic {
+        drop(output);
+        resume_unwind(panic);
+    }
+    output.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 fn poll_task(id: usize) {
+    // A task can be woken after its end.
     let Some((mut task, waker)) = EXECUTOR.with_borrow_mut(|it| it.tasks[id].take()) else {
         return;
     };

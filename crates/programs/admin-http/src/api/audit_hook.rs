@@ -36,6 +36,11 @@ impl AuditedAction {
         self
     }
 
+    /// Records the action now.
+    pub(super) fn record(self) {
+        drop(self);
+    }
+
     /// Records the action, unless it was rejected.
     pub(super) fn end(mut self, was_rejected: bool) {
         if was_rejected {
@@ -72,14 +77,16 @@ pub(super) async fn observe(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let slot = CallerSlot::default();
     let began_ms = service::now_ms();
     let method = request.method().clone();
     let uri = request.uri().clone();
     let peer = request.extensions().get::<ConnectInfo<Peer>>();
     let address = peer.map(|peer| peer.address.ip().to_canonical());
+
+    let slot = CallerSlot::default();
     request.extensions_mut().insert(slot.clone());
     let response = next.run(request).await;
+
     let Some(services) = status.services() else { return response };
     let caller = slot.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     // A known caller gets 401 instead of 403 if it is anonymous, and from RabbitMQ's API.
@@ -89,13 +96,14 @@ pub(super) async fn observe(
     let (actor, broker) = caller.unwrap_or_else(|| {
         (Actor { identity: Identity::anonymous().into(), address }, services.broker.clone())
     });
+
     let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let action = || format!("{method} {}", decoded(uri.path()));
     if is_denied && !broker.has_denial_since(&actor, began_ms) {
-        AuditedAction::new(broker, AuditKind::Denial, &actor, action()).end(false);
+        AuditedAction::new(broker, AuditKind::Denial, &actor, action()).record();
     } else if code < StatusCode::BAD_REQUEST && reads_messages(&method, &uri) {
         let read = AuditedAction::new(broker, AuditKind::Read, &actor, action());
-        read.with_details(decoded(uri.query().unwrap_or_default())).end(false);
+        read.with_details(decoded(uri.query().unwrap_or_default())).record();
     }
     response
 }

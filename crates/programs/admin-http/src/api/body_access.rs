@@ -14,13 +14,12 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
     if !matches!(parts.method, Method::POST | Method::PUT | Method::PATCH) {
         return Ok(BodyLimit::Small);
     }
-    let has_grant = |kinds: &[ResourceKind]| {
-        let permissions = cx.with_handle(|handle, conn| handle.caller(conn)).permissions;
-        kinds.iter().any(|kind| permissions.has_allow_beyond_describe(*kind))
-    };
+
     let path = parts.uri.path();
-    let path: Vec<_> = path.strip_prefix(ROOT).unwrap_or(path).split('/').skip(1).take(3).collect();
-    let is_authorized = match path[..] {
+    let segments: Vec<_> =
+        path.strip_prefix(ROOT).unwrap_or(path).split('/').skip(1).take(3).collect();
+
+    let is_authorized = match segments[..] {
         [area @ ("backups" | "config" | "users")]
         | [area @ ("bans" | "config" | "quotas" | "roles" | "users"), _]
         | [area @ "users", _, "grants" | "password-hash"]
@@ -33,23 +32,20 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
         ["site-groups", _] => cx.require_alter("sites").map(|_| true)?,
         ["access-checks"] => cx.require_describe("users").map(|_| true)?,
         ["bindings" | "groups" | "messages" | "queues" | "streams" | "views", ..] => {
-            has_grant(&[Subject, Stream, Queue, Exchange, Group])
+            has_grant(cx, &[Subject, Stream, Queue, Exchange, Group])
         }
-        ["consumers" | "exchanges" | "kv", ..] => has_grant(&[Subject, Stream, Exchange, Group]),
+        ["consumers" | "exchanges" | "kv", ..] => {
+            has_grant(cx, &[Subject, Stream, Exchange, Group])
+        }
         ["schema-registry" | "schemas", ..] => {
             // Looking a schema up is a POST request, for which describing is enough.
             cx.with_handle(|handle, conn| handle.caller(conn)).permissions.has_any_allow(Schema)
         }
         // A grant in another tenant can be enough, and RabbitMQ's API names tenants in the body.
         ["api" | "policies", ..] => {
-            let caller = cx.describe();
-            let describe = Actions::of([Action::Describe]);
-            let mut grants = caller.grants.iter().filter_map(|text| text.parse::<Grant>().ok());
-            let can_change = has_grant(&ResourceKind::ALL)
-                || !caller.roles.is_empty()
-                || grants.any(|grant| grant.effect == Effect::Allow && grant.actions != describe);
+            let can_change = may_change_anything(cx);
             // Even a small import has a thousand objects, each of which would be denied separately.
-            if !can_change && path.starts_with(&["api", "definitions"]) {
+            if !can_change && segments.starts_with(&["api", "definitions"]) {
                 return Err(BodyLimit::denial());
             }
             can_change
@@ -60,4 +56,20 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
         _ => return Ok(BodyLimit::Small),
     };
     Ok(if is_authorized { BodyLimit::Large } else { BodyLimit::Unauthorized })
+}
+
+/// Returns `true` if the caller is allowed more than describing some resource of these kinds.
+fn has_grant(cx: &ApiContext, kinds: &[ResourceKind]) -> bool {
+    let permissions = cx.with_handle(|handle, conn| handle.caller(conn)).permissions;
+    kinds.iter().any(|kind| permissions.has_allow_beyond_describe(*kind))
+}
+
+/// Returns `true` if the caller has a role, or a grant in any tenant for more than describing.
+fn may_change_anything(cx: &ApiContext) -> bool {
+    let caller = cx.describe();
+    let describe = Actions::of([Action::Describe]);
+    let mut grants = caller.grants.iter().filter_map(|text| text.parse::<Grant>().ok());
+    has_grant(cx, &ResourceKind::ALL)
+        || !caller.roles.is_empty()
+        || grants.any(|grant| grant.effect == Effect::Allow && grant.actions != describe)
 }

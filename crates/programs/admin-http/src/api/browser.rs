@@ -65,13 +65,16 @@ impl Cookie {
             value.unwrap_or_default(),
             crate::path_prefix::of(headers)
         );
+
         // The origin shows whether a proxy terminates TLS.
         let origin = headers.get(header::ORIGIN);
         if peer.encrypted || origin.is_some_and(|origin| origin.as_bytes().starts_with(b"https://"))
         {
             cookie += "; Secure";
         }
-        if let Some(seconds) = value.map_or(Some(0), |_| self.max_age_seconds) {
+
+        let max_age_seconds = if value.is_some() { self.max_age_seconds } else { Some(0) };
+        if let Some(seconds) = max_age_seconds {
             cookie += &format!("; Max-Age={seconds}");
         }
         [(header::SET_COOKIE, cookie)]
@@ -99,11 +102,15 @@ pub(super) fn use_session(session: &LoginSession, parts: &Parts) -> ApiResult<()
         let text = "a login session cannot be used by a page of another origin";
         return Err(HttpError::new(Code::PermissionDenied, text));
     }
+
     let token = parts.headers.get(CSRF_TOKEN);
-    if !parts.method.is_safe() && !token.is_some_and(|one| session.is_csrf_token(one.as_bytes())) {
+    if !parts.method.is_safe()
+        && !token.is_some_and(|token| session.is_csrf_token(token.as_bytes()))
+    {
         return Err(HttpError::new(Code::PermissionDenied, "the CSRF token is missing or wrong")
             .hint("reload the page, or send csrf_token from GET /api/v1/login in X-CSRF-Token"));
     }
+
     if !parts.headers.contains_key(BACKGROUND) {
         session.touch(read_clocks());
     }
@@ -116,6 +123,7 @@ pub(super) async fn response_headers(request: Request, next: Next) -> Response {
     let from_page = [header::ORIGIN, header::REFERER, header::COOKIE, CSRF_TOKEN, BACKGROUND];
     let is_from_page = from_page.iter().any(|name| request.headers().contains_key(name));
     let mut response = next.run(request).await;
+
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

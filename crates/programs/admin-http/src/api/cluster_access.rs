@@ -102,6 +102,7 @@ pub(crate) fn client(front: &ClusterFront, parts: &Parts) -> Result<HttpClient, 
     let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>() else {
         return Err(HttpError::new(Code::Internal, "the peer address of the request is unknown"));
     };
+
     let secret = parts.headers.get(CLUSTER_SECRET_HEADER);
     if secret.is_some_and(|secret| !front.is_secret(secret.as_bytes())) {
         static THROTTLE: LogThrottle = LogThrottle::new(1);
@@ -113,6 +114,7 @@ pub(crate) fn client(front: &ClusterFront, parts: &Parts) -> Result<HttpClient, 
             "authentication failed: wrong cluster secret",
         ));
     }
+
     Ok(HttpClient {
         address: peer.address,
         encrypted: peer.encrypted,
@@ -153,21 +155,30 @@ pub(super) async fn authorize_read(
     if client.has_cluster_secret || !needs_credentials(services, parts) {
         return Ok(());
     }
+
     let request = question(client, parts, area, None);
-    let key = approval_key(parts, area);
     let approvals = &front.approvals;
-    let keys =
-        key.zip(key.and_then(|key| approvals.throttle_keys(parts, key, client.address.ip())));
+    let keys = approval_key(parts, area).and_then(|key| {
+        let login = approvals.throttle_keys(parts, key, client.address.ip())?;
+        Some((key, login))
+    });
+
     match decision(front.connect(0, &request).await).await {
         // A leader that is losing its quorum has not decided, so an earlier approval remains.
         Ok(Some(error)) if error.code == Code::Unavailable => Err(error.into()),
         Ok(denial) => {
-            keys.into_iter()
-                .for_each(|(key, login)| approvals.record(key, &login, denial.is_none()));
-            denial.map_or(Ok(()), |error| Err(error.into()))
+            if let Some((key, login)) = keys {
+                approvals.record(key, &login, denial.is_none());
+            }
+            match denial {
+                Some(error) => Err(error.into()),
+                None => Ok(()),
+            }
         }
-        Err(_) if keys.is_some_and(|(key, login)| approvals.admit(&key, &login)) => Ok(()),
-        Err(error) => Err(no_leader(front, &error)),
+        Err(error) => {
+            let was_approved = keys.is_some_and(|(key, login)| approvals.admit(&key, &login));
+            if was_approved { Ok(()) } else { Err(no_leader(front, &error)) }
+        }
     }
 }
 
@@ -181,17 +192,20 @@ pub(super) async fn authorize_change(
 ) -> ApiResult<()> {
     let client = client(front, parts)?;
     check_origin(&parts.headers)?;
+
     let is_trusted = is_bootstrap
         && is_local_request(parts)
         && !needs_credentials(&front.services, parts)
         && front.announcement.borrow().is_none();
     if !client.has_cluster_secret && !is_trusted {
         let request = question(client, parts, AREA, Some(change));
-        let denial = decision(front.connect_patiently(0, &request).await).await;
-        return denial
-            .map_err(|error| no_leader(front, &error))?
-            .map_or(Ok(()), |error| Err(error.into()));
+        return match decision(front.connect_patiently(0, &request).await).await {
+            Ok(None) => Ok(()),
+            Ok(Some(denial)) => Err(denial.into()),
+            Err(error) => Err(no_leader(front, &error)),
+        };
     }
+
     tracing::info!(peer = %client.address, "requested: {change}");
     if let Ok(mut stream) =
         front.connect(0, &AdminRequest::Audit { client: Some(client), change }).await
@@ -202,6 +216,7 @@ pub(super) async fn authorize_change(
     Ok(())
 }
 
+/// Builds the request that asks the leader to authorize a read, or else this change.
 fn question(client: HttpClient, parts: &Parts, area: &str, change: Option<String>) -> AdminRequest {
     let headers = parts.headers.iter().map(|(name, value)| {
         (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
@@ -211,6 +226,7 @@ fn question(client: HttpClient, parts: &Parts, area: &str, change: Option<String
     AdminRequest::Authorize(Authorize { client, method, headers: headers.collect(), area, change })
 }
 
+/// Waits for the leader's answer, which is `None` for an approval.
 async fn decision(stream: io::Result<AdminStream>) -> io::Result<Option<ApiError>> {
     timeout(DECISION_TIMEOUT, receive(&mut stream?)).await?
 }
@@ -229,6 +245,7 @@ async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> 
         builder = builder.header(name, value.into_bytes());
     }
     let request = builder.body(()).map_err(|error| HttpError::invalid(error.to_string()))?;
+
     let cx = ApiContext::from_request_parts(&mut request.into_parts().0, status).await?;
     let Some(change) = change else { return cx.require_describe(&area).map(drop) };
     cx.require_alter(&area)?;
@@ -240,6 +257,6 @@ pub(crate) fn audit(status: &Arc<ServerStatus>, client: Option<HttpClient>, chan
     let identity = Arc::new(service::privileged_identity(client.map_or("signal", |_| "cluster")));
     let actor = Actor { identity, address: client.map(|it| it.address.ip().to_canonical()) };
     if let Some(services) = status.services() {
-        AuditedAction::new(services.broker.clone(), AuditKind::Change, &actor, change).end(false);
+        AuditedAction::new(services.broker.clone(), AuditKind::Change, &actor, change).record();
     }
 }

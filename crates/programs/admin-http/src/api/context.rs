@@ -133,12 +133,14 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         {
             return cx.map(|cx| cx.named_in(parts));
         }
+
         let (services, peer) = admit(status, parts)?;
         // Handlers read the brokers directly, and a deposed leader must not answer from them.
         if !services.local_clients.confirm().await {
             let text = "this node no longer leads the cluster; retry later";
             return Err(HttpError::new(Code::Unavailable, text));
         }
+
         #[cfg(feature = "standard")]
         if let Some(Delegated(identity)) = parts.extensions.remove() {
             return Self::connect(status, peer, identity)?
@@ -147,13 +149,15 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
                 .await?
                 .admitted(parts);
         }
+
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
             None => websocket_token(&parts.headers)?,
         };
         let is_bearer = matches!(given, Some(Credentials::Token(_)));
-        let session =
-            browser::find_session(status, peer, &parts.headers).filter(|_| given.is_none());
+        let cookie_session = browser::find_session(status, peer, &parts.headers);
+        let session = if given.is_none() { cookie_session } else { None };
+
         #[cfg(feature = "standard")]
         let resource = services.config.at_startup().agents.resource_at(parts.uri.path());
         #[cfg(not(feature = "standard"))]
@@ -166,6 +170,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             }
             (None, None) => anonymous_identity(services, peer, &parts.headers)?,
         };
+
         let mut cx = Self::connect(status, peer, identity)?;
         cx.has_token |= is_bearer;
         cx.session = session;
@@ -251,7 +256,9 @@ impl ApiContext {
 
     /// Charges the buffer for the events of a subscription or a trace.
     pub(super) fn reserve_events(&self) -> ApiResult<()> {
-        self.limits.as_ref().map_or(Ok(()), |limits| limits.reserve(EVENT_BUFFER_BYTES))?;
+        if let Some(limits) = &self.limits {
+            limits.reserve(EVENT_BUFFER_BYTES)?;
+        }
         self.client.set_event_buffer(EVENT_BUFFER_BYTES);
         Ok(())
     }
@@ -277,6 +284,7 @@ impl ApiContext {
         if name.is_empty() {
             return Ok(());
         }
+
         let rejected = |error: CallError| {
             let hint = "this requires the grant `allow describe admin tenants.NAME`";
             HttpError::from(error).for_resource("tenant", name).hint(hint)
@@ -286,6 +294,7 @@ impl ApiContext {
         if name == security::DEFAULT_TENANT {
             return self.client.request(select).await.map(drop).map_err(rejected);
         }
+
         // Only a caller who could select the tenant learns that it does not exist.
         self.broker = tenant_broker(self.services()?, name).map_err(|not_found| {
             if self.broker.tenant().is_empty() && self.can_describe(&format!("tenants.{name}")) {
@@ -469,6 +478,7 @@ impl ApiContext {
             if self.confined_to().is_some() && !security::is_tenant_area(action, area) {
                 hint += " and a user of the default tenant";
             }
+
             let mut error = HttpError::new(Code::PermissionDenied, text);
             if self.identity.is_anonymous() {
                 hint += ", but no users exist; create the first administrator with \
@@ -491,10 +501,14 @@ impl ApiContext {
         let (Some(session), Some(services)) = (&self.session, self.status.services()) else {
             return self.client.next().await;
         };
+
         let is_valid = || session.is_valid(&services.broker.policy(), driver::read_clocks());
         while is_valid() {
             let event = tokio::time::timeout(SESSION_CHECK_INTERVAL, self.client.next()).await;
-            if let Some(event) = event.ok().filter(|_| is_valid()) {
+            // The session can have ended during the wait.
+            if let Ok(event) = event
+                && is_valid()
+            {
                 return event;
             }
         }
@@ -514,7 +528,7 @@ impl ApiContext {
 
     /// Records an action in the selected tenant in the audit log.
     pub(super) fn audit(&self, kind: AuditKind, action: String) {
-        AuditedAction::new(self.broker.clone(), kind, &self.actor(), action).end(false);
+        AuditedAction::new(self.broker.clone(), kind, &self.actor(), action).record();
     }
 
     /// Records a change of the whole server in the audit log.
@@ -528,20 +542,26 @@ impl ApiContext {
         Actor { identity: Arc::new(self.identity.clone()), address }
     }
 
+    /// Describes the caller with its roles, its direct grants and the admin areas that it can use.
     pub(super) fn describe(&self) -> WhoAmI {
-        let own = self.status.services.get().and_then(|services| {
-            let user = services.broker.policy().user(&self.identity.user).cloned();
-            user.filter(|_| self.identity.builtin)
-        });
+        let builtin_user = match self.status.services.get() {
+            Some(services) if self.identity.builtin => {
+                services.broker.policy().user(&self.identity.user).cloned()
+            }
+            Some(_) | None => None,
+        };
         let policy = self.status.services().map(|services| services.broker.policy());
         let roles = policy.unwrap_or_default().roles_of(&self.identity);
+
         let mut grants: Vec<String> = self.identity.grants.iter().map(Grant::to_string).collect();
-        if let Some(user) = own {
+        if let Some(user) = builtin_user {
             grants.extend(user.grants.iter().map(Grant::to_string));
         }
+        // A token with a scope has only the grants of its roles.
         if self.identity.scope.is_some() {
             grants.clear();
         }
+
         let areas = |action| {
             let allowed = |area: &&str| self.admin_client().has_permission(action, area);
             AREAS.iter().copied().filter(allowed).map(str::to_owned).collect()
@@ -600,12 +620,14 @@ pub(super) fn anonymous_identity(
     if services.has_users() || !(is_trusted || peer.has_cluster_secret) {
         return Err(authentication_required());
     }
+
     let host = header(headers, &header::HOST)?.unwrap_or_default();
     if !is_loopback_host(host) && !peer.has_cluster_secret {
         let text =
             format!("a request without credentials must use the host localhost, not {host:?}");
         return Err(HttpError::new(Code::Unauthenticated, text).hint(AUTH_HINT));
     }
+
     let grants = vec!["allow describe admin **".parse().expect("a valid grant")].into();
     Ok(Identity { grants, ..Identity::anonymous() })
 }

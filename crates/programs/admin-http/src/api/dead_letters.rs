@@ -17,8 +17,11 @@ pub(super) fn history(record: &Record) -> &[record::Death] {
 /// Returns the death that a republication reverses. Expiry is also how a retry queue passes a
 /// message on, so the latest death for another reason takes precedence.
 pub(super) fn failed_at(history: &[record::Death]) -> Option<usize> {
+    if history.is_empty() {
+        return None;
+    }
     let failed = history.iter().position(|death| death.reason != DeadLetterReason::Expired);
-    failed.or((!history.is_empty()).then_some(0))
+    Some(failed.unwrap_or(0))
 }
 
 /// Converts the dead-letter history of a record.
@@ -34,6 +37,7 @@ fn death(death: &record::Death) -> Death {
             Spelling::RoutingKey.subject(subject),
         ),
     };
+
     Death {
         queue: queue_name(&death.queue),
         exchange: exchange.to_owned(),

@@ -71,6 +71,7 @@ pub(super) fn properties_of(message: &broker_api::Message) -> MessageProperties 
     let properties = record.properties.as_deref().unwrap_or(&none);
     let fields = protocols::message_fields(&DECODERS, record);
     let spelling = Spelling::of_protocol(protocols::publisher_of(record));
+
     MessageProperties {
         guarantee: match record.guarantee {
             DeliveryGuarantee::AtMostOnce => Guarantee::AtMostOnce,
@@ -91,7 +92,10 @@ pub(super) fn properties_of(message: &broker_api::Message) -> MessageProperties 
             Address::Subject(exchange, _) => broker::exchange_name(exchange).map(str::to_owned),
             Address::Queue(_) => None,
         },
-        published_subject: properties.published_subject.as_ref().map(|it| spelling.subject(it)),
+        published_subject: properties
+            .published_subject
+            .as_ref()
+            .map(|subject| spelling.subject(subject)),
         priority: properties.priority,
         expires_ms: properties.expires_at_ms,
         fields: fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),

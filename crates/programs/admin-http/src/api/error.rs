@@ -191,6 +191,7 @@ impl From<RequestError> for HttpError {
             RequestError::PermissionDenied => Code::PermissionDenied,
             RequestError::UnknownOutcome => Code::UnknownOutcome,
         };
+
         let described = if error == RequestError::Limit(Limit::RecordsPerStream) {
             Self::new(code, "the stream is full and rejects new messages")
                 .hint("purge the stream, raise its max_records or max_bytes, or set discard to old")

@@ -66,6 +66,7 @@ impl<F: DeserializeOwned, S: DeserializeOwned> FromRequestParts<Arc<ServerStatus
         let (order, filter): (Vec<&str>, Vec<&str>) = filter
             .into_iter()
             .partition(|pair| matches!(pair.split('=').next(), Some("sort" | "regex")));
+
         let query: PageQuery = parse(&page)?;
         let path = parts.uri.path().to_owned();
         let cursors = status.cursors.clone();

@@ -42,8 +42,13 @@ fn share(limit: usize, total: usize, own: usize, eighths: usize) -> usize {
 
 impl FairPool {
     pub(super) fn new(budget: &Arc<MemoryBudget>, limit: usize) -> Arc<Self> {
-        let (usage, rejected) = Default::default();
-        Arc::new(Self { budget: budget.clone(), limit, usage, log: LogThrottle::new(1), rejected })
+        Arc::new(Self {
+            budget: budget.clone(),
+            limit,
+            usage: Mutex::default(),
+            log: LogThrottle::new(1),
+            rejected: AtomicU64::new(0),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, UsageTable> {

@@ -124,10 +124,12 @@ async fn read_body(
         view.cx.admit_message(body.len()).await?;
         return Ok(body);
     }
+
     limits.stream_body();
     let mut parts = body.into_data_stream();
     let mut request = RequestBody::new(endpoint);
     let mut received = 0_usize;
+    // The bytes that count against the rate quotas, and against the user's share of memory.
     let mut metered = 0_usize;
     let mut charged = 0_usize;
     while let Some(part) = parts.try_next().await.map_err(unreadable)? {
@@ -136,21 +138,28 @@ async fn read_body(
             let text = format!("the request body exceeds {LARGE_BYTES_MAX} bytes");
             return Err(HttpError::new(Code::TooLarge, text));
         }
+
         if received - metered > METERED_BYTES {
             view.cx.admit_message(received - metered).await?;
             metered = received;
         }
+
+        // Only the JSON text stays in memory. At worst, the whole part is added to it.
         let needed = charged.max((request.json.len() + part.len()) * HANDLER_COPIES);
         limits.reserve(needed - charged)?;
         charged = needed;
         request.push(session, &part).await.map_err(|error| mailboxes::failed(&view.cx, error))?;
         limits.check_length(request.json.len())?;
     }
+
     view.cx.admit_message(received - metered).await?;
     limits.end_streaming();
+
+    // The parsed size is now known, and replaces the estimate.
     limits.release_body(charged);
     limits.reserve(parsed_bytes(&request.json).saturating_mul(HANDLER_COPIES))?;
     check_keys(&request.json).map_err(|error| HttpError::invalid(error.to_string()))?;
+
     session.tenant.agents = session.tenant.agents.sharing(request.chunks);
     Ok(Bytes::copy_from_slice(&request.json))
 }
@@ -176,6 +185,7 @@ async fn challenge(status: State<Arc<ServerStatus>>, request: Request, next: Nex
     let path = request.uri().path().to_owned();
     let has_token = request.headers().contains_key(header::AUTHORIZATION);
     let mut response = next.run(request).await;
+
     if let Some(value) = response.headers_mut().get_mut(header::WWW_AUTHENTICATE)
         && let Some(node) = status.node()
         && let Some(base) = node.config.at_startup().agents.mcp_url.strip_suffix("/mcp")
@@ -192,10 +202,13 @@ async fn resource_metadata(status: State<Arc<ServerStatus>>, uri: Uri) -> ApiRes
     let config = status.node().ok_or_else(HttpError::not_ready)?.config.at_startup();
     let agents = &config.agents;
     let issuer = config.mcp_issuer();
+
+    // The prefix can contain `/mcp` too, so the endpoint's path can start at the second match.
     let path = uri.path();
     let mut endings = path.match_indices("/mcp").map(|(start, _)| &path[start..]).take(2);
     let missing = || HttpError::not_found("OAuth metadata", path).hint("check agents.mcp_url");
     let resource = endings.find_map(|ending| agents.resource_at(ending)).ok_or_else(missing)?;
+
     let mut metadata = json!({ "resource": resource, "authorization_servers": [issuer] });
     if !agents.mcp_scopes.is_empty() {
         metadata["scopes_supported"] = json!(agents.mcp_scopes);
@@ -235,6 +248,7 @@ async fn agent_card(
     let scheme = if peer.encrypted || is_proxied_tls { "https" } else { "http" };
     let prefix = crate::path_prefix::of(&headers);
     let url = format!("{scheme}://{host}{prefix}{}", uri.path().trim_end_matches(CARD_PATH));
+
     let (session, view) = open(cx, &status).await?;
     let card = status.gateway.agent_card(&session, &agent, &url, &headers).await;
     card.map(Json).map_err(|error| mailboxes::failed(&view.cx, error))

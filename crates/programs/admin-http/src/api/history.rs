@@ -188,6 +188,7 @@ impl HistoryStore {
                 }
             }
         });
+
         if is_full {
             model::reached_limits::report("memory for the history");
         }
@@ -199,7 +200,9 @@ impl HistoryStore {
         self.change(kind, |table, bytes| {
             table.retain(|key, series| {
                 let is_kept = series.seen_ms >= before_ms;
-                *bytes -= if is_kept { 0 } else { key.entry_bytes() + series.heap_bytes() };
+                if !is_kept {
+                    *bytes -= key.entry_bytes() + series.heap_bytes();
+                }
                 is_kept
             });
         });
@@ -222,20 +225,19 @@ impl HistoryStore {
         let samples = {
             let tables = self.lock();
             let series = tables.series.get(&kind).and_then(|table| table.get(key));
-            series.map(|it| it.samples(figures.len() + 1, now_ms, self.retention))
+            series.map(|series| series.samples(figures.len() + 1, now_ms, self.retention))
         };
         let samples = samples.unwrap_or_default();
+
+        // Column 0 of a sample is its time. The oldest sample only serves as the base of a rate.
         let time_of = |sample: &Vec<u64>| unix_ms - now_ms.cast_signed() + sample[0].cast_signed();
-        let series_of = |(figure, at): (&Figure, usize)| {
-            let value = |pair: &[Vec<u64>]| match figure.is_rate() {
-                true => rate(pair[1][at].saturating_sub(pair[0][at]), pair[1][0] - pair[0][0]),
-                false => pair[1][at] as f64,
-            };
-            HistorySeries {
-                name: figure.name.to_owned(),
-                protocol: figure.protocol.map(str::to_owned),
-                values: samples.windows(2).map(value).collect(),
-            }
+        let series_of = |(figure, column): (&Figure, usize)| HistorySeries {
+            name: figure.name.to_owned(),
+            protocol: figure.protocol.map(str::to_owned),
+            values: samples
+                .windows(2)
+                .map(|pair| reported_value(*figure, column, &pair[0], &pair[1]))
+                .collect(),
         };
         History {
             interval_ms: self.retention.interval_ms,
@@ -248,6 +250,16 @@ impl HistoryStore {
 impl Drop for HistoryStore {
     fn drop(&mut self) {
         self.budget.release(MemoryClass::History, self.lock().bytes);
+    }
+}
+
+/// Returns the rate of a counter between two samples, or the newer value of any other figure.
+fn reported_value(figure: Figure, column: usize, older: &[u64], newer: &[u64]) -> f64 {
+    if figure.is_rate() {
+        let elapsed_ms = newer[0] - older[0];
+        rate(newer[column].saturating_sub(older[column]), elapsed_ms)
+    } else {
+        newer[column] as f64
     }
 }
 

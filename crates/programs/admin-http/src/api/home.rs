@@ -45,6 +45,7 @@ async fn route(
     let Some((front, services)) = status.cluster.get().zip(status.services()) else {
         return next.run(request).await;
     };
+
     let (mut parts, body) = request.into_parts();
     if services.tenants.shard() != ShardId::META {
         let Some(identity) = sent_identity(&parts) else {
@@ -61,9 +62,13 @@ async fn route(
                     forward(front, cx, answered_by, home, Request::from_parts(parts, body));
                 return forwarded.await.unwrap_or_else(IntoResponse::into_response);
             }
-            cx => drop(parts.extensions.insert(Authenticated(Arc::new(Mutex::new(Some(cx)))))),
+            cx => {
+                // The handler takes this result instead of authenticating the caller again.
+                parts.extensions.insert(Authenticated(Arc::new(Mutex::new(Some(cx)))));
+            }
         }
     }
+
     next.run(Request::from_parts(parts, body)).await
 }
 
@@ -71,6 +76,7 @@ fn sent_identity(parts: &Parts) -> Option<Identity> {
     wire::decode(&STANDARD.decode(parts.headers.get(IDENTITY)?).ok()?.into()).ok()
 }
 
+/// Returns the shard that must answer a request.
 fn shard_of(
     answered_by: AnsweredBy,
     cx: &ApiContext,
@@ -83,6 +89,7 @@ fn shard_of(
         AnsweredBy::Home | AnsweredBy::HomeWithConnectionId | AnsweredBy::HomeWithClientId => {
             cx.broker().home()
         }
+
         // Shard 0 lists all connections, but the id of a single one can name another shard.
         AnsweredBy::ShardOfConnection => {
             let path = parts.uri.path();
@@ -91,6 +98,7 @@ fn shard_of(
             let exists = |shard: &ShardId| topology.shards.iter().any(|known| known.id == *shard);
             named.filter(exists).unwrap_or(ShardId::META)
         }
+
         // Only the messages are at the home. A browser cannot set a header on a WebSocket, so this
         // route has the tenant in its query.
         AnsweredBy::HomeForTail => {
@@ -98,10 +106,11 @@ fn shard_of(
             let Some(Query(query)) = query.filter(|query| query.tail.is_some()) else {
                 return ShardId::META;
             };
-            let named = query.tenant.filter(|name| !name.is_empty());
-            let named = named.and_then(|name| services.tenants.broker(&name));
-            named.as_ref().unwrap_or(cx.broker()).home()
+            let tenant = query.tenant.filter(|name| !name.is_empty());
+            let named_broker = tenant.and_then(|name| services.tenants.broker(&name));
+            named_broker.as_ref().unwrap_or(cx.broker()).home()
         }
+
         // Shard 0 lists all connections, but only the home knows their subscriptions.
         AnsweredBy::HomeForSubscriptions => {
             let has_subscriptions = parts.uri.query().is_some_and(|query| query.contains("subs="));
@@ -128,9 +137,11 @@ async fn translate_connection(
         | AnsweredBy::HomeForSubscriptions
         | AnsweredBy::ShardOfConnection => return Ok(()),
     };
+
     let mut pairs: Vec<_> = uri.query().unwrap_or_default().split('&').map(str::to_owned).collect();
     let Some(pair) = pairs.iter_mut().find(|pair| pair.starts_with(prefix)) else { return Ok(()) };
     let Some((ShardId::META, conn)) = read_id_on(&pair[prefix.len()..]) else { return Ok(()) };
+
     cx.require_describe(area)?;
     if let Some(id) = id_at(cx, home, conn).await? {
         *pair = format!("{prefix}{id}");
@@ -140,6 +151,7 @@ async fn translate_connection(
     Ok(())
 }
 
+/// Sends a request with the caller's identity to the shard `home`, and returns its response.
 async fn forward(
     front: &ClusterFront,
     cx: ApiContext,
@@ -148,17 +160,20 @@ async fn forward(
     mut request: Request,
 ) -> ApiResult<Response> {
     translate_connection(&cx, answered_by, ShardId(home), request.uri_mut()).await?;
+
     let peer = request.extensions().get::<ConnectInfo<Peer>>().map(|info| info.0);
     let Peer { address, encrypted, login_methods, has_cluster_secret, .. } =
         peer.ok_or_else(HttpError::internal)?;
     let identity = HeaderValue::try_from(STANDARD.encode(wire::encode(&*cx.actor().identity)));
     request.headers_mut().insert(IDENTITY, identity.map_err(|_| HttpError::internal())?);
+
     let client =
         AdminRequest::Http(HttpClient { address, encrypted, login_methods, has_cluster_secret });
     let stream = front.connect_patiently(home, &client).await.map_err(|error| {
         let text = format!("failed to reach shard {home}, the home of the tenant: {error}");
         HttpError::new(Code::Unavailable, text).hint("`robust-ctl cluster status` shows its state")
     })?;
+
     // A WebSocket ends with the login session, which only this kernel knows.
     let is_end = |event| matches!(event, LocalEvent::Notice(Notice::Kicked | Notice::BrokerClosed));
     let revoked = async move { while !is_end(cx.next().await) {} };

@@ -31,6 +31,7 @@ impl<'a> Operation<'a> {
         Ok(Client::new(&self.executor, self.cx.protocol_peer()?))
     }
 
+    /// Converts an error of the JetStream API. The broker's code is preferred, as it is more exact.
     fn failed(&self, error: Error) -> HttpError {
         let broker_code = match self.executor.take_rejection() {
             // The broker has not answered, so the protocol's error would claim too much.

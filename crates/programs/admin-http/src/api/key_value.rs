@@ -145,12 +145,14 @@ impl KeyValueStore {
             let error = HttpError::conflict(format!("bucket {name:?} is a mirror"));
             return Err(error.hint("write to the bucket that it copies"));
         }
+
         let append = |expected: Option<u64>| {
             let now_ms = read_clocks().unix_ms;
             let publish = self.bucket.publish(&subject, operation, value.clone(), expected, now_ms);
             self.cx.request(Call::publish_captured(publish))
         };
         let mut result = append(expected).await;
+        // A deleted key has no value, but its deletion is a revision, which the write must expect.
         if expected == Some(0)
             && result.as_ref().is_err_and(|error| current_revision(error).is_some())
             && let Some(last) = self.latest(&subject).await?
@@ -158,12 +160,15 @@ impl KeyValueStore {
         {
             result = append(Some(last.offset + 1)).await;
         }
+
         let reply = result.map_err(|error| {
             let message = match (current_revision(&error), expected.unwrap_or(0)) {
                 (None, _) => return error.for_resource("key", key),
                 (Some(0), _) => format!("key {key:?} has no revision"),
-                (Some(now), 0) => format!("key {key:?} already exists, with revision {now}"),
-                (Some(now), read) => format!("key {key:?} has revision {now}, not {read}"),
+                (Some(current), 0) => {
+                    format!("key {key:?} already exists, with revision {current}")
+                }
+                (Some(current), read) => format!("key {key:?} has revision {current}, not {read}"),
             };
             HttpError::conflict(message).hint("read the key again before you change it")
         })?;

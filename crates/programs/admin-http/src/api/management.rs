@@ -51,6 +51,7 @@ pub(super) fn router(admin: Router<Arc<ServerStatus>>) -> Router<Arc<ServerStatu
     Router::new().route("/api/{*path}", any(handler))
 }
 
+/// Authenticates the caller, waits for the permits to run, and handles the request.
 async fn execute(
     admin: Router<Arc<ServerStatus>>,
     status: Arc<ServerStatus>,
@@ -58,8 +59,9 @@ async fn execute(
     body: Body,
 ) -> ApiResult<rabbitmq_management::Response> {
     let services = status.services().ok_or_else(HttpError::not_ready)?;
-    let given = parts.headers.get(header::AUTHORIZATION);
-    let is_guest = given.is_some_and(|value| value == GUEST) && !services.has_users();
+
+    let authorization = parts.headers.get(header::AUTHORIZATION);
+    let is_guest = authorization.is_some_and(|value| value == GUEST) && !services.has_users();
     if is_guest {
         parts.headers.remove(header::AUTHORIZATION);
     }
@@ -69,6 +71,7 @@ async fn execute(
         identity.grants =
             identity.grants.iter().cloned().chain(grants.into_iter().flatten()).collect();
     }
+
     let limits = parts.extensions.get::<RequestLimits>().ok_or_else(HttpError::internal)?;
     // The body enforces the limits itself.
     let body = to_bytes(body, usize::MAX).await;
@@ -79,6 +82,7 @@ async fn execute(
         query: parts.uri.query().unwrap_or_default(),
         body: &body,
     };
+
     let user = format!("{}/{}", identity.tenant, identity.user);
     let _permits = match (request.method, request.path.split('/').next()) {
         (_, Some("health")) => (None, None),
@@ -88,6 +92,7 @@ async fn execute(
     };
     // The unread responses of earlier requests can have taken the caller's memory meanwhile.
     limits.reserve(0)?;
+
     let lists = parts.method.is_safe().then(|| limits.clone());
     let node = services.config.node();
     let admin = admin.with_state(status.clone());
@@ -103,6 +108,7 @@ pub(crate) async fn import(
     let services = status.services().ok_or_else(|| convert(HttpError::not_ready()))?;
     let roles = [security::ADMIN.to_owned()].into();
     let address = (std::net::Ipv4Addr::LOCALHOST, 0).into();
+
     let backend = Caller {
         admin: super::router(status).with_state(status.clone()),
         status: status.clone(),
@@ -125,6 +131,7 @@ fn respond(
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let body = body.map(|json| ([(header::CONTENT_TYPE, "application/json")], json));
     let mut response = (status, body.ok_or(())).into_response();
+
     if let Some(Ok(location)) = location.map(HeaderValue::try_from) {
         response.headers_mut().insert(header::LOCATION, location);
     }
@@ -162,6 +169,7 @@ impl Caller {
     ) -> Result<Bytes, ApiError> {
         // Most routes never wait, and other requests share this thread.
         tokio::task::yield_now().await;
+
         let internal = || convert(HttpError::internal());
         let request = Request::builder()
             .method(method)
@@ -172,6 +180,7 @@ impl Caller {
             .extension(Delegated(self.identity.clone()))
             .body(Body::from(body.map(|body| body.to_string()).unwrap_or_default()));
         let request = request.map_err(|error| convert(HttpError::invalid(error.to_string())))?;
+
         let Ok(response) = self.admin.clone().call(request).await;
         let status = response.status().as_u16();
         let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| internal())?;
@@ -181,10 +190,12 @@ impl Caller {
             }
             return Ok(body);
         }
+
         let reason = match serde_json::from_slice::<ErrorResponse>(&body) {
-            Ok(ErrorResponse { error }) => {
-                error.hint.map_or(error.message.clone(), |it| format!("{}; {it}", error.message))
-            }
+            Ok(ErrorResponse { error }) => match error.hint {
+                Some(hint) => format!("{}; {hint}", error.message),
+                None => error.message,
+            },
             Err(_) => "Not Found".to_owned(),
         };
         Err(ApiError { status, reason })
@@ -224,14 +235,14 @@ impl Backend for Caller {
     }
 
     fn state(&self) -> ServerState {
-        let all = self
+        let listeners = self
             .status
             .services()
             .into_iter()
-            .flat_map(|it| it.protocols.iter().zip(&it.addresses));
+            .flat_map(|services| services.protocols.iter().zip(&services.addresses));
         ServerState {
             node: self.node.clone(),
-            listeners: all.filter_map(|(name, address)| Some((*name, (*address)?))).collect(),
+            listeners: listeners.filter_map(|(name, address)| Some((*name, (*address)?))).collect(),
             not_ready: self.status.services().and_then(|services| services.broker.blocked_reason()),
         }
     }

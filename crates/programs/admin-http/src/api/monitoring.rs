@@ -89,11 +89,12 @@ struct CpuUse {
 impl CpuUse {
     /// Returns the use in percent of one core, given the current CPU time.
     fn percent(&mut self, cpu_seconds: f64) -> f64 {
-        let now = (Instant::now(), cpu_seconds);
-        let (since, before) = *self.last.get_or_insert(now);
-        if now.0 - since >= CPU_INTERVAL {
-            let cores = (cpu_seconds - before).max(0.0) / (now.0 - since).as_secs_f64();
-            *self = Self { percent: (cores * 1000.0).round() / 10.0, last: Some(now) };
+        let now = Instant::now();
+        let (since, before) = *self.last.get_or_insert((now, cpu_seconds));
+        if now - since >= CPU_INTERVAL {
+            let cores = (cpu_seconds - before).max(0.0) / (now - since).as_secs_f64();
+            self.percent = (cores * 1000.0).round() / 10.0;
+            self.last = Some((now, cpu_seconds));
         }
         self.percent
     }
@@ -141,6 +142,7 @@ async fn varz(
     // Authorization is skipped during startup, so this check must come first.
     let services = status.services().ok_or_else(HttpError::not_ready)?;
     authorize_metrics(&mut request.into_parts().0, &status).await?;
+
     let totals = totals::current(&status, services).await;
     let index = protocol_index(services);
     let now_ms = read_clocks().unix_ms;
@@ -151,6 +153,7 @@ async fn varz(
     };
     let cpu_seconds = totals.load.sum("process_cpu_seconds_total", &[]);
     let cpu = cpu.lock().expect("no panic under this lock").percent(cpu_seconds);
+
     Ok(Json(Varz {
         server: protocols::monitored_server(&services.config.node()),
         port: services.addresses[index].map_or(0, |address| address.port()),
@@ -200,8 +203,8 @@ enum SortOrder {
 
 impl SortOrder {
     /// Returns the key by which the connections are sorted in ascending order.
-    fn key(self, one: &OpenConnection) -> (i128, u64) {
-        let OpenConnection { snapshot, stats, .. } = one;
+    fn key(self, connection: &OpenConnection) -> (i128, u64) {
+        let OpenConnection { snapshot, stats, .. } = connection;
         let descending = |count: u64| -i128::from(count);
         let key = match self {
             Self::Cid => 0,
@@ -286,8 +289,8 @@ struct ConnInfo {
 }
 
 impl ConnInfo {
-    fn new(one: OpenConnection, now_ms: i64, with_user: bool) -> Self {
-        let OpenConnection { snapshot, stats, client } = one;
+    fn new(connection: OpenConnection, now_ms: i64, with_user: bool) -> Self {
+        let OpenConnection { snapshot, stats, client } = connection;
         let (tenant, client) = if with_user { client } else { PerTenant::<ClientInfo>::default() };
         let remote = snapshot.remote;
         Self {
@@ -335,10 +338,56 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
     if query.subs == "detail" {
         return Err(HttpError::invalid("subs=detail is not supported").hint("use subs=1"));
     }
+
     let permit = cx.page_permit().await;
     let includes = |(tenant, _): &PerTenant<ClientInfo>| cx.includes_tenant(tenant);
     let connz = list_connections(services, &query, includes, permit.max_bytes()).await;
     permit.respond(&connz)
+}
+
+/// Returns the selected connections in order up to the end of the page, and the number of all
+/// selected ones.
+async fn first_connections(
+    services: &Services,
+    query: &ConnzQuery,
+    includes: impl Fn(&PerTenant<ClientInfo>) -> bool,
+) -> (Vec<OpenConnection>, usize) {
+    let page_end = query.offset.saturating_add(query.limit());
+    let keep_first = |selected: &mut Vec<OpenConnection>| {
+        selected.sort_unstable_by_key(|connection| query.sort.key(connection));
+        selected.truncate(page_end);
+    };
+
+    let protocol = protocol_index(services);
+    let mut scan = ConnectionScan::from(services, 0, 0);
+    let mut selected = Vec::new();
+    let mut total = 0;
+    while let Some(mut snapshots) = scan.next().await {
+        snapshots.retain(|snapshot| usize::from(snapshot.protocol) == protocol);
+        let clients = client_infos(services, &snapshots);
+        for (mut snapshot, client) in snapshots.into_iter().zip(clients) {
+            let Some(stats) = snapshot.stats.take() else { continue };
+            if includes(&client) && query.cid.is_none_or(|cid| cid == stats.id) {
+                selected.push(OpenConnection { snapshot, stats, client });
+                total += 1;
+            }
+        }
+
+        // This limits the memory without a sort after every batch.
+        if selected.len() > 2 * page_end {
+            keep_first(&mut selected);
+        }
+    }
+
+    keep_first(&mut selected);
+    (selected, total)
+}
+
+fn subscribed_subjects(services: &Services, connection: &OpenConnection) -> Vec<String> {
+    let (tenant, _) = &connection.client;
+    let Some(broker) = services.tenants.broker(tenant) else { return Vec::new() };
+    let subscriptions = broker.live_subscriptions(connection.snapshot.conn);
+    subscriptions.into_iter().filter_map(protocols::monitored_subscription).collect()
 }
 
 /// Lists the connections that `includes` selects. The page ends early when its subjects reach
@@ -349,46 +398,26 @@ async fn list_connections(
     includes: impl Fn(&PerTenant<ClientInfo>) -> bool,
     max_bytes: usize,
 ) -> Connz {
-    let kept = query.offset.saturating_add(query.limit());
-    let keep_first = |found: &mut Vec<OpenConnection>| {
-        found.sort_unstable_by_key(|one| query.sort.key(one));
-        found.truncate(kept);
-    };
-    let index = protocol_index(services);
-    let mut scan = ConnectionScan::from(services, 0, 0);
-    let mut found = Vec::new();
-    let mut total = 0;
-    while let Some(mut seen) = scan.next().await {
-        seen.retain(|one| usize::from(one.protocol) == index);
-        let clients = client_infos(services, &seen);
-        for (mut snapshot, client) in seen.into_iter().zip(clients) {
-            let Some(stats) = snapshot.stats.take() else { continue };
-            if includes(&client) && query.cid.is_none_or(|cid| cid == stats.id) {
-                found.push(OpenConnection { snapshot, stats, client });
-                total += 1;
-            }
-        }
-        if found.len() > 2 * kept {
-            keep_first(&mut found);
-        }
-    }
-    keep_first(&mut found);
+    let (selected, total) = first_connections(services, query, includes).await;
+
     let now_ms = read_clocks().unix_ms;
     let with_user = is_set(&query.auth);
     let mut connections = Vec::new();
     let mut bytes = 0;
-    for one in found.into_iter().skip(query.offset) {
-        let broker = is_set(&query.subs).then(|| services.tenants.broker(&one.client.0)).flatten();
-        let held =
-            broker.map(|broker| broker.live_subscriptions(one.snapshot.conn)).unwrap_or_default();
-        let subscriptions_list: Vec<_> =
-            held.into_iter().filter_map(protocols::monitored_subscription).collect();
-        bytes += subscriptions_list.iter().map(|one| size_of_val(one) + one.len()).sum::<usize>();
-        connections.push(ConnInfo { subscriptions_list, ..ConnInfo::new(one, now_ms, with_user) });
+    for connection in selected.into_iter().skip(query.offset) {
+        let subjects = if is_set(&query.subs) {
+            subscribed_subjects(services, &connection)
+        } else {
+            Vec::new()
+        };
+        bytes += subjects.iter().map(|subject| size_of_val(subject) + subject.len()).sum::<usize>();
+        let info = ConnInfo::new(connection, now_ms, with_user);
+        connections.push(ConnInfo { subscriptions_list: subjects, ..info });
         if bytes >= max_bytes {
             break;
         }
     }
+
     Connz {
         server_id: services.cluster_id.clone(),
         now: timestamp(now_ms),

@@ -73,6 +73,7 @@ fn describe(document: &mut OpenApi) {
     );
     document.info.license = None;
     document.info.contact = None;
+
     let components = document.components.get_or_insert_with(Components::default);
     let mut schemas = vec![(ErrorResponse::name().into_owned(), ErrorResponse::schema())];
     ErrorResponse::schemas(&mut schemas);
@@ -80,6 +81,7 @@ fn describe(document: &mut OpenApi) {
     for (name, scheme) in [("basic", HttpAuthScheme::Basic), ("bearer", HttpAuthScheme::Bearer)] {
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
     }
+
     let problem = ResponseBuilder::new()
         .description("The request failed.")
         .content("application/json", Content::new(Some(Ref::from_schema_name("ErrorResponse"))))

@@ -97,6 +97,7 @@ impl Paginator {
                 "match must not be longer than {PATTERN_MAX} bytes"
             )));
         }
+
         let after = cursors.resolve(&path, query.after.unwrap_or_default())?;
         let spec =
             PageSpec { glob: query.pattern, max_bytes: PAGE_ARGUMENT_BYTES, ..PageSpec::default() };
@@ -117,15 +118,18 @@ impl Paginator {
                 "sort must not be longer than {SORT_MAX} bytes"
             )));
         }
+
         let field = sort.strip_prefix('-').unwrap_or(&sort);
-        let field = (field != "key").then(|| field.to_owned());
+        let field = if field == "key" { None } else { Some(field.to_owned()) };
         paginator.spec.order = Some(SortOrder { field, is_descending: sort.starts_with('-') });
+        // The cursor of a sorted list is the number of items before the page, not a key.
         paginator.spec.skipped = usize::try_from(paginator.number_after()?).unwrap_or(usize::MAX);
         paginator.after.clear();
         if paginator.spec.held() > HELD_MAX {
             let text = format!("a sorted list ends after {HELD_MAX} items");
             return Err(HttpError::invalid(text).hint("reverse the order, or add a filter"));
         }
+
         let regex = query.regex.as_deref().map(NameRegex::parse_small).transpose();
         paginator.spec.regex = regex.map_err(|error| HttpError::invalid(error.to_string()))?;
         Ok(paginator)
@@ -180,7 +184,8 @@ impl Paginator {
         key: impl Fn(&T) -> String,
     ) -> Page<T> {
         let page: Vec<T> = matching.by_ref().take(self.limit).collect();
-        let next = matching.next().and(page.last()).map(key);
+        let has_more = matching.next().is_some();
+        let next = if has_more { page.last().map(key) } else { None };
         Page { items: page, next }
     }
 
@@ -211,7 +216,8 @@ impl Paginator {
         cursor: impl Fn(&T) -> String,
         scanned: Option<String>,
     ) -> SortedPage<T> {
-        let (total, matched) = self.is_sorted().then_some((pager.total, pager.matched)).unzip();
+        let total = self.is_sorted().then_some(pager.total);
+        let matched = self.is_sorted().then_some(pager.matched);
         let (items, has_more) = pager.finish();
         let next = match has_more {
             true if self.is_sorted() => Some((self.spec.skipped + items.len()).to_string()),
@@ -242,12 +248,18 @@ impl Paginator {
         let mut pager = self.pager(fields);
         let mut budget = self.budget();
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
+
         let scanned = loop {
             let BrokerPage { items, next } = next_batch(&after, SCAN_BATCH);
             // Costly grants shorten a batch. One with results must not use the budget of a full one.
             let examined = if items.is_empty() { SCAN_BATCH } else { items.len() };
             self.offer(&mut pager, items).await?;
-            let Some(next) = next.filter(|_| !pager.is_full()) else { break None };
+
+            let Some(next) = next else { break None };
+            if pager.is_full() {
+                break None;
+            }
+            // A sorted page depends on all items, so its scan cannot end early.
             if !self.is_sorted() && budget.spend(examined) {
                 break Some(self.opaque(String::from_utf8_lossy(&next).into_owned()));
             }

@@ -123,7 +123,9 @@ impl RequestLimits {
             let keys = KeyChecker::default();
             Body::new(LimitedBody { body, limits, bytes: 0, json, keys, awaits_continue })
         });
+
         let Ok(response) = router.call(request).await;
+        // If the body was cut off, that reason replaces the handler's response.
         let rejection = self.lock().rejection.take();
         let mut response = rejection.map_or(response, IntoResponse::into_response);
         if is_forwarded && self.lock().is_authenticated {
@@ -194,7 +196,8 @@ impl RequestLimits {
 
     /// Charges memory that an admitted request is about to use, until its end.
     pub(super) fn reserve(&self, bytes: usize) -> ApiResult<()> {
-        let (pool, mut progress) = (&self.0.pool, self.lock());
+        let pool = &self.0.pool;
+        let mut progress = self.lock();
         let charge = progress.charge.as_mut().ok_or_else(HttpError::internal)?;
         if charge.bytes().saturating_add(bytes) > pool.largest_share() {
             let text = "the request needs more memory than one user's share of memory.budget";
@@ -210,7 +213,9 @@ impl RequestLimits {
 
     /// Charges memory that is already in use, so that the user's further requests are rejected.
     pub(super) fn overdraw(&self, bytes: usize) {
-        self.lock().charge.iter_mut().for_each(|charge| charge.add(bytes));
+        if let Some(charge) = &mut self.lock().charge {
+            charge.add(bytes);
+        }
     }
 
     fn overloaded(&self, user: &str) -> HttpError {
@@ -254,15 +259,18 @@ impl LimitedBody {
         let rest = usize::try_from(self.body.size_hint().lower()).unwrap_or(usize::MAX);
         let keys = self.keys.check(part).map_err(|error| HttpError::invalid(error.to_string()));
         let mut outcome = self.limits.check_length(self.bytes.saturating_add(rest)).and(keys);
-        let (is_new, is_admitted) =
-            (outcome.is_ok() && !part.is_empty(), self.limits.lock().charge.is_some());
-        if is_new && !is_admitted {
-            // The small body of an unknown caller counts as a buffer of its connection.
-            self.limits.0.connection.grow(PART_BYTES);
-        } else if is_new {
-            let parsed = self.json.add(part).saturating_mul(HANDLER_COPIES);
-            outcome = self.limits.reserve(parsed.saturating_add(PART_BYTES));
+
+        let is_admitted = self.limits.lock().charge.is_some();
+        if outcome.is_ok() && !part.is_empty() {
+            if is_admitted {
+                let parsed = self.json.add(part).saturating_mul(HANDLER_COPIES);
+                outcome = self.limits.reserve(parsed.saturating_add(PART_BYTES));
+            } else {
+                // The small body of an unknown caller counts as a buffer of its connection.
+                self.limits.0.connection.grow(PART_BYTES);
+            }
         }
+
         outcome.map_err(|error| {
             self.limits.lock().rejection = Some(error);
             axum::Error::new("the request body was rejected")
@@ -280,9 +288,11 @@ impl HttpBody for LimitedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let is_streamed = self.limits.is_streamed();
         if !is_streamed {
+            // The announced length is checked before anything is read.
             self.accept(&[])?;
         }
         self.awaits_continue = false;
+
         let mut frame = ready!(Pin::new(&mut self.body).poll_frame(context)?);
         if is_streamed {
             self.limits.0.connection.renew();
@@ -310,6 +320,7 @@ impl Drop for LimitedBody {
         if self.body.is_end_stream() || self.awaits_continue {
             return;
         }
+
         let mut rest = std::mem::take(&mut self.body).into_data_stream();
         let mut bytes = 0;
         runtime.spawn(async move {

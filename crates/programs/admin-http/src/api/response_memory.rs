@@ -92,11 +92,16 @@ pub(crate) async fn charge_response(
 ) -> Result<Response, HttpError> {
     let limits = request.extensions().get::<RequestLimits>().cloned();
     // The document is static and needs no login, so it must not take the memory of other responses.
-    let limits = limits.filter(|_| request.uri().path() != OPENAPI_PATH);
+    let is_document = request.uri().path() == OPENAPI_PATH;
     let is_get = request.method() == Method::GET;
     let response = next.run(request).await;
+
+    let Some(limits) = limits else { return Ok(response) };
     // A forwarded response is charged where it is built.
-    let Some(limits) = limits.filter(|limits| !limits.is_streamed()) else { return Ok(response) };
+    if is_document || limits.is_streamed() {
+        return Ok(response);
+    }
+
     let user = limits.user();
     let (mut head, body) = response.into_parts();
     let body = match body.size_hint().exact().and_then(|length| usize::try_from(length).ok()) {

@@ -18,6 +18,7 @@ pub(super) fn formatted(format: &str, schema: &str) -> String {
     if !is_json && ["\n", "//", "/*"].iter().any(|mark| schema.contains(mark)) {
         return schema.to_owned();
     }
+
     let (opening, closing, separator) = if is_json { ("{[", "}]", ',') } else { ("{", "}", ';') };
     let mut out = String::new();
     let mut depth = 0_usize;
@@ -27,10 +28,12 @@ pub(super) fn formatted(format: &str, schema: &str) -> String {
         if letter.is_whitespace() && (is_json || is_line_complete) {
             continue;
         }
+
         let opens = opening.contains(letter);
         let closes = closing.contains(letter);
         if closes {
             depth = depth.saturating_sub(1);
+            // An empty pair of brackets stays on one line.
             is_line_complete = !out.ends_with(['{', '[']);
         }
         if is_line_complete {
@@ -38,13 +41,17 @@ pub(super) fn formatted(format: &str, schema: &str) -> String {
             out.push('\n');
             out.push_str(&"  ".repeat(depth.min(INDENT_MAX)));
         }
+
         out.push(letter);
         if matches!(letter, '"' | '\'') {
             copy_string(&mut letters, letter, &mut out);
         } else if is_json && letter == ':' {
             out.push(' ');
         }
-        depth += usize::from(opens);
+
+        if opens {
+            depth += 1;
+        }
         is_line_complete = opens || letter == separator || (closes && !is_json);
     }
     out
@@ -68,12 +75,14 @@ pub(super) fn diff(old: &str, new: &str) -> Vec<DiffLine> {
     fn compared<'a>(lines: &[&'a str]) -> Vec<&'a str> {
         lines.iter().map(|line| line.trim_end_matches(',')).collect()
     }
+
     let old: Vec<_> = old.lines().collect();
     let new: Vec<_> = new.lines().collect();
     let deadline = Some(Instant::now() + DIFF_TIME);
     let before = compared(&old);
     let after = compared(&new);
     let steps = similar::capture_diff_slices_deadline(Algorithm::Myers, &before, &after, deadline);
+
     let line = |old: Option<usize>, new: Option<usize>, text: &str| {
         let number = |index: usize| index as u64 + 1;
         DiffLine { old: old.map(number), new: new.map(number), text: text.to_owned() }
@@ -84,8 +93,8 @@ pub(super) fn diff(old: &str, new: &str) -> Vec<DiffLine> {
         if tag == DiffTag::Equal {
             lines.extend(removed.zip(added).map(|(from, to)| line(Some(from), Some(to), new[to])));
         } else {
-            lines.extend(removed.map(|at| line(Some(at), None, old[at])));
-            lines.extend(added.map(|at| line(None, Some(at), new[at])));
+            lines.extend(removed.map(|index| line(Some(index), None, old[index])));
+            lines.extend(added.map(|index| line(None, Some(index), new[index])));
         }
     }
     lines

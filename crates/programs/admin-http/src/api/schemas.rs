@@ -99,6 +99,7 @@ impl SandboxAnalyzer {
         if let Some((_, analysis)) = last.as_ref().filter(|(known, _)| *known == job) {
             return Ok(analysis.clone());
         }
+
         let result = self.runner.run::<Result<Analysis, String>>(sandbox::ANALYZE_SCHEMA, &job);
         let result = result.map_err(|error| {
             let failure =
@@ -108,7 +109,9 @@ impl SandboxAnalyzer {
                 false => ApiError::invalid_schema(failure.into_message()),
             }
         });
-        Ok(last.insert((job, result?.map_err(ApiError::invalid_schema)?)).1.clone())
+        let analysis = result?.map_err(ApiError::invalid_schema)?;
+        *last = Some((job, analysis.clone()));
+        Ok(analysis)
     }
 }
 
@@ -124,6 +127,7 @@ async fn handle(cx: ApiResult<ApiContext>, request: Request) -> Response {
             )
         }
     };
+
     let kind = HeaderValue::from_static("application/vnd.schemaregistry.v1+json");
     let mut response = (status, [(header::CONTENT_TYPE, kind)], body).into_response();
     if status == StatusCode::UNAUTHORIZED {
@@ -167,11 +171,13 @@ pub(super) struct RegistryCall {
 /// Executes a request on a thread that can block, stores its change, and returns the response body.
 pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, ApiError> {
     let internal = || convert(HttpError::internal());
+    // Only a POST can have a schema to analyze.
     let slot = if call.method == Method::POST { Some(sandbox::slot(cx).await) } else { None };
     let analyzer = slot
         .as_ref()
         .map(|slot| Arc::new(SandboxAnalyzer { runner: slot.runner(), last: Mutex::default() }));
     let limits = cx.services().map_err(convert)?.config.node().limits;
+
     for attempt in 0..ATTEMPTS_MAX {
         let permit = if slot.is_none() { WORKERS.acquire().await.ok() } else { None };
         let analyzer = analyzer.clone();
@@ -192,6 +198,7 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
         });
         let outcome = outcome.await.map_err(|_| internal())?;
         let outcome = outcome.inspect_err(|error| audit_denial(cx, error))?;
+
         let Some(write) = outcome.write else { return Ok(outcome.body) };
         let stored = cx.call_coordinator(write, |response| match WriteResult::of(&response) {
             Some(WriteResult::Stored) => Ok(()),
@@ -201,6 +208,7 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
         match stored.await {
             Ok(()) => return Ok(outcome.body),
             Err(error) if error.cause() == Some(&broker_api::RequestError::InUse) => {
+                // Another change came first, so this one is computed again from the new state.
                 tokio::time::sleep(Duration::from_millis(1 + attempt)).await;
             }
             Err(error) => return Err(convert(error)),

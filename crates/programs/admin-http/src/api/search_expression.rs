@@ -75,6 +75,7 @@ impl Candidate {
             sender: Some(Arc::new(Sender { client: client.into(), user: user.into() })),
             ..Properties::default()
         });
+
         let record = Record {
             key: bytes(self.key),
             value: bytes(decoded.map(Content::Text).or(self.value)),
@@ -97,6 +98,7 @@ impl ExpressionJob {
             self.decode.iter().flat_map(|job| job.decode_unconfined()).collect();
         #[cfg(not(feature = "standard"))]
         let mut decoded = HashMap::<usize, String>::new();
+
         let mut verdicts = Verdicts::default();
         for (index, candidate) in self.records.into_iter().enumerate() {
             let result = condition.matches(&candidate.into_input(decoded.remove(&index)));
@@ -146,6 +148,7 @@ impl<'a> Evaluator<'a> {
             };
             runner.run::<Result<Verdicts, String>>(sandbox::EVALUATE_SEARCH, &job)
         });
+
         let result = run.await?;
         let result = result.map_err(|error| sandbox::failure("the expression", &error))?;
         result.map_err(HttpError::invalid)

@@ -34,6 +34,7 @@ static SORTS: Semaphore = Semaphore::const_new(2);
 const FIELDS: Fields<(u64, String)> =
     Fields { name: |_| "".into(), figure: |item, _| Some(item.0), bytes: |item| item.1.len() };
 
+/// Passes a request to its handler, and sorts the list here if the handler rejects the order.
 pub(super) async fn sort_list(
     State(status): State<Arc<ServerStatus>>,
     request: Request,
@@ -44,11 +45,13 @@ pub(super) async fn sort_list(
     if request.method() != Method::GET || !has_order {
         return Ok(next.run(request).await);
     }
+
     let (mut parts, body) = request.into_parts();
     let response = next.clone().run(Request::from_parts(parts.clone(), body)).await;
     if response.status() != StatusCode::BAD_REQUEST {
         return Ok(response);
     }
+
     let query: ListQuery<BTreeMap<String, String>, SortQuery> =
         ListQuery::from_request_parts(&mut parts, &status).await?;
     let paginator = Paginator::sortable(query.page, query.order)?;
@@ -61,38 +64,48 @@ fn too_long() -> HttpError {
         .hint("select fewer items with match")
 }
 
+/// Reads all pages of the unsorted list, and responds with the sorted page that was requested.
 async fn sort_pages(mut parts: Parts, next: Next, paginator: &Paginator) -> ApiResult<Response> {
-    let _turn = SORTS.acquire().await;
-    let first = first_page(&parts);
-    let mut after = String::new();
+    let _permit = SORTS.acquire().await;
     let field = paginator.spec.order.as_ref().and_then(|order| order.field.clone());
     let pointer = format!("/{}", field.as_deref().unwrap_or_default().replace('.', "/"));
+
+    let first_uri = first_page(&parts);
+    let mut after = String::new();
     let mut pager = paginator.pager(FIELDS);
-    let mut room = LIST_BYTES_MAX;
+    let mut remaining_bytes = LIST_BYTES_MAX;
     let mut has_field = false;
+
     loop {
-        parts.uri = format!("{first}{after}").parse().map_err(|_| too_long())?;
+        parts.uri = format!("{first_uri}{after}").parse().map_err(|_| too_long())?;
         let response = next.clone().run(Request::from_parts(parts.clone(), Body::empty())).await;
         if response.status() != StatusCode::OK {
             return Ok(response);
         }
-        let body = to_bytes(response.into_body(), room).await.map_err(|_| too_long())?;
-        room -= body.len();
+        let body = to_bytes(response.into_body(), remaining_bytes).await.map_err(|_| too_long())?;
+        remaining_bytes -= body.len();
         let page: Page<Value> = serde_json::from_slice(&body)
             .map_err(|_| HttpError::invalid("this resource cannot be sorted"))?;
+
         for item in page.items {
             let figure = item.pointer(&pointer).and_then(rank);
             has_field |= figure.is_some();
             pager.matched += 1;
             pager.add((figure.unwrap_or(0), item.to_string()))?;
         }
+
         let Some(cursor) = page.next else { break };
         after = format!("&after={}", utf8_percent_encode(&cursor, NON_ALPHANUMERIC));
         tokio::task::yield_now().await;
     }
-    if let Some(field) = field.filter(|_| pager.matched > 0 && !has_field) {
+
+    if let Some(field) = field
+        && pager.matched > 0
+        && !has_field
+    {
         return Err(UnknownField(field).into());
     }
+
     let mut page = paginator.finish(pager, |_| String::new(), None);
     page.total = None;
     let page = page.map(|(_, json)| serde_json::from_str::<Value>(&json).unwrap_or_default());

@@ -74,6 +74,13 @@ struct Source {
     is_complete: bool,
 }
 
+/// The sources that a scan reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ScanScope {
+    Logs,
+    LogsAndRetained,
+}
+
 /// A scan on behalf of the caller of a request.
 pub(super) struct SubjectScan<'a> {
     cx: &'a ApiContext,
@@ -92,11 +99,12 @@ impl<'a> SubjectScan<'a> {
         cx: &'a ApiContext,
         filter: &Filter,
         after: Option<&Subject>,
-        with_retained: bool,
+        scope: ScanScope,
     ) -> ApiResult<Self> {
         let logs = cx.with_handle(|handle, conn| handle.logs_of(conn, filter));
         let (index, logs): PartitionLogs =
             logs.map_err(|error| HttpError::from(error).for_resource("filter", &spelled(filter)))?;
+
         let source = |log| Source {
             log,
             buffer: VecDeque::new(),
@@ -104,12 +112,15 @@ impl<'a> SubjectScan<'a> {
             batch: BATCH_MIN,
             is_complete: false,
         };
-        let logs = logs.into_iter().map(Some).chain(with_retained.then_some(None));
+        let mut sources: Vec<_> = logs.into_iter().map(|log| source(Some(log))).collect();
+        if scope == ScanScope::LogsAndRetained {
+            sources.push(source(None));
+        }
+
         let range = scan_range(filter);
-        let sources = logs.map(source).collect();
         let mut scan = Self { cx, index, range, sources, heads: BTreeSet::new() };
-        for index in 0..scan.sources.len() {
-            scan.advance(index)?;
+        for source_index in 0..scan.sources.len() {
+            scan.advance(source_index)?;
         }
         Ok(scan)
     }
@@ -133,6 +144,7 @@ impl<'a> SubjectScan<'a> {
             }
             self.advance(index)?;
         }
+
         if !self.cx.with_handle(|handle, conn| handle.can_receive(conn, &subject)) {
             data = SubjectData::default();
         }
@@ -176,6 +188,7 @@ impl<'a> SubjectScan<'a> {
             source.after = source.buffer.back().map(|(subject, _)| subject.clone());
             source.batch = (source.batch * 2).min(BATCH_MAX);
         }
+
         if let Some((subject, _)) = source.buffer.front() {
             self.heads.insert((OrderedSubject(subject.clone()), index));
         }
@@ -190,12 +203,12 @@ impl Source {
         range: &Filter,
         partition: BrowsedPartition,
     ) -> ApiResult<()> {
-        let found = index.subjects(&partition, range, self.after.as_ref(), self.batch);
-        let found = found.map_err(|error| {
+        let subjects = index.subjects(&partition, range, self.after.as_ref(), self.batch);
+        let subjects = subjects.map_err(|error| {
             HttpError::from(error).for_resource("stream", &text(&partition.stream))
         })?;
-        self.is_complete = found.len() < self.batch;
-        self.buffer.extend(found.into_iter().map(|(subject, span)| {
+        self.is_complete = subjects.len() < self.batch;
+        self.buffer.extend(subjects.into_iter().map(|(subject, span)| {
             (subject, Item::Stored(StoredSubject { partition: partition.clone(), span }))
         }));
         Ok(())
@@ -205,10 +218,13 @@ impl Source {
         let page = cx.with_handle(|handle, conn| {
             handle.retained_after(read_clocks(), conn, range, self.after.as_ref(), self.batch)
         });
-        let item = |one: Arc<Message>| Some((one.subject()?.clone(), Item::Retained(one)));
+        let item =
+            |message: Arc<Message>| Some((message.subject()?.clone(), Item::Retained(message)));
         self.is_complete = page.next.is_none();
         self.buffer.extend(page.items.into_iter().filter_map(item));
-        self.buffer.extend(page.next.map(|subject| (subject, Item::Progress)));
+        if let Some(subject) = page.next {
+            self.buffer.push_back((subject, Item::Progress));
+        }
     }
 }
 

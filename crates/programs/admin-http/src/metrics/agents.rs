@@ -14,6 +14,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, service: &Mq9) -> fmt::Result
     out.gauge("agents_online", "Agents with a recent heartbeat.", sum(|stats| stats.online))?;
     out.gauge("agent_tasks", "Tasks that are queued or in progress.", sum(|stats| stats.tasks))?;
     out.gauge("agent_runs", "Unfinished runs of workflows.", sum(|stats| stats.runs))?;
+
     for (name, help, outcomes) in [
         ("agent_tasks_finished_total", "Finished tasks by state.", &metrics.tasks),
         ("agent_runs_finished_total", "Finished runs of workflows by state.", &metrics.runs),
@@ -23,10 +24,12 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, service: &Mq9) -> fmt::Result
             family.sample(&[("state", state)], count)?;
         }
     }
+
     let help = "A2A push notifications that were delivered, or that were given up.";
     let mut family = out.counters("agent_push_notifications_total", help)?;
     family.sample(&[("result", "delivered")], metrics.notifications_delivered.get())?;
     family.sample(&[("result", "failed")], metrics.notifications_failed.get())?;
+
     let help = "Tasks for a capability that moved from an offline agent to another one.";
     out.counter("agent_tasks_moved_total", help, metrics.tasks_moved.get())?;
     let help = "Deliveries of tasks whose worker disconnected or let its lease end.";

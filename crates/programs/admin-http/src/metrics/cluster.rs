@@ -16,25 +16,30 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     out.gauge("cluster_is_leader", "1 while this node is the leader.", is_leader)?;
     let help = "1 while this node can serve clients.";
     out.gauge("cluster_available", help, front.availability().is_ok())?;
+
     let help = "1 while every shard would keep its quorum without this node.";
     out.gauge("cluster_stoppable", help, front.check_stoppable().is_ok())?;
     let help = "Zones whose loss would leave a shard without a majority of its voters.";
     out.gauge("cluster_critical_zones", help, cluster::critical_zones(&view).len() as u64)?;
     out.gauge("cluster_term", "The Raft term.", view.term)?;
     out.gauge("cluster_commit_index", "Index of the last committed log entry.", view.commit_index)?;
+
     let mut family =
         out.gauges("cluster_node_online", "1 while the node reports to the leader.")?;
     for node in &view.nodes {
         family.sample(&[("node", &node.name)], node.is_online)?;
     }
+
     let help = "Committed log entries that the replica of the node lacks.";
     let mut family = out.gauges("cluster_replica_lag_entries", help)?;
     for (name, lag) in view.nodes.iter().filter_map(|node| Some((&node.name, node.lag?))) {
         family.sample(&[("node", name)], lag)?;
     }
+
     let help = "Age of the standby site's copy. It is 0 except on the leader of shard 0.";
     let lag = front.shards.standby_lag().unwrap_or_default();
     out.gauge("cluster_standby_lag_seconds", help, lag.as_secs_f64())?;
+
     encode_traffic(out, front)?;
     encode_direct_routes(out, front)?;
     super::shards::encode(out, front, &view)
@@ -44,6 +49,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
 fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
     let node = front.node.metrics();
     let links = front.shard_conns.stats();
+
     let help = "Open links between the workers of broker nodes and the leader.";
     out.gauge("cluster_links", help, links.shard_conns)?;
     let help = "Clients of other nodes that this leader serves.";
@@ -52,6 +58,7 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
     out.gauge("cluster_waiting_connections", help, links.waiting_connections)?;
     let help = "Clients of this node that have lost their leader and are still connected.";
     out.gauge("cluster_interrupted_connections", help, links.failover.interrupted)?;
+
     let help = "Leaders that this node has seen.";
     out.counter("cluster_leader_changes_total", help, node.leader_changes)?;
     let help = "Connections to the cluster port that were rejected.";
@@ -64,6 +71,7 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
     out.counter("cluster_replication_sent_bytes_total", help, node.bytes_sent)?;
     let help = "Bytes received for replication.";
     out.counter("cluster_replication_received_bytes_total", help, node.bytes_received)?;
+
     let help = "Links that have ended.";
     out.counter("cluster_links_lost_total", help, links.shard_conns_lost)?;
     out.counter("cluster_link_sent_bytes_total", "Bytes sent on links.", links.bytes_sent)?;
@@ -73,12 +81,14 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
     out.counter("cluster_link_messages_sent_total", help, links.messages_sent)?;
     let help = "Deliveries of those messages to their receivers.";
     out.counter("cluster_link_deliveries_sent_total", help, links.deliveries_sent)?;
+
     let help = "Rounds in which a quorum confirmed the leader for replies.";
     out.counter("cluster_leadership_confirms_total", help, links.confirms)?;
     let help = "Requests that were sent again, because their partition is on another shard.";
     out.counter("cluster_moved_requests_total", help, links.moved_requests)?;
     let help = "Requests that failed or were dropped, because their shard was unavailable.";
     out.counter("cluster_unavailable_requests_total", help, links.unavailable_requests)?;
+
     let help = "Clients that were disconnected while they waited for a leader.";
     out.counter("cluster_expired_connections_total", help, links.expired_connections)?;
     let help = "Clients of this node that stayed connected after losing their leader.";

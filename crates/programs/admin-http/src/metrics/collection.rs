@@ -44,7 +44,10 @@ impl Detail {
 
 /// Makes a cluster node answer the requests of other nodes for its metrics, on a runtime.
 pub fn serve_node_metrics(status: &Arc<ServerStatus>, runtime: Handle) {
-    let (Some(front), status) = (status.cluster.get(), Arc::downgrade(status)) else { return };
+    let Some(front) = status.cluster.get() else { return };
+
+    // The status owns the node, so a strong reference in the node's handler would form a cycle.
+    let status = Arc::downgrade(status);
     let accept = move |stream: PeerStream| {
         let Some(status) = status.upgrade() else { return };
         runtime.spawn(async move {
@@ -105,22 +108,29 @@ pub(crate) async fn page(status: &Arc<ServerStatus>) -> String {
     let Some(front) = status.cluster.get() else { return String::new() };
     // A node that has just joined would otherwise be neither counted nor named as missing.
     front.node.refresh_view().await;
-    let (mut answers, own) = tokio::join!(ask_others(front, Detail::All), own_metrics(status));
-    answers.insert(front.node.name().to_owned(), Ok(own));
-    let mut all = Recording::default();
+    let (mut answers, local_metrics) =
+        tokio::join!(ask_others(front, Detail::All), own_metrics(status));
+    answers.insert(front.node.name().to_owned(), Ok(local_metrics));
+
+    let mut combined = Recording::default();
     for (name, answer) in &answers {
         let help = "1 if this page contains the metrics of the node.";
         let mut labels = vec![(NODE_LABEL.to_owned(), name.clone())];
-        labels.extend(answer.as_ref().err().map(|error| ("error".to_owned(), error.clone())));
-        all.family("cluster_node_answered", help, false)
-            .add(labels, u8::from(answer.is_ok()).into());
+        if let Err(error) = answer {
+            labels.push(("error".to_owned(), error.clone()));
+        }
+        let is_counter = false;
+        let answered = if answer.is_ok() { 1.0 } else { 0.0 };
+        combined.family("cluster_node_answered", help, is_counter).add(labels, answered);
+
         if let Ok(answer) = answer {
-            all.add_labeled(&answer.metrics, (NODE_LABEL, name));
+            combined.add_labeled(&answer.metrics, (NODE_LABEL, name));
         }
     }
+
     let mut registry = Registry::with_prefix("robust");
+    registry.register_collector(Box::new(Replay(combined)));
     let mut text = String::new();
-    registry.register_collector(Box::new(Replay(all)));
     prometheus_text::encode(&mut text, &registry).expect("writing to a string does not fail");
     text
 }

@@ -123,7 +123,7 @@ impl<'a> MetricsSnapshot<'a> {
 
 impl MetricsSnapshot<'_> {
     fn published(&self) -> u64 {
-        GuaranteeLabel::ALL.iter().map(|(promise, _)| self.totals.published(*promise)).sum()
+        GuaranteeLabel::ALL.iter().map(|(guarantee, _)| self.totals.published(*guarantee)).sum()
     }
 
     fn closed(&self) -> u64 {
@@ -135,7 +135,7 @@ impl MetricsSnapshot<'_> {
     }
 
     fn rejected(&self) -> u64 {
-        ReasonLabel::ALL.iter().map(|(ground, _)| self.totals.rejected(*ground)).sum()
+        ReasonLabel::ALL.iter().map(|(reason, _)| self.totals.rejected(*reason)).sum()
     }
 
     /// Returns the number of sessions without a connection.
@@ -201,10 +201,11 @@ const SYSTEMS: &[System] = &[
 
 const NO_RUNTIME: &str = "the server does not use this runtime";
 
+/// Emits a value for each group partition. The exporters differ in the name of the group's label.
 fn each_lag(
     snapshot: &MetricsSnapshot<'_>,
     family: &mut Family<'_>,
-    group: &str,
+    group_label: &str,
     read: fn(&ConsumerLag) -> Option<f64>,
 ) -> fmt::Result {
     for lag in &snapshot.lags.largest {
@@ -212,7 +213,8 @@ fn each_lag(
         let id = String::from_utf8_lossy(&lag.group);
         let topic = String::from_utf8_lossy(&lag.stream);
         let partition = lag.partition.to_string();
-        family.sample(&[(group, &id), ("topic", &topic), ("partition", &partition)], value)?;
+        family
+            .sample(&[(group_label, &id), ("topic", &topic), ("partition", &partition)], value)?;
     }
     Ok(())
 }
@@ -230,6 +232,7 @@ fn each_group(
             *highest = value.max(*highest);
         }
     }
+
     for (group, value) in groups {
         family.sample(&[("group", &String::from_utf8_lossy(group))], value)?;
     }
@@ -464,13 +467,16 @@ struct CompatCollector {
 
 impl Collector for CompatCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let snapshot = |services| MetricsSnapshot::new(&self.status, services, self.system);
         let snapshot = match self.system.name {
             #[cfg(feature = "standard")]
             "rabbitmq" => rabbitmq::snapshot(&self.status),
-            _ => self.status.services().and_then(snapshot),
+            _ => self
+                .status
+                .services()
+                .and_then(|services| MetricsSnapshot::new(&self.status, services, self.system)),
         };
         let Some(snapshot) = snapshot else { return Ok(()) };
+
         let mut out = MetricsEncoder::new(encoder);
         for (name, Row { description, mapping, .. }) in by_name(self.system.rows) {
             match mapping {

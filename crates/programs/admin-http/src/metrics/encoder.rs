@@ -99,12 +99,15 @@ impl<'a> MetricsEncoder<'a> {
     /// Emits a histogram without labels.
     pub(super) fn histogram(&mut self, name: &str, histogram: &HistogramSnapshot) -> fmt::Result {
         let Self::Text(encoder) = self else { return self.histogram_parts(name, histogram) };
+
         // The snapshot's buckets are cumulative, but the library expects the count of each bucket.
+        let mut buckets = Vec::new();
         let mut previous = 0;
-        let per_bucket = |&(bound, total): &(f64, u64)| {
-            (bound, total.saturating_sub(std::mem::replace(&mut previous, total)))
-        };
-        let buckets: Vec<_> = histogram.buckets.iter().map(per_bucket).collect();
+        for &(bound, total) in &histogram.buckets {
+            buckets.push((bound, total.saturating_sub(previous)));
+            previous = total;
+        }
+
         encoder
             .encode_descriptor(name, histogram.help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(histogram.sum, histogram.count, &buckets, None)
@@ -172,17 +175,11 @@ impl Family<'_> {
         let (mut encoder, is_counter) = match self {
             Self::Text { encoder, is_counter } => (encoder.encode_family(&labels)?, *is_counter),
             Self::Recording(family) => {
-                let value = match value.into() {
-                    Value::Integer(value) => value as f64,
-                    Value::Float(value) if value.is_finite() => value,
-                    // JSON has no other numbers.
-                    Value::Float(_) => return Ok(()),
-                };
-                let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
-                family.add(labels.iter().map(owned).collect(), value);
+                record_sample(family, &labels, value.into());
                 return Ok(());
             }
         };
+
         match (is_counter, value.into()) {
             (true, Value::Integer(value)) => {
                 encoder.encode_counter::<NoLabelSet, _, u64>(&value, None)
@@ -194,6 +191,17 @@ impl Family<'_> {
             (false, Value::Float(value)) => encoder.encode_gauge(&value),
         }
     }
+}
+
+fn record_sample(family: &mut RecordedFamily, labels: &[(&str, &str)], value: Value) {
+    let value = match value {
+        Value::Integer(value) => value as f64,
+        Value::Float(value) if value.is_finite() => value,
+        // A recording is sent to other nodes as JSON, which has only finite numbers.
+        Value::Float(_) => return,
+    };
+    let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
+    family.add(labels.iter().map(owned).collect(), value);
 }
 
 #[cfg(test)]

@@ -10,10 +10,12 @@ use super::encoder::MetricsEncoder;
 type Counter = (&'static str, &'static str, fn(&TenantImport) -> u64);
 
 const COUNTERS: [Counter; 3] = [
-    ("import_messages_total", "Messages and requests that an import passed on.", |it| it.messages),
-    ("import_responses_total", "Responses that an import passed back.", |it| it.responses),
-    ("import_expired_requests_total", "Requests that got no response in time.", |it| {
-        it.expired_requests
+    ("import_messages_total", "Messages and requests that an import passed on.", |import| {
+        import.messages
+    }),
+    ("import_responses_total", "Responses that an import passed back.", |import| import.responses),
+    ("import_expired_requests_total", "Requests that got no response in time.", |import| {
+        import.expired_requests
     }),
 ];
 
@@ -22,24 +24,27 @@ fn labels(import: &TenantImport) -> [(&str, &str); 2] {
 }
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, registry: &imports::Registry) -> fmt::Result {
-    let all = registry.describe_imports();
+    let imports = registry.describe_imports();
     let mut family = out.gauges("import_active", "1 if an import forwards messages.")?;
-    for import in &all {
+    for import in &imports {
         family.sample(&labels(import), import.state == ImportState::Active)?;
     }
+
     let mut family = out.gauges("import_pending_requests", "Requests that wait for a response.")?;
-    for import in &all {
+    for import in &imports {
         family.sample(&labels(import), import.pending_requests)?;
     }
+
     for (name, help, read) in COUNTERS {
         let mut family = out.counters(name, help)?;
-        for import in &all {
+        for import in &imports {
             family.sample(&labels(import), read(import))?;
         }
     }
+
     let help = "Messages that an import dropped, by cause: overload, rejected or late.";
     let mut family = out.counters("import_dropped_messages_total", help)?;
-    for import in &all {
+    for import in &imports {
         let [tenant, name] = labels(import);
         let ImportDrops { overload, rejected, late } = import.dropped;
         for (cause, count) in [("overload", overload), ("rejected", rejected), ("late", late)] {

@@ -7,18 +7,22 @@ use super::encoder::MetricsEncoder;
 use leafnode::LeafLinks;
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, links: &LeafLinks) -> fmt::Result {
-    let all = links.all();
-    let totals = &links.totals;
-    let up = || all.iter().filter(|link| link.is_up());
-    let leaves = up().filter(|link| link.remote.is_none()).count() as u64;
+    let all_links = links.all();
+    let links_up = || all_links.iter().filter(|link| link.is_up());
+    // Only a link to a hub has a `remote`, which names its configuration section.
+    let leaves = links_up().filter(|link| link.remote.is_none()).count() as u64;
     out.gauge("link_leaf_nodes", "Leaf nodes that are connected to this server.", leaves)?;
+
     let help = "1 if the link to the hub of a configuration section is up.";
     let mut family = out.gauges("link_hub_up", help)?;
     for label in links.remotes().into_keys() {
-        family.sample(&[("name", label)], up().any(|link| link.remote == Some(label)))?;
+        family.sample(&[("name", label)], links_up().any(|link| link.remote == Some(label)))?;
     }
-    let queued = all.iter().map(|link| link.counters.queued_bytes.load(Ordering::Relaxed));
+
+    let queued = all_links.iter().map(|link| link.counters.queued_bytes.load(Ordering::Relaxed));
     out.gauge("link_queued_bytes", "Bytes in the send queues of links.", queued.sum::<u64>())?;
+
+    let totals = &links.totals;
     let help = "Links that were closed because they formed a loop.";
     out.counter("link_loops_total", help, &totals.loops)?;
     let help = "Links that a new connection has replaced.";

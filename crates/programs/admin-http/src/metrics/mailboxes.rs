@@ -11,6 +11,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, metrics: &Metrics) -> fmt::Re
     let help = "Messages in mailboxes, including delayed ones.";
     out.gauge("mailbox_messages", help, &metrics.messages)?;
     out.gauge("mailbox_bytes", "Size of the messages in mailboxes.", &metrics.bytes)?;
+
     let help = "Messages that have entered a mailbox.";
     out.counter("mailbox_messages_sent_total", help, &metrics.sent)?;
     let help = "Messages that fetches and subscriptions have returned.";

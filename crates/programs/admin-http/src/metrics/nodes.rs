@@ -45,6 +45,7 @@ fn emit_load(
     traffic.push((LOCAL_PROTOCOL, node.local_clients.totals()));
     traffic.extend(local_clients.iter().map(|clients| (LOCAL_PROTOCOL, clients.totals())));
     protocols(out, &traffic)?;
+
     #[cfg(feature = "standard")]
     if let Some(front) = status.cluster.get() {
         out.gauge("draining", "1 while the node is drained.", *front.node.draining().borrow())?;
@@ -52,6 +53,7 @@ fn emit_load(
             out.counter(&super::broker_metric_name(entry), &entry.help, entry.value)?;
         }
     }
+
     process_load(out)?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     out.gauge("process_cores", "Cores that the process can use.", cores as u64)?;
@@ -59,6 +61,7 @@ fn emit_load(
     out.gauge("process_open_fds", "Open files.", node.monitor.open_files())?;
     out.gauge("process_max_fds", "Limit of open files.", node::os::process::open_files_max())?;
     out.gauge("disk_alarm_bytes", "Threshold of the disk alarm.", node.monitor.disk_threshold())?;
+
     workers(out, node)?;
     memory(out, node)?;
     storage(out, node)?;
@@ -87,18 +90,22 @@ impl NodeHistory {
     pub(super) fn sum(&self, asked: Instant, answers: &NodeAnswers) -> Recording {
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         nodes.retain(|name, _| answers.contains_key(name));
+
         let mut sum = Recording::default();
         for (name, answer) in answers {
             let known = nodes.entry(name.clone()).or_default();
+            // Questions can overlap, and the answer to an older one must not replace a newer one.
             if let Ok(answer) = answer
                 && known.asked <= Some(asked)
             {
-                if known.last.started_ms != answer.started_ms {
+                let has_restarted = known.last.started_ms != answer.started_ms;
+                if has_restarted {
                     known.ended.add(counters_of(&known.last.metrics));
                 }
                 known.asked = Some(asked);
                 known.last = answer.clone();
             }
+
             sum.add(known.ended.families());
             match answer {
                 Ok(_) => sum.add(known.last.metrics.families()),

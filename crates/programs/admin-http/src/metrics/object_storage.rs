@@ -12,23 +12,26 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
         tier.map(|(_, store)| ("tier", store.counters())),
         backups.map(|backups| ("backup", backups.repository().store().counters())),
     ];
+
     let help = "Requests to the store of the object tier or of the backups.";
     let mut family = out.counters("object_store_requests_total", help)?;
     for (store, stats) in stores.iter().flatten() {
-        let all = [
+        let operations = [
             ("put", &stats.put),
             ("get", &stats.get),
             ("delete", &stats.delete),
             ("list", &stats.list),
         ];
-        for (operation, counter) in all {
+        for (operation, counter) in operations {
             family.sample(&[("store", store), ("operation", operation)], counter)?;
         }
     }
+
     let mut family = out.counters("object_store_failures_total", "Requests that have failed.")?;
     for (store, stats) in stores.iter().flatten() {
         family.sample(&[("store", store)], &stats.failed)?;
     }
+
     let help = "Bytes that were sent to an object store or received from it.";
     let mut family = out.counters("object_store_bytes_total", help)?;
     for (store, stats) in stores.iter().flatten() {
@@ -38,8 +41,9 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
             family.sample(&[("store", store), ("direction", direction)], counter)?;
         }
     }
-    let (last_ms, failures) =
-        backups.map_or((0, 0), |backups| (backups.last_success_ms(), backups.failures()));
+
+    let last_ms = backups.map_or(0, |backups| backups.last_success_ms());
+    let failures = backups.map_or(0, |backups| backups.failures());
     let help = "Start of the last backup that this process has completed, in seconds since the \
                 Unix epoch, or 0.";
     out.gauge("backup_last_success_seconds", help, last_ms / 1_000)?;

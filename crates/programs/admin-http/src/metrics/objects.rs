@@ -29,8 +29,10 @@ impl ObjectCounters {
         let mut family = out.counters("object_uploads_total", "Uploads of objects over HTTP.")?;
         family.sample(&[("result", "stored")], self.stored_uploads.get())?;
         family.sample(&[("result", "failed")], self.failed_uploads.get())?;
+
         let help = "Downloads over HTTP that the server ended because a chunk was not readable.";
         out.counter("object_downloads_aborted_total", help, self.aborted_downloads.get())?;
+
         let help = "Bytes of objects that were uploaded (in) or downloaded (out) over HTTP.";
         let mut family = out.counters("object_transferred_bytes_total", help)?;
         family.sample(&[("direction", "in")], self.uploaded_bytes.get())?;

@@ -18,7 +18,7 @@ pub(super) struct RecordedFamily {
 impl RecordedFamily {
     /// Adds a value to the sample with these labels.
     pub(super) fn add(&mut self, labels: Labels, value: f64) {
-        match self.samples.iter_mut().find(|(own, _)| *own == labels) {
+        match self.samples.iter_mut().find(|(existing, _)| *existing == labels) {
             Some((_, sum)) => *sum += value,
             None => self.samples.push((labels, value)),
         }
@@ -41,13 +41,13 @@ impl Recording {
         help: &str,
         is_counter: bool,
     ) -> &mut RecordedFamily {
-        let at = self.0.iter().position(|family| family.name == name).unwrap_or_else(|| {
+        let index = self.0.iter().position(|family| family.name == name).unwrap_or_else(|| {
             let name = name.to_owned();
             let help = help.to_owned();
             self.0.push(RecordedFamily { name, help, is_counter, samples: Vec::new() });
             self.0.len() - 1
         });
-        &mut self.0[at]
+        &mut self.0[index]
     }
 
     /// Adds the samples of other families to those with the same name and labels.

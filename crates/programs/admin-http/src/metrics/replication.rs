@@ -16,6 +16,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, replication: &Replication) ->
     family.sample(&[("state", "failing")], totals.failing)?;
     let help = "Records that the origins of all mirrors and sources have reported as not copied.";
     out.gauge("stream_sources_lag_records", help, totals.lag)?;
+
     let help = "Records of mirrors and sources: copied, skipped as too large, or missed.";
     let mut family = out.counters("stream_sources_records_total", help)?;
     family.sample(&[("result", "copied")], totals.copied)?;
@@ -23,9 +24,12 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, replication: &Replication) ->
     family.sample(&[("result", "missed")], totals.missed)?;
     let help = "Times that a mirror or source can have lost an unknown number of records.";
     out.counter("stream_sources_gaps_total", help, totals.gaps)?;
-    let mut all = replication.hub.loaded_sites();
-    all.extend(replication.site.iter().map(|own| ("".into(), own.status())));
-    sites(out, all.iter().map(|(tenant, site)| (&**tenant, site)).collect())
+
+    let mut all_sites = replication.hub.loaded_sites();
+    if let Some(local_site) = &replication.site {
+        all_sites.push(("".into(), local_site.status()));
+    }
+    sites(out, all_sites.iter().map(|(tenant, site)| (&**tenant, site)).collect())
 }
 
 fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Result {
@@ -42,6 +46,7 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
         let count = sites.iter().filter(|(_, site)| site.state == state).count();
         family.sample(&[("state", name)], count as u64)?;
     }
+
     let sum = |read: fn(&Site) -> u64| {
         sites.iter().map(|(_, site)| read(site)).fold(0, u64::saturating_add)
     };
@@ -56,22 +61,34 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
     let help =
         "Times that the uploads or downloads of a site can have lost an unknown number of records.";
     out.gauge("sync_gaps", help, sum(|site| site.gaps))?;
+
     sites.sort_by_key(|(_, site)| Reverse((site.backlog_records, site.dropped_records)));
-    let largest = &sites[..sites.len().min(TOP_COUNT)];
-    let now_ms = service::now_ms();
-    let mut each = |name: &str, help: &str, value: &dyn Fn(&Site) -> u64| -> fmt::Result {
-        let mut family = out.gauges(name, help)?;
-        for (tenant, site) in largest {
-            family.sample(&[("tenant", tenant), ("site", &site.name)], value(site))?;
-        }
-        Ok(())
-    };
+    site_backlogs(out, &sites[..sites.len().min(TOP_COUNT)])
+}
+
+/// Emits the gauges that have one sample for each of these sites.
+fn site_backlogs(out: &mut MetricsEncoder<'_>, sites: &[(&str, &Site)]) -> fmt::Result {
+    let mut gauge_per_site =
+        |name: &str, help: &str, value: &dyn Fn(&Site) -> u64| -> fmt::Result {
+            let mut family = out.gauges(name, help)?;
+            for (tenant, site) in sites {
+                family.sample(&[("tenant", tenant), ("site", &site.name)], value(site))?;
+            }
+            Ok(())
+        };
+
     let help = "Records that are not uploaded, for the 50 sites with the largest backlogs.";
-    each("sync_site_backlog_records", help, &|site| site.backlog_records)?;
-    let age = |site: &Site| site.oldest_unsent_ms.map_or(0, |ms| now_ms.saturating_sub(ms).max(0));
+    gauge_per_site("sync_site_backlog_records", help, &|site| site.backlog_records)?;
+
+    let now_ms = service::now_ms();
+    let age_ms =
+        |site: &Site| site.oldest_unsent_ms.map_or(0, |ms| now_ms.saturating_sub(ms).max(0));
     let help = "Age of the oldest record that is not uploaded, for the same sites.";
-    each("sync_site_oldest_unsent_seconds", help, &|site| age(site).unsigned_abs() / 1_000)?;
-    each("sync_site_dropped_records", "Dropped records of the same sites.", &|site| {
+    gauge_per_site("sync_site_oldest_unsent_seconds", help, &|site| {
+        age_ms(site).unsigned_abs() / 1_000
+    })?;
+
+    gauge_per_site("sync_site_dropped_records", "Dropped records of the same sites.", &|site| {
         site.dropped_records
     })
 }

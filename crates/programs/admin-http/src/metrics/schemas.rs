@@ -10,17 +10,20 @@ use crate::Services;
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     let registries = services.tenants.schema_registries();
-    let all = registries
+    let statistics: Vec<Statistics> = registries
         .iter()
-        .filter_map(|registry| (&**registry as &dyn Any).downcast_ref::<Registry>());
-    let all: Vec<Statistics> = all.map(Registry::statistics).collect();
-    let sum = |field: fn(&Statistics) -> u64| all.iter().map(field).sum::<u64>();
+        .filter_map(|registry| (&**registry as &dyn Any).downcast_ref::<Registry>())
+        .map(Registry::statistics)
+        .collect();
+    let sum = |field: fn(&Statistics) -> u64| statistics.iter().map(field).sum::<u64>();
+
     out.gauge(
         "schema_subjects",
         "Subjects in the schema registry.",
         sum(|stats| stats.subjects as u64),
     )?;
     out.gauge("schemas", "Schemas in the schema registry.", sum(|stats| stats.schemas as u64))?;
+
     let help = "Checks of payloads for streams that require a schema.";
     let mut family = out.counters("schema_checks_total", help)?;
     family.sample(&[("result", "accepted")], sum(|stats| stats.accepted))?;

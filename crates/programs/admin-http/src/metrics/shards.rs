@@ -45,21 +45,24 @@ pub(super) fn encode(
             family.sample(&[("shard", &shard.id.to_string())], read(shard))?;
         }
     }
+
     let help = "Committed log entries that a replica of the data shard lacks.";
     let mut family = out.gauges("shard_replica_lag_entries", help)?;
     for shard in &view.shards {
         let id = shard.id.to_string();
         // A node has two members while it replaces a replica that it has lost.
-        for same in shard.members.chunk_by(|one, other| one.node == other.node) {
-            let Some(lag) = same.iter().filter_map(|member| member.lag).max() else { continue };
-            family.sample(&[("shard", &id), ("node", &same[0].node)], lag)?;
+        for members in shard.members.chunk_by(|one, other| one.node == other.node) {
+            let Some(lag) = members.iter().filter_map(|member| member.lag).max() else { continue };
+            family.sample(&[("shard", &id), ("node", &members[0].node)], lag)?;
         }
     }
+
     let help = "Total size of the files of this node's replica of the data shard.";
     let mut family = out.gauges("shard_disk_bytes", help)?;
     for (shard, replica) in front.node.data_replicas() {
         family.sample(&[("shard", &shard.to_string())], replica.stats().disk_bytes)?;
     }
+
     kernels(out, front)
 }
 
@@ -74,19 +77,23 @@ fn kernels(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
             family.sample(&[("shard", shard)], read(load))?;
         }
     }
+
     let help = "Records appended to a shard since this node has become its leader.";
     let mut family = out.counters("shard_appended_records_total", help)?;
     for (shard, load) in &loads {
         family.sample(&[("shard", shard)], load.appended_records)?;
     }
+
     let stats =
         kernels.iter().map(|(id, kernel)| (id.to_string(), kernel.overview(0).stats.entries()));
     let stats: Vec<_> = stats.collect();
+    // All statistics have the same entries in the same order, so the default supplies the names.
     for (index, entry) in broker::BrokerStats::default().entries().iter().enumerate() {
         let name = format!("shard_{}", super::broker_metric_name(entry));
-        let mut family = match entry.is_gauge {
-            true => out.gauges(&name, &entry.help)?,
-            false => out.counters(&name, &entry.help)?,
+        let mut family = if entry.is_gauge {
+            out.gauges(&name, &entry.help)?
+        } else {
+            out.counters(&name, &entry.help)?
         };
         for (shard, entries) in &stats {
             family.sample(&[("shard", shard)], entries[index].value)?;

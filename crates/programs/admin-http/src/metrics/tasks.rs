@@ -28,11 +28,11 @@ const COUNTERS: [Counter; 8] = [
 ];
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Result {
-    let all = kernels
+    let tasks = kernels
         .iter()
         .flat_map(|kernel| kernel.running.rules.monitors())
         .map(|monitor| monitor.status());
-    let (pipelines, connectors): (Vec<_>, Vec<_>) = all.partition(|one| one.remote.is_none());
+    let (pipelines, connectors): (Vec<_>, Vec<_>) = tasks.partition(|task| task.remote.is_none());
     encode_kind(out, "pipeline", &pipelines)?;
     encode_kind(out, "connector", &connectors)
 }
@@ -41,32 +41,39 @@ fn labels(status: &StreamTaskStatus) -> [(&str, &str); 2] {
     [("tenant", &status.tenant), ("name", &status.name)]
 }
 
-fn encode_kind(out: &mut MetricsEncoder<'_>, kind: &str, all: &[StreamTaskStatus]) -> fmt::Result {
+fn encode_kind(
+    out: &mut MetricsEncoder<'_>,
+    kind: &str,
+    tasks: &[StreamTaskStatus],
+) -> fmt::Result {
     let name = format!("{kind}_state");
     let mut family = out.gauges(&name, "1 for the current state, and 0 for the others.")?;
-    for status in all {
+    for status in tasks {
         let [tenant, name] = labels(status);
         for (state, text) in StreamTaskState::ALL {
             family.sample(&[tenant, name, ("state", text)], status.state == state)?;
         }
     }
+
     let name = format!("{kind}_backlog_records");
     let mut family = out.gauges(&name, "Records that are not processed yet, if that is known.")?;
-    for status in all {
+    for status in tasks {
         if let Some(backlog) = status.backlog {
             family.sample(&labels(status), backlog)?;
         }
     }
+
     let name = format!("{kind}_backlog_age_seconds");
     let mut family =
         out.gauges(&name, "Age of the oldest unprocessed record, or 0 without one.")?;
-    for status in all.iter().filter(|status| status.backlog.is_some()) {
+    for status in tasks.iter().filter(|status| status.backlog.is_some()) {
         family.sample(&labels(status), status.oldest_age_ms.unwrap_or(0) as f64 / 1000.0)?;
     }
+
     for (name, help, read) in COUNTERS {
         let name = format!("{kind}_{name}_total");
         let mut family = out.counters(&name, help)?;
-        for status in all {
+        for status in tasks {
             family.sample(&labels(status), read(status))?;
         }
     }

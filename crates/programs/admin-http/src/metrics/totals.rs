@@ -59,6 +59,7 @@ impl OtherShards {
 }
 
 impl Answers {
+    /// Keeps the answer of a shard, unless a later question has already been answered.
     #[cfg(feature = "standard")]
     fn store(&mut self, shard: u16, asked: Instant, totals: KernelTotals) {
         if let Some((last_asked, last)) = self.last.get(&shard) {
@@ -79,11 +80,11 @@ impl Answers {
 
 /// Returns the statistics of one kernel, with a lag that includes the queues and the sessions.
 fn with_total_lag(services: &Services) -> TenantStats {
-    let mut all = services.tenants.overview(0);
+    let mut stats = services.tenants.overview(0);
     let sessions: Lag = services.tenants.homes().iter().map(|home| home.session_lag()).sum();
-    all.lag_records += all.ready + all.pending + sessions.records;
-    all.lag_is_upper_bound |= sessions.is_upper_bound;
-    all
+    stats.lag_records += stats.ready + stats.pending + sessions.records;
+    stats.lag_is_upper_bound |= sessions.is_upper_bound;
+    stats
 }
 
 /// Measures one kernel.
@@ -104,16 +105,19 @@ pub(crate) fn of_kernel(status: &ServerStatus, services: &Services) -> KernelTot
 pub(crate) async fn refresh(status: &ServerStatus) -> Vec<u16> {
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
-    let Some((front, services)) = status.cluster.get().zip(status.services()) else {
-        return Vec::new();
-    };
+    let Some(front) = status.cluster.get() else { return Vec::new() };
+    let Some(services) = status.services() else { return Vec::new() };
+
     let view = front.node.view().borrow().clone();
+    // The view lists only the data shards, so shard 0 is added.
     let shards =
         view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id).chain([0]);
-    let own = services.tenants.shard().0;
+    let local_shard = services.tenants.shard().0;
+
     let asked = Instant::now();
     let mut questions = Vec::new();
-    for shard in shards.filter(|shard| *shard != own) {
+    for shard in shards.filter(|shard| *shard != local_shard) {
+        // Each question yields its shard if that does not answer.
         questions.push(async move {
             let answer = front.ask(shard, &node::cluster::messages::AdminRequest::Totals);
             let outcome = tokio::time::timeout(TIMEOUT, answer).await;
@@ -149,7 +153,11 @@ pub(crate) struct Totals {
 impl Totals {
     /// Returns the names of the nodes that have not answered.
     pub(crate) fn missing_nodes(&self) -> Vec<String> {
-        self.nodes.iter().filter(|(_, it)| it.is_err()).map(|(name, _)| name.clone()).collect()
+        self.nodes
+            .iter()
+            .filter(|(_, answer)| answer.is_err())
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Returns the sum of a metric for one protocol.
@@ -176,12 +184,14 @@ pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Total
     let (missing_shards, mut nodes) = tokio::join!(refresh(status), other_nodes);
     nodes.insert(services.config.node().name.clone(), Ok(measure_load(status, services)));
     let load = status.nodes.sum(asked, &nodes);
+
     // Only the nodes know the counters of the kernels that closed before this one was opened. The sums
     // of the shards still apply to the gauges, and while a node has not reported its counters.
     let mut tenants = last(status, services);
-    let of_shards = tenants.stats.entries();
+    let shard_sums = tenants.stats.entries();
     tenants.stats = BrokerStats::from_fn(|entry| {
-        let of_shards = of_shards.iter().find(|it| it.name == entry.name).map_or(0, |it| it.value);
+        let shard_sum = shard_sums.iter().find(|sum| sum.name == entry.name);
+        let of_shards = shard_sum.map_or(0, |sum| sum.value);
         let of_nodes = if entry.is_gauge { 0 } else { load.value(&broker_metric_name(entry)) };
         of_shards.max(of_nodes)
     });
@@ -190,20 +200,21 @@ pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Total
 
 /// Returns the statistics of all tenants on all shards, with the figures of the last [`refresh`].
 pub(super) fn last(status: &ServerStatus, services: &Services) -> TenantStats {
-    let mut all = with_total_lag(services);
+    let mut sum = with_total_lag(services);
     let answers = status.other_shards.lock();
-    all.stats = all.exclusive.plus(BrokerStats::from_fn(|entry| {
+    sum.stats = sum.exclusive.plus(BrokerStats::from_fn(|entry| {
         let name = broker_metric_name(entry);
         answers.recordings().map(|metrics| metrics.value(&name)).sum()
     }));
+
     for (_, other) in answers.last.values() {
-        all.ready += other.ready;
-        all.pending += other.pending;
-        all.consumers += other.consumers;
-        all.lag_records += other.lag_records;
-        all.lag_is_upper_bound |= other.lag_is_upper_bound;
+        sum.ready += other.ready;
+        sum.pending += other.pending;
+        sum.consumers += other.consumers;
+        sum.lag_records += other.lag_records;
+        sum.lag_is_upper_bound |= other.lag_is_upper_bound;
     }
-    all
+    sum
 }
 
 /// Emits the sums of this kernel and of the last [`refresh`].

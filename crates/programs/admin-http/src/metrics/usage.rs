@@ -30,6 +30,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt
             }
         }
     }
+
     let help = "Size of the records of each tenant on the local disk and in the object tier.";
     let mut family = out.gauges("tenant_stored_bytes", help)?;
     for usage @ TenantUsage { tenant, .. } in &tenants {

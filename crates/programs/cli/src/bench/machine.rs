@@ -26,6 +26,7 @@ impl Machine {
             let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
             line.split_once(':').map_or_else(String::new, |(_, value)| value.trim().to_owned())
         };
+
         let memory = field("/proc/meminfo", "MemTotal");
         let kilobytes = memory.trim_end_matches(" kB").parse::<u64>().unwrap_or_default();
         let system = rustix::system::uname();

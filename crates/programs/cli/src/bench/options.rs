@@ -301,22 +301,29 @@ impl Options {
                      timestamp and a checksum",
             );
         }
-        let counts = [self.publishers, self.subscribers, self.connections, self.connecting];
-        if counts.contains(&0)
-            || [self.threads, self.batch].contains(&0)
-            || self.window == 0
-            || self.messages == Some(0)
-        {
+
+        let counts = [
+            self.publishers,
+            self.subscribers,
+            self.connections,
+            self.connecting,
+            self.threads,
+            self.batch,
+        ];
+        if counts.contains(&0) || self.window == 0 || self.messages == Some(0) {
             return invalid(
                 "counts such as --publishers, --threads and --window must be at least 1",
             );
         }
+
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate.is_finite())) {
             return invalid("--rate must be greater than 0");
         }
-        if ![self.duration, self.warmup, self.drain].iter().all(|s| (0.0..=86_400.0).contains(s)) {
+        let times = [self.duration, self.warmup, self.drain];
+        if !times.iter().all(|seconds| (0.0..=86_400.0).contains(seconds)) {
             return invalid("--duration, --warmup and --drain must be between 0 and 86400 seconds");
         }
+
         if self.consume() == Protocol::Kafka {
             if self.scenario == Scenario::Subscribe {
                 return invalid("Kafka has no wildcard subscriptions: use pairs or fan-out");

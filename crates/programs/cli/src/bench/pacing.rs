@@ -41,7 +41,9 @@ pub(super) struct Window {
     copies: u64,
     /// Messages that no longer count as in flight, so that a loss does not stall the run.
     written_off: u64,
+    /// The number of deliveries at the last check.
     seen: u64,
+    /// The time of the last progress or write-off.
     seen_ns: u64,
 }
 
@@ -57,9 +59,11 @@ impl Window {
             self.seen = arrived;
             self.seen_ns = now_ns;
         }
+
         let sent = progress.sent.load(Ordering::Relaxed);
         let in_flight = (sent - self.written_off).saturating_sub(arrived / self.copies);
-        if in_flight >= self.size && now_ns.saturating_sub(self.seen_ns) > STALL_NS {
+        let is_stalled = in_flight >= self.size && now_ns.saturating_sub(self.seen_ns) > STALL_NS;
+        if is_stalled {
             self.written_off = sent.saturating_sub(arrived / self.copies);
             self.seen_ns = now_ns;
             return self.size;
@@ -85,6 +89,7 @@ impl Pacer {
         match self {
             Self::Open { start_ns, interval_ns } => {
                 let sent = progress.sent.load(Ordering::Relaxed);
+                // The first message is due at the start itself.
                 let due = ((now_ns as f64 - *start_ns) / *interval_ns).floor() + 1.0;
                 let due = if due > 0.0 { due as u64 } else { 0 };
                 if due > sent {

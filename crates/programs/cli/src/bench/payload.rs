@@ -48,6 +48,7 @@ impl PayloadHeader {
         for (slot, byte) in bytes.iter_mut().zip(fields) {
             *slot = byte;
         }
+
         let Some((front, rest)) = payload.split_first_chunk_mut::<CRC_AT>() else { return };
         *front = bytes;
         if let Some((slot, filler)) = rest.split_first_chunk_mut() {
@@ -57,28 +58,31 @@ impl PayloadHeader {
 
     /// Verifies a payload against the run id `run`.
     pub(super) fn read(payload: &[u8], run: u32) -> PayloadCheck {
-        let parsed = || {
-            let (front, rest) = payload.split_first_chunk::<CRC_AT>()?;
-            let (crc, filler) = rest.split_first_chunk()?;
-            let is_intact = u32::from_be_bytes(*crc) == checksum(front, filler);
-            let (run, rest) = front.split_first_chunk()?;
-            let (publisher, rest) = rest.split_first_chunk()?;
-            let (number, rest) = rest.split_first_chunk()?;
-            let header = Self {
-                run: u32::from_be_bytes(*run),
-                publisher: u32::from_be_bytes(*publisher),
-                number: u64::from_be_bytes(*number),
-                time_ns: u64::from_be_bytes(*rest.first_chunk()?),
-            };
-            Some((header, is_intact))
-        };
-        match parsed() {
+        match Self::parse(payload) {
             Some((header, true)) if header.run == run => PayloadCheck::Valid(header),
             Some((header, false)) if header.run == run => PayloadCheck::Corrupt,
             // The payload was truncated after the run id.
             None if payload.starts_with(&run.to_be_bytes()) => PayloadCheck::Corrupt,
             Some(_) | None => PayloadCheck::Foreign,
         }
+    }
+
+    /// Returns the header and whether the checksum matches, or `None` if the payload is too short.
+    fn parse(payload: &[u8]) -> Option<(Self, bool)> {
+        let (front, rest) = payload.split_first_chunk::<CRC_AT>()?;
+        let (crc, filler) = rest.split_first_chunk()?;
+        let is_intact = u32::from_be_bytes(*crc) == checksum(front, filler);
+
+        let (run, rest) = front.split_first_chunk()?;
+        let (publisher, rest) = rest.split_first_chunk()?;
+        let (number, rest) = rest.split_first_chunk()?;
+        let header = Self {
+            run: u32::from_be_bytes(*run),
+            publisher: u32::from_be_bytes(*publisher),
+            number: u64::from_be_bytes(*number),
+            time_ns: u64::from_be_bytes(*rest.first_chunk()?),
+        };
+        Some((header, is_intact))
     }
 }
 

@@ -36,51 +36,17 @@ pub(super) fn build(options: &Options, publish: Target, consume: Target, prefix:
         Scenario::Subscribe | Scenario::Connections => 0,
     };
     // Kafka has no wildcards, so a single topic replaces the topic tree.
-    let flat = [publish.protocol, consume.protocol].contains(&Protocol::Kafka);
-    let subscriber = |topic: String, scope, sources| ConnectionSpec {
-        role: Role::Subscriber { topic, scope },
-        target: consume.clone(),
-        publisher: None,
-        sources,
-    };
-    let all = (0, number(publishers));
-    let one = prefix.to_owned();
-    let mut specs = match options.scenario {
-        Scenario::Publish => Vec::new(),
-        Scenario::Subscribe => {
-            vec![
-                subscriber("bench".to_owned(), SubscriptionScope::Subtree, (0, 0));
-                options.subscribers
-            ]
-        }
-        Scenario::FanOut => {
-            vec![subscriber(one, SubscriptionScope::Exact, all); options.subscribers]
-        }
-        Scenario::Queue => {
-            vec![subscriber(one, SubscriptionScope::Shared, all); options.subscribers]
-        }
-        Scenario::FanIn if flat => vec![subscriber(one, SubscriptionScope::Exact, all)],
-        Scenario::FanIn => vec![subscriber(one, SubscriptionScope::Subtree, all)],
-        Scenario::Pairs => (0..publishers)
-            .map(|pair| {
-                subscriber(format!("{prefix}/{pair}"), SubscriptionScope::Exact, (number(pair), 1))
-            })
-            .collect(),
-        Scenario::Connections if flat => {
-            vec![subscriber(one, SubscriptionScope::Exact, (0, 0)); options.connections]
-        }
-        Scenario::Connections => (0..options.connections)
-            .map(|each| subscriber(format!("{prefix}/{each}"), SubscriptionScope::Exact, (0, 0)))
-            .collect(),
-    };
-    let together = match options.scenario {
+    let has_kafka = [publish.protocol, consume.protocol].contains(&Protocol::Kafka);
+    let mut specs = subscriber_specs(options, &consume, prefix, publishers, has_kafka);
+
+    let shares_topic = match options.scenario {
         Scenario::FanOut | Scenario::Queue => true,
-        Scenario::FanIn => flat,
+        Scenario::FanIn => has_kafka,
         Scenario::Publish | Scenario::Subscribe | Scenario::Pairs | Scenario::Connections => false,
     };
     let acknowledged = options.scenario == Scenario::Publish;
     specs.extend((0..publishers).map(|publisher| {
-        let topic = if together { prefix.to_owned() } else { format!("{prefix}/{publisher}") };
+        let topic = if shares_topic { prefix.to_owned() } else { format!("{prefix}/{publisher}") };
         let role = Role::Publisher { topic, acknowledged };
         ConnectionSpec {
             role,
@@ -89,10 +55,60 @@ pub(super) fn build(options: &Options, publish: Target, consume: Target, prefix:
             sources: (0, 0),
         }
     }));
+
     let copies = if options.scenario == Scenario::FanOut { options.subscribers as u64 } else { 1 };
     Plan { specs, publishers: number(publishers), copies }
 }
 
+/// Plans the connections of the subscribers.
+fn subscriber_specs(
+    options: &Options,
+    consume: &Target,
+    prefix: &str,
+    publishers: usize,
+    has_kafka: bool,
+) -> Vec<ConnectionSpec> {
+    let subscriber = |topic: String, scope, sources| ConnectionSpec {
+        role: Role::Subscriber { topic, scope },
+        target: consume.clone(),
+        publisher: None,
+        sources,
+    };
+    let all_publishers = (0, number(publishers));
+    let no_publishers = (0, 0);
+    let topic = prefix.to_owned();
+
+    match options.scenario {
+        Scenario::Publish => Vec::new(),
+        Scenario::Subscribe => {
+            let spec = subscriber("bench".to_owned(), SubscriptionScope::Subtree, no_publishers);
+            vec![spec; options.subscribers]
+        }
+        Scenario::FanOut => {
+            vec![subscriber(topic, SubscriptionScope::Exact, all_publishers); options.subscribers]
+        }
+        Scenario::Queue => {
+            vec![subscriber(topic, SubscriptionScope::Shared, all_publishers); options.subscribers]
+        }
+        Scenario::FanIn if has_kafka => {
+            vec![subscriber(topic, SubscriptionScope::Exact, all_publishers)]
+        }
+        Scenario::FanIn => vec![subscriber(topic, SubscriptionScope::Subtree, all_publishers)],
+        Scenario::Pairs => (0..publishers)
+            .map(|pair| {
+                subscriber(format!("{prefix}/{pair}"), SubscriptionScope::Exact, (number(pair), 1))
+            })
+            .collect(),
+        Scenario::Connections if has_kafka => {
+            vec![subscriber(topic, SubscriptionScope::Exact, no_publishers); options.connections]
+        }
+        Scenario::Connections => (0..options.connections)
+            .map(|index| {
+                subscriber(format!("{prefix}/{index}"), SubscriptionScope::Exact, no_publishers)
+            })
+            .collect(),
+    }
+}
 /// Creates the client for one planned connection. `run` and `number` make its client id unique.
 pub(super) fn new_client(
     options: &Options,

@@ -19,6 +19,8 @@ use super::worker::{Phase, Shared, add, histogram};
 
 const REDRAW: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
+/// The position of a full progress bar.
+const BAR_STEPS: f64 = 1000.0;
 /// Number of seconds shown in the sparkline.
 const RATES: usize = 30;
 const HEIGHTS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -47,36 +49,40 @@ pub(super) fn collect_latencies(
             Some(builder.begin_log_with(file, &mut serializer).map_err(write_failed())?)
         }
     };
+
     let mut view = ProgressView::new(shared, connections);
     let mut total = histogram();
     let mut interval = histogram();
     let start = Instant::now();
-    let mut since = start;
+    let mut interval_start = start;
     loop {
-        let more = latencies.recv_timeout(REDRAW);
-        let ended = matches!(more, Err(RecvTimeoutError::Disconnected));
-        if let Ok(more) = more {
-            add(&mut interval, &more);
+        let received = latencies.recv_timeout(REDRAW);
+        let ended = matches!(received, Err(RecvTimeoutError::Disconnected));
+        if let Ok(received) = received {
+            add(&mut interval, &received);
         }
         view.draw();
-        if since.elapsed() < SECOND && !ended {
+        if interval_start.elapsed() < SECOND && !ended {
             continue;
         }
-        view.end_interval(&interval, since.elapsed());
+
+        view.end_interval(&interval, interval_start.elapsed());
         if let Some(log) = &mut log
             && !interval.is_empty()
         {
-            log.write_histogram(&interval, since - start, since.elapsed(), None)
+            log.write_histogram(&interval, interval_start - start, interval_start.elapsed(), None)
                 .map_err(|error| write_failed()(std::io::Error::other(error.to_string())))?;
         }
         add(&mut total, &interval);
         interval.reset();
-        since = Instant::now();
+        interval_start = Instant::now();
         if ended {
             break;
         }
     }
+
     view.finish();
+    // The log writer borrows the file.
     drop(log);
     if let Some(mut file) = file {
         file.flush().map_err(write_failed())?;
@@ -102,7 +108,7 @@ struct ProgressView<'a> {
 
 impl<'a> ProgressView<'a> {
     fn new(shared: &'a Shared, connections: usize) -> Self {
-        let bar = ProgressBar::new(1000);
+        let bar = ProgressBar::new(BAR_STEPS as u64);
         let style = ProgressStyle::with_template("{prefix:>10} {bar:40} {msg}");
         bar.set_style(style.expect("the template is valid"));
         let plain = bar.is_hidden() && !shared.options.json;
@@ -123,25 +129,29 @@ impl<'a> ProgressView<'a> {
     fn draw(&mut self) {
         let phase = self.shared.phase();
         if phase != self.phase {
-            (self.phase, self.phase_began) = (phase, Instant::now());
+            self.phase = phase;
+            self.phase_began = Instant::now();
         }
         if self.bar.is_hidden() {
             return;
         }
+
         let options = &self.shared.options;
-        let passed = self.phase_began.elapsed().as_secs_f64();
-        let (name, done, all, unit) = match phase {
+        let elapsed = self.phase_began.elapsed().as_secs_f64();
+        let (name, done, total, unit) = match phase {
             Phase::Connect => {
                 let ready = self.shared.ready.load(Ordering::Acquire);
                 ("connecting", ready as f64, self.connections as f64, "connections")
             }
-            Phase::WarmUp => ("warming up", passed, options.warmup, "s"),
-            Phase::Measure => ("measuring", passed, options.duration, "s"),
-            Phase::Drain | Phase::Stop => ("waiting", passed, options.drain, "s"),
+            Phase::WarmUp => ("warming up", elapsed, options.warmup, "s"),
+            Phase::Measure => ("measuring", elapsed, options.duration, "s"),
+            Phase::Drain | Phase::Stop => ("waiting", elapsed, options.drain, "s"),
         };
+
         self.bar.set_prefix(name);
-        self.bar.set_position((1000.0 * done / all.max(f64::MIN_POSITIVE)).min(1000.0) as u64);
-        self.bar.set_message(format!("{done:.0} of {all:.0} {unit}{}", self.lines));
+        let position = BAR_STEPS * done / total.max(f64::MIN_POSITIVE);
+        self.bar.set_position(position.min(BAR_STEPS) as u64);
+        self.bar.set_message(format!("{done:.0} of {total:.0} {unit}{}", self.lines));
     }
 
     /// Records the statistics of the interval that just ended.
@@ -149,31 +159,41 @@ impl<'a> ProgressView<'a> {
         let (sent, arrived) = self.shared.progress();
         let seconds = took.as_secs_f64().max(f64::MIN_POSITIVE);
         let rate = |now: u64, before: u64| (now - before) as f64 / seconds;
-        let out = rate(sent, self.before.0);
-        let back = rate(arrived, self.before.1);
+        let (sent_before, arrived_before) = self.before;
+        let send_rate = rate(sent, sent_before);
+        let arrival_rate = rate(arrived, arrived_before);
         self.before = (sent, arrived);
         if sent == 0 && arrived == 0 {
             return;
         }
+
         let latency = if interval.is_empty() {
             String::new()
         } else {
-            let at = |quantile| time(interval.value_at_quantile(quantile));
-            format!("p50 {}  p99 {}  max {}", at(0.5), at(0.99), time(interval.max()))
+            let latency_at = |quantile| time(interval.value_at_quantile(quantile));
+            format!(
+                "p50 {}  p99 {}  max {}",
+                latency_at(0.5),
+                latency_at(0.99),
+                time(interval.max())
+            )
         };
         if self.plain {
-            let passed = self.shared.now_ns() / 1_000_000_000;
-            let line = format!("{passed:>4} s  sent {out:.0}/s  arrived {back:.0}/s  {latency}");
+            let elapsed = self.shared.now_ns() / 1_000_000_000;
+            let line = format!(
+                "{elapsed:>4} s  sent {send_rate:.0}/s  arrived {arrival_rate:.0}/s  {latency}"
+            );
             // A closed standard error must not abort the run.
             let _ = writeln!(std::io::stderr(), "{}", line.trim_end());
         }
-        self.rates.push(back);
+
+        self.rates.push(arrival_rate);
         if self.rates.len() > RATES {
             self.rates.remove(0);
         }
         let rates = bars(&self.rates);
         self.lines = format!(
-            "\n{:>10} {out:.0}/s, arrived {back:.0}/s {rates}\n{:>10} {latency}",
+            "\n{:>10} {send_rate:.0}/s, arrived {arrival_rate:.0}/s {rates}\n{:>10} {latency}",
             "sent", "latency"
         );
     }

@@ -35,7 +35,8 @@ fn is_quick_process(pid: u32) -> bool {
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let version = || Command::new(format!("/proc/{pid}/exe")).arg("--version").output();
     name.starts_with("robust-server")
-        && version().is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("quick build"))
+        && version()
+            .is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("quick build"))
 }
 
 /// Returns the response of the liveness probe, which needs no credentials.

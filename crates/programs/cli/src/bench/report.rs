@@ -169,8 +169,8 @@ pub struct ServerUsage {
 impl Report {
     /// Creates a report with the settings filled in and no results yet.
     pub(super) fn new(options: &Options, publishers: u32, subscribers: usize) -> Self {
-        let closed = options.rate.is_none();
-        let mqtt = [options.protocol, options.consume()].contains(&Protocol::Mqtt);
+        let is_closed_loop = options.rate.is_none();
+        let uses_mqtt = [options.protocol, options.consume()].contains(&Protocol::Mqtt);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         Self {
             version: env!("CARGO_PKG_VERSION"),
@@ -180,10 +180,10 @@ impl Report {
             scenario: options.scenario.name(),
             protocol: options.protocol.name(),
             consume: options.consume().name(),
-            load: if closed { "closed" } else { "open" },
+            load: if is_closed_loop { "closed" } else { "open" },
             rate: options.rate,
-            window: closed.then_some(options.window),
-            qos: mqtt.then_some(options.qos),
+            window: is_closed_loop.then_some(options.window),
+            qos: uses_mqtt.then_some(options.qos),
             size: options.size,
             publishers,
             subscribers,
@@ -200,13 +200,13 @@ impl Report {
     /// Formats a short human-readable summary.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let across = if self.consume == self.protocol {
+        let to_protocol = if self.consume == self.protocol {
             String::new()
         } else {
             format!(" to {}", self.consume)
         };
         let mut text = format!(
-            "{}{across} {}: {} publishers, {} subscribers, {} bytes, {} loop, {:.1} s\n",
+            "{}{to_protocol} {}: {} publishers, {} subscribers, {} bytes, {} loop, {:.1} s\n",
             self.protocol,
             self.scenario,
             self.publishers,
@@ -215,6 +215,7 @@ impl Report {
             self.load,
             self.seconds
         );
+
         // Writing to a `String` cannot fail.
         if let Some(traffic) = &self.traffic {
             let _ = writeln!(
@@ -229,6 +230,7 @@ impl Report {
                 traffic.corrupt,
                 traffic.foreign
             );
+
             let latency = &traffic.latency;
             let _ = writeln!(
                 text,
@@ -243,6 +245,7 @@ impl Report {
                 latency.count
             );
         }
+
         if let Some(connections) = &self.connections {
             let _ = writeln!(
                 text,
@@ -258,17 +261,19 @@ impl Report {
                 self.ready.max_us
             );
         }
+
         if let Some(server) = &self.server {
+            let per_million = match server.cpu_seconds_per_million {
+                Some(cpu) => format!(", {cpu:.3} CPU s per million"),
+                None => String::new(),
+            };
             let _ = writeln!(
                 text,
-                "server     {:.2} CPU s{}, {} bytes resident",
-                server.cpu_seconds,
-                server
-                    .cpu_seconds_per_million
-                    .map_or_else(String::new, |cpu| format!(", {cpu:.3} CPU s per million")),
-                server.rss_bytes
+                "server     {:.2} CPU s{per_million}, {} bytes resident",
+                server.cpu_seconds, server.rss_bytes
             );
         }
+
         let _ = write!(text, "generator  {:.2} CPU s", self.bench_cpu_seconds);
         if let Some(server) = &self.quick_build {
             let advice = "measure with the programs of `make build`";

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, mpsc};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
 use hdrhistogram::Histogram;
@@ -12,7 +12,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::error::BenchError;
 use super::options::{Options, Scenario};
 use super::pacing::PublisherProgress;
-use super::plan::{self, Plan};
+use super::plan::{self, ConnectionSpec, Plan};
 use super::progress::collect_latencies;
 use super::report::{Connections, Latency, Report, ServerUsage, Traffic};
 use super::server_usage::{self, Usage};
@@ -34,6 +34,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     let (publish, consume) = options.targets()?;
     let credentials = options.credentials()?;
     let encryption = options.encryption()?;
+    // A wrong process id or metrics address is reported before any load is generated.
     server_usage::usage(options)?;
     let quick_build = super::quick_build::find(options, publish.address);
     let log = options.hlog.as_ref().map(|path| {
@@ -41,12 +42,14 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     });
     let log = log.transpose()?;
     raise_file_limit();
+
+    // The run id separates the topics and messages of this run from those of other runs.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let run = (now.as_nanos() as u32) ^ std::process::id().rotate_left(16);
     let Plan { specs, publishers, copies } =
         plan::build(options, publish, consume, &format!("bench/{run:08x}"));
     let subscribers = specs.len() - publishers as usize;
-    let total = specs.len();
+    let connections = specs.len();
     let shared = Arc::new(Shared {
         options: options.clone(),
         credentials,
@@ -61,70 +64,93 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
         flows: (0..publishers).map(|_| PublisherProgress::default()).collect(),
         copies,
     });
-    let mut shares = vec![Vec::new(); options.threads];
-    for (number, spec) in specs.into_iter().enumerate() {
-        if let Some(share) = shares.get_mut(number % options.threads) {
-            share.push((number, spec));
-        }
-    }
+
     let (latencies, measured) = mpsc::channel();
     let collector = {
         let shared = Arc::clone(&shared);
         thread::Builder::new()
             .name("progress".to_owned())
-            .spawn(move || collect_latencies(&shared, total, log, &measured))
+            .spawn(move || collect_latencies(&shared, connections, log, &measured))
             .map_err(BenchError::io("failed to spawn the progress thread"))?
     };
-    let workers = shares
-        .into_iter()
-        .map(|share| {
-            let worker = Worker::new(Arc::clone(&shared), share, latencies.clone())?;
-            thread::Builder::new()
-                .name("bench".to_owned())
-                .spawn(move || worker.run())
-                .map_err(BenchError::io("failed to spawn a worker thread"))
-        })
-        .collect::<Result<Vec<_>, _>>()?;
+    let workers = spawn_workers(&shared, specs, &latencies)?;
     // The progress thread ends when the last worker drops its sender.
     drop(latencies);
 
     let mut report = Report { quick_build, ..Report::new(options, publishers, subscribers) };
     let runner = Runner { shared: &shared, options };
     let outcome = match options.scenario {
-        Scenario::Connections => runner.connections(total, &mut report),
+        Scenario::Connections => runner.connections(connections, &mut report),
         Scenario::Publish
         | Scenario::Subscribe
         | Scenario::FanOut
         | Scenario::FanIn
         | Scenario::Queue
-        | Scenario::Pairs => runner.traffic(total, &mut report),
+        | Scenario::Pairs => runner.traffic(connections, &mut report),
     };
     runner.enter(Phase::Stop);
-    let mut all = Vec::new();
-    let mut failure = None;
-    for worker in workers {
-        match worker.join() {
-            Ok(Ok(counts)) => all.push(counts),
-            Ok(Err(error)) => failure = Some(error),
-            Err(_) => failure = Some(BenchError::Panicked),
-        }
-    }
+
+    let worker_counts = join_workers(workers);
     let latency = collector.join().unwrap_or(Err(BenchError::Panicked));
     // Report a worker's error first, because it is the cause of the aborted run.
-    if let Some(failure) = failure {
-        return Err(failure);
-    }
+    let worker_counts = worker_counts?;
     outcome?;
+
     let mut connects = histogram();
-    all.iter().for_each(|counts| add(&mut connects, &counts.connects));
+    for counts in &worker_counts {
+        add(&mut connects, &counts.connects);
+    }
     report.ready = Latency::of(&connects);
     if options.scenario != Scenario::Connections {
-        summarize(&mut report, &shared, &all, &latency?);
+        summarize(&mut report, &shared, &worker_counts, &latency?);
     }
     report.bench_cpu_seconds = server_usage::of_processes(&[std::process::id()])?.cpu_seconds;
     Ok(report)
 }
 
+type WorkerThread = JoinHandle<Result<Counts, BenchError>>;
+
+/// Starts the worker threads, and distributes the connections evenly among them.
+fn spawn_workers(
+    shared: &Arc<Shared>,
+    specs: Vec<ConnectionSpec>,
+    latencies: &mpsc::Sender<Histogram<u64>>,
+) -> Result<Vec<WorkerThread>, BenchError> {
+    let options = &shared.options;
+    let mut shares = vec![Vec::new(); options.threads];
+    for (number, spec) in specs.into_iter().enumerate() {
+        if let Some(share) = shares.get_mut(number % options.threads) {
+            share.push((number, spec));
+        }
+    }
+
+    let mut workers = Vec::new();
+    for share in shares {
+        let worker = Worker::new(Arc::clone(shared), share, latencies.clone())?;
+        let spawned = thread::Builder::new().name("bench".to_owned()).spawn(move || worker.run());
+        workers.push(spawned.map_err(BenchError::io("failed to spawn a worker thread"))?);
+    }
+    Ok(workers)
+}
+
+/// Waits for all workers, and returns their counters or the last error.
+fn join_workers(workers: Vec<WorkerThread>) -> Result<Vec<Counts>, BenchError> {
+    let mut worker_counts = Vec::new();
+    let mut failure = None;
+    for worker in workers {
+        match worker.join() {
+            Ok(Ok(counts)) => worker_counts.push(counts),
+            Ok(Err(error)) => failure = Some(error),
+            Err(_) => failure = Some(BenchError::Panicked),
+        }
+    }
+    match failure {
+        Some(error) => Err(error),
+        None => Ok(worker_counts),
+    }
+}
+
+/// Steps the workers through the phases of a run.
 struct Runner<'a> {
     shared: &'a Shared,
     options: &'a Options,
@@ -142,11 +168,11 @@ impl Runner<'_> {
             if self.shared.failed.load(Ordering::Acquire) {
                 return Err(BenchError::peer("the run was aborted"));
             }
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = end.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(());
             }
-            thread::sleep(left.min(Duration::from_millis(50)));
+            thread::sleep(remaining.min(Duration::from_millis(50)));
         }
     }
 
@@ -171,12 +197,14 @@ impl Runner<'_> {
         server_usage::usage(self.options)
     }
 
+    /// Opens `total` connections, and runs the warm-up, the measurement and the drain.
     fn traffic(&self, total: usize, report: &mut Report) -> Result<(), BenchError> {
         self.connect(total)?;
         if self.options.messages.is_none() {
             self.enter(Phase::WarmUp);
             self.sleep(Duration::from_secs_f64(self.options.warmup))?;
         }
+
         let before = self.usage()?;
         let start = Instant::now();
         self.enter(Phase::Measure);
@@ -187,6 +215,7 @@ impl Runner<'_> {
         self.enter(Phase::Drain);
         report.seconds = start.elapsed().as_secs_f64();
         let after = self.usage()?;
+
         // Wait until all workers have stopped publishing, or late messages would count as lost.
         while self.shared.finished_publishing.load(Ordering::Acquire) < self.options.threads {
             self.sleep(POLL_INTERVAL)?;
@@ -210,28 +239,35 @@ impl Runner<'_> {
         }
     }
 
+    /// Measures the cost of an idle connection as the growth from a base number to `total`.
     fn connections(&self, total: usize, report: &mut Report) -> Result<(), BenchError> {
-        let settle = Duration::from_secs_f64(self.options.warmup.max(0.5));
+        let settle_time = Duration::from_secs_f64(self.options.warmup.max(0.5));
         let base = BASE_CONNECTIONS.min(total);
         self.connect(base)?;
-        self.sleep(settle)?;
+        self.sleep(settle_time)?;
         let before = self.usage()?;
+
         let start = Instant::now();
         self.connect(total)?;
-        let took = start.elapsed().as_secs_f64();
-        self.sleep(settle)?;
+        let seconds = start.elapsed().as_secs_f64();
+        self.sleep(settle_time)?;
         let after = self.usage()?;
-        let more = (total - base) as f64;
+
+        let added_connections = (total - base) as f64;
         let rss = |usage: Option<Usage>| usage.map_or(0, |usage| usage.rss_bytes);
-        let grown = rss(after) as f64 - rss(before) as f64;
-        report.seconds = took;
+        let added_bytes = rss(after) as f64 - rss(before) as f64;
+        report.seconds = seconds;
         report.connections = Some(Connections {
             base,
             full: total,
             rss_base_bytes: rss(before),
             rss_full_bytes: rss(after),
-            bytes_per_connection: if more > 0.0 { grown / more } else { 0.0 },
-            connects_per_second: if took > 0.0 { more / took } else { 0.0 },
+            bytes_per_connection: if added_connections > 0.0 {
+                added_bytes / added_connections
+            } else {
+                0.0
+            },
+            connects_per_second: if seconds > 0.0 { added_connections / seconds } else { 0.0 },
         });
         report.server = server_usage_between(self.options, before, after);
         Ok(())
@@ -255,24 +291,29 @@ fn server_usage_between(
     })
 }
 
-fn summarize(report: &mut Report, shared: &Shared, all: &[Counts], latency: &Histogram<u64>) {
+/// Adds the message statistics of all workers to the report.
+fn summarize(report: &mut Report, shared: &Shared, workers: &[Counts], latency: &Histogram<u64>) {
     let (sent, acknowledged) = shared.progress();
-    let sum = |count: fn(&Counts) -> u64| -> u64 { all.iter().map(count).sum() };
-    let published = sum(|one| one.published);
-    let arrived = sum(|one| one.arrived);
-    let mut lost = sum(|one| one.lost);
-    let mut duplicates = sum(|one| one.duplicates);
+    let sum = |count: fn(&Counts) -> u64| -> u64 { workers.iter().map(count).sum() };
+    // These two cover only the measurement, whereas `sent` includes the warm-up.
+    let published = sum(|counts| counts.published);
+    let arrived = sum(|counts| counts.arrived);
+
+    let mut lost = sum(|counts| counts.lost);
+    let mut duplicates = sum(|counts| counts.duplicates);
     if shared.options.scenario == Scenario::Publish {
         // Without subscribers, unacknowledged messages count as lost.
         lost = sent.saturating_sub(acknowledged);
     }
     if shared.options.scenario == Scenario::Queue {
+        // The subscribers share the messages, so they have one tracker for each publisher.
         for progress in &shared.flows {
             let tracker = progress.shared.lock().unwrap_or_else(PoisonError::into_inner);
             lost += tracker.lost(progress.sent.load(Ordering::Relaxed));
             duplicates += tracker.duplicates;
         }
     }
+
     let seconds = report.seconds.max(f64::MIN_POSITIVE);
     report.traffic = Some(Traffic {
         published_per_second: published as f64 / seconds,
@@ -281,11 +322,12 @@ fn summarize(report: &mut Report, shared: &Shared, all: &[Counts], latency: &His
         expected: sent * shared.copies,
         lost,
         duplicates,
-        reordered: sum(|one| one.reordered),
-        corrupt: sum(|one| one.corrupt),
-        foreign: sum(|one| one.foreign),
+        reordered: sum(|counts| counts.reordered),
+        corrupt: sum(|counts| counts.corrupt),
+        foreign: sum(|counts| counts.foreign),
         latency: Latency::of(latency),
     });
+
     if let Some(server) = &mut report.server
         && arrived > 0
         && server.cpu_seconds > 0.0

@@ -28,6 +28,7 @@ pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
         BenchError::Options(format!("{name}: {}", error.message()))
     })?;
+
     let mut words =
         arguments(&table).map_err(|error| BenchError::Options(format!("{name}: {error}")))?;
     words.extend(from.options.iter().map(OsString::from));
@@ -37,6 +38,7 @@ pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
         let line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         BenchError::Options(format!("{name}: {line}"))
     })?;
+
     match command.command {
         Command::Load(workload) => Ok(workload.options()),
         Command::Run(_) | Command::Compare(_) => Err(BenchError::Options(format!(
@@ -45,13 +47,16 @@ pub(super) fn read(from: &ScenarioFile) -> Result<Options, BenchError> {
     }
 }
 
+/// Converts a scenario file to the equivalent command line.
 fn arguments(table: &Table) -> Result<Vec<OsString>, String> {
     let scenario = table.get("scenario").and_then(Value::as_str);
     let scenario =
         scenario.ok_or("the scenario key is missing; add a line such as scenario = \"pairs\"")?;
+
     let mut words = vec![OsString::from("robust-bench"), OsString::from(scenario)];
     for (key, value) in table.iter().filter(|(key, _)| *key != "scenario") {
         let flag = format!("--{}", key.replace('_', "-"));
+        // A list repeats the flag for each of its values.
         let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         for value in values {
             match value {

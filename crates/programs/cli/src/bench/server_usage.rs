@@ -40,20 +40,21 @@ pub(super) fn usage(options: &Options) -> Result<Option<Usage>, BenchError> {
 
 /// Returns the combined usage of all `pids`.
 pub(super) fn of_processes(pids: &[u32]) -> Result<Usage, BenchError> {
-    let mut all = Usage { rss_peak_bytes: Some(0), ..Usage::default() };
+    let mut total = Usage { rss_peak_bytes: Some(0), ..Usage::default() };
     for pid in pids {
         let context = || format!("failed to read the usage of process {pid}");
         let stat =
             fs::read_to_string(format!("/proc/{pid}/stat")).map_err(BenchError::io(context()))?;
         let status =
             fs::read_to_string(format!("/proc/{pid}/status")).map_err(BenchError::io(context()))?;
-        all.cpu_seconds += cpu_seconds(&stat)
+
+        total.cpu_seconds += cpu_seconds(&stat)
             .ok_or_else(|| BenchError::Options(format!("failed to parse /proc/{pid}/stat")))?;
-        all.rss_bytes += kilobytes(&status, "VmRSS:") * 1024;
-        all.rss_peak_bytes =
-            all.rss_peak_bytes.map(|peak| peak + kilobytes(&status, "VmHWM:") * 1024);
+        total.rss_bytes += kilobytes(&status, "VmRSS:") * 1024;
+        total.rss_peak_bytes =
+            total.rss_peak_bytes.map(|peak| peak + kilobytes(&status, "VmHWM:") * 1024);
     }
-    Ok(all)
+    Ok(total)
 }
 
 /// Parses user plus system time (proc(5), fields 14 and 15). The process name can contain spaces.
@@ -78,12 +79,15 @@ fn fetch_from_metrics(
     let context = || format!("failed to fetch metrics from {address}");
     let mut stream = TcpStream::connect(address).map_err(BenchError::io(context()))?;
     stream.set_read_timeout(Some(METRICS_TIMEOUT)).map_err(BenchError::io(context()))?;
+
+    let authorization = match credentials {
+        Some(credentials) => format!("Authorization: Basic {}\r\n", credentials.basic()),
+        None => String::new(),
+    };
     // An HTTP/1.0 response is not chunked and ends when the connection closes.
-    let credentials =
-        credentials.map(|credentials| format!("Authorization: Basic {}\r\n", credentials.basic()));
-    let credentials = credentials.unwrap_or_default();
-    write!(stream, "GET /metrics HTTP/1.0\r\nHost: {address}\r\n{credentials}\r\n")
+    write!(stream, "GET /metrics HTTP/1.0\r\nHost: {address}\r\n{authorization}\r\n")
         .map_err(BenchError::io(context()))?;
+
     let mut page = String::new();
     stream.take(PAGE_BYTES).read_to_string(&mut page).map_err(BenchError::io(context()))?;
     let status = page.lines().next().unwrap_or_default();
@@ -98,9 +102,10 @@ fn fetch_from_metrics(
 /// Finds the standard process metrics by suffix, because servers add different prefixes.
 fn from_metrics(page: &str) -> Option<Usage> {
     let value = |name: &str| -> Option<f64> {
-        let line = page.lines().filter(|line| !line.starts_with('#'));
-        let mut found = line.filter_map(|line| line.split_once(' '));
-        found.find(|(key, _)| key.ends_with(name))?.1.trim().parse().ok()
+        let lines = page.lines().filter(|line| !line.starts_with('#'));
+        let mut samples = lines.filter_map(|line| line.split_once(' '));
+        let (_, number) = samples.find(|(key, _)| key.ends_with(name))?;
+        number.trim().parse().ok()
     };
     Some(Usage {
         cpu_seconds: value("process_cpu_seconds_total")?,

@@ -15,27 +15,31 @@ struct Metric {
     is_latency: bool,
 }
 
-const fn metric(name: &'static str, pointer: &'static str, is_latency: bool) -> Metric {
-    Metric { name, pointer, is_latency }
+const fn metric(name: &'static str, pointer: &'static str) -> Metric {
+    Metric { name, pointer, is_latency: false }
+}
+
+const fn latency(name: &'static str, pointer: &'static str) -> Metric {
+    Metric { name, pointer, is_latency: true }
 }
 
 const METRICS: &[Metric] = &[
-    metric("rate", "/traffic/arrived_per_second", false),
-    metric("mean", "/traffic/latency/mean_us", true),
-    metric("p50", "/traffic/latency/p50_us", true),
-    metric("p90", "/traffic/latency/p90_us", true),
-    metric("p99", "/traffic/latency/p99_us", true),
-    metric("p99.9", "/traffic/latency/p999_us", true),
-    metric("p99.99", "/traffic/latency/p9999_us", true),
-    metric("max", "/traffic/latency/max_us", true),
-    metric("lost", "/traffic/lost", false),
-    metric("duplicates", "/traffic/duplicates", false),
-    metric("reordered", "/traffic/reordered", false),
-    metric("corrupt", "/traffic/corrupt", false),
-    metric("cpu", "/server/cpu_seconds_per_million", false),
-    metric("memory", "/server/rss_bytes", false),
-    metric("connects", "/connections/connects_per_second", false),
-    metric("connection-bytes", "/connections/bytes_per_connection", false),
+    metric("rate", "/traffic/arrived_per_second"),
+    latency("mean", "/traffic/latency/mean_us"),
+    latency("p50", "/traffic/latency/p50_us"),
+    latency("p90", "/traffic/latency/p90_us"),
+    latency("p99", "/traffic/latency/p99_us"),
+    latency("p99.9", "/traffic/latency/p999_us"),
+    latency("p99.99", "/traffic/latency/p9999_us"),
+    latency("max", "/traffic/latency/max_us"),
+    metric("lost", "/traffic/lost"),
+    metric("duplicates", "/traffic/duplicates"),
+    metric("reordered", "/traffic/reordered"),
+    metric("corrupt", "/traffic/corrupt"),
+    metric("cpu", "/server/cpu_seconds_per_million"),
+    metric("memory", "/server/rss_bytes"),
+    metric("connects", "/connections/connects_per_second"),
+    metric("connection-bytes", "/connections/bytes_per_connection"),
 ];
 
 /// The limit of a condition: an absolute value, an absolute change or a relative change.
@@ -44,6 +48,32 @@ enum Limit {
     Value(f64),
     Change(f64),
     Percent(f64),
+}
+
+impl Limit {
+    /// Parses the text after the operator. A sign makes it a change from the baseline.
+    fn parse(value: &str, metric: &Metric) -> Result<Self, String> {
+        let is_change = value.starts_with(['+', '-']);
+        let number = |text: &str| {
+            let parsed = text.trim().parse::<f64>().ok().filter(|value| value.is_finite());
+            parsed.ok_or_else(|| format!("{value:?} is not a number"))
+        };
+
+        if let Some(percent) = value.strip_suffix('%') {
+            if !is_change {
+                return Err(format!("a percentage needs a sign, as in +{value}"));
+            }
+            return Ok(Self::Percent(number(percent)?));
+        }
+
+        let units = [("us", 1.0), ("ms", 1e3), ("s", 1e6)];
+        let unit = units.iter().find(|(unit, _)| metric.is_latency && value.ends_with(unit));
+        let amount = match unit {
+            Some((unit, microseconds)) => number(value.trim_end_matches(unit))? * microseconds,
+            None => number(value)?,
+        };
+        Ok(if is_change { Self::Change(amount) } else { Self::Value(amount) })
+    }
 }
 
 /// A condition such as `p99>+10%`.
@@ -59,35 +89,20 @@ impl FromStr for Threshold {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let at = text
+        let operator_index = text
             .find(['<', '>'])
             .ok_or("expected a condition such as p99>5ms, lost>0 or p99>+10%")?;
-        let (name, rest) = text.split_at(at);
-        let (sign, value) = rest.split_at(1);
+        let (name, rest) = text.split_at(operator_index);
+        let (operator, value) = rest.split_at(1);
         let name = name.trim();
         let value = value.trim();
-        let metric = METRICS.iter().find(|one| one.name == name).ok_or_else(|| {
-            let names: Vec<&str> = METRICS.iter().map(|one| one.name).collect();
+
+        let metric = METRICS.iter().find(|metric| metric.name == name).ok_or_else(|| {
+            let names: Vec<&str> = METRICS.iter().map(|metric| metric.name).collect();
             format!("unknown metric {name:?}; expected one of {}", names.join(", "))
         })?;
-        let signed = value.starts_with(['+', '-']);
-        let number = |text: &str| {
-            let parsed = text.trim().parse::<f64>().ok().filter(|value| value.is_finite());
-            parsed.ok_or_else(|| format!("{value:?} is not a number"))
-        };
-        let limit = if let Some(percent) = value.strip_suffix('%') {
-            if !signed {
-                return Err(format!("a percentage needs a sign, as in +{value}"));
-            }
-            Limit::Percent(number(percent)?)
-        } else {
-            let units = [("us", 1.0), ("ms", 1e3), ("s", 1e6)];
-            let unit = units.iter().find(|(unit, _)| metric.is_latency && value.ends_with(unit));
-            let plain = unit.map_or(value, |(unit, _)| value.trim_end_matches(unit));
-            let value = number(plain)? * unit.map_or(1.0, |(_, factor)| *factor);
-            if signed { Limit::Change(value) } else { Limit::Value(value) }
-        };
-        Ok(Self { text: text.to_owned(), metric, above: sign == ">", limit })
+        let limit = Limit::parse(value, metric)?;
+        Ok(Self { text: text.to_owned(), metric, above: operator == ">", limit })
     }
 }
 
@@ -101,6 +116,7 @@ impl Threshold {
         let Some(now) = read(after) else {
             return Some(format!("{text}: the result has no {}", metric.name));
         };
+
         let past = before.and_then(read);
         let (value, limit) = match (self.limit, past) {
             (Limit::Value(limit), _) => (now, limit),
@@ -113,9 +129,13 @@ impl Threshold {
             (Limit::Change(limit), Some(past)) => (now - past, limit),
             (Limit::Percent(limit), Some(past)) => (percent(past, now), limit),
         };
+
         let is_violated = if self.above { value > limit } else { value < limit };
-        let past = past.map_or_else(String::new, |past| format!(", was {past:.1}"));
-        is_violated.then(|| format!("{text}: {} is {now:.1}{past}", metric.name))
+        if !is_violated {
+            return None;
+        }
+        let baseline = past.map_or_else(String::new, |past| format!(", was {past:.1}"));
+        Some(format!("{text}: {} is {now:.1}{baseline}", metric.name))
     }
 }
 
@@ -125,7 +145,7 @@ pub(super) fn violations(
     before: Option<&Value>,
     after: &Value,
 ) -> Vec<String> {
-    conditions.iter().filter_map(|one| one.violation(before, after)).collect()
+    conditions.iter().filter_map(|condition| condition.violation(before, after)).collect()
 }
 
 /// Returns the change in percent, which is infinite for a change from zero.
@@ -152,6 +172,7 @@ pub(super) fn table(before: &Value, after: &Value) -> String {
             );
         }
     }
+
     let _ = writeln!(text, "{:<17}{:>14}{:>14}{:>10}", "", "before", "after", "change");
     for metric in METRICS {
         let read = |result: &Value| result.pointer(metric.pointer).and_then(Value::as_f64);

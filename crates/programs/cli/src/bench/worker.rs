@@ -34,6 +34,9 @@ const PER_SOURCE: usize = 20_000;
 const LATENCY_MAX_NS: u64 = 3_600_000_000_000;
 /// Interval at which a worker reports its latencies.
 const REPORT_INTERVAL_NS: u64 = 1_000_000_000;
+/// Maximum time between two checks of the shared state, while connecting and afterwards.
+const CONNECT_WAIT_MAX: Duration = Duration::from_millis(5);
+const WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// The phase of a run. Phases only advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +72,9 @@ pub(super) struct Shared {
     pub(super) finished_publishing: AtomicUsize,
     /// Set when any worker fails.
     pub(super) failed: AtomicBool,
+    /// The progress of each publisher, by its index.
     pub(super) flows: Vec<PublisherProgress>,
+    /// Number of deliveries expected per message.
     pub(super) copies: u64,
 }
 
@@ -80,10 +85,11 @@ impl Shared {
 
     /// Returns the number of messages that a publisher must send.
     fn quota(&self, publisher: u32) -> u64 {
+        let Some(messages) = self.options.messages else { return u64::MAX };
         let publishers = self.flows.len().max(1) as u64;
-        self.options.messages.map_or(u64::MAX, |all| {
-            all / publishers + u64::from(u64::from(publisher) < all % publishers)
-        })
+        let share = messages / publishers;
+        // The first publishers divide the remainder among them.
+        if u64::from(publisher) < messages % publishers { share + 1 } else { share }
     }
 
     /// Returns the number of messages sent and the number of deliveries received.
@@ -143,6 +149,7 @@ struct Connection {
     ready: bool,
     writable: bool,
     readable: bool,
+    /// The index of the publisher to which the first tracker belongs.
     first_source: u32,
     trackers: Vec<SequenceTracker>,
     /// The publisher's index and the send times of its unacknowledged messages.
@@ -222,14 +229,15 @@ impl Worker {
         }
         result?;
         self.report_latencies();
+
         // Loss and duplicates of a shared subscription are counted over all its members together.
-        let shares = self.shared.options.scenario == Scenario::Queue;
+        let is_shared = self.shared.options.scenario == Scenario::Queue;
         for connection in &self.connections {
-            for (at, tracker) in connection.trackers.iter().enumerate() {
-                let progress = self.shared.flows.get(connection.first_source as usize + at);
+            for (index, tracker) in connection.trackers.iter().enumerate() {
+                let progress = self.shared.flows.get(connection.first_source as usize + index);
                 let sent = progress.map_or(0, |progress| progress.sent.load(Ordering::Relaxed));
                 self.counts.reordered += tracker.reordered;
-                if !shares {
+                if !is_shared {
                     self.counts.lost += tracker.lost(sent);
                     self.counts.duplicates += tracker.duplicates;
                 }
@@ -258,16 +266,19 @@ impl Worker {
             if phase == Phase::Stop || self.shared.failed.load(Ordering::Acquire) {
                 return Ok(());
             }
+
             if phase == Phase::Connect {
                 self.connect_more()?;
             }
-            let wake = self.publish(phase)?;
+            let wait = self.publish(phase)?;
             let now_ns = self.shared.now_ns();
             if now_ns >= self.next_report_ns {
                 self.next_report_ns = now_ns + REPORT_INTERVAL_NS;
                 self.report_latencies();
             }
-            let timeout = if self.readable.is_empty() { wake } else { Duration::ZERO };
+
+            let timeout = if self.readable.is_empty() { wait } else { Duration::ZERO };
+            // The open loop needs more precision than the milliseconds of a poll timeout.
             if !timeout.is_zero() && self.shared.options.rate.is_some() {
                 self.timer.set(timeout).map_err(BenchError::io("failed to set a timer"))?;
             }
@@ -276,33 +287,46 @@ impl Worker {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(source) => return Err(BenchError::io("failed to poll sockets")(source)),
             }
+
             for event in &events {
-                let Token(at) = event.token();
-                let Some(connection) = self.connections.get_mut(at) else { continue };
-                // The TLS handshake reads during a write, and may have buffered application data.
-                let read_along = event.is_writable() && connection.stream.is_encrypted();
-                let readable = event.is_readable() || event.is_read_closed() || read_along;
-                if readable && !connection.readable {
-                    connection.readable = true;
-                    self.readable.push_back(at);
-                }
-                if event.is_writable() {
-                    connection.writable = true;
-                    if !connection.connected {
-                        Self::connected(connection)?;
-                        self.connecting -= 1;
-                    }
-                    write(connection)?;
-                }
+                self.on_socket_event(event)?;
             }
+            // Each connection gets one read. If it has more data, it joins the queue again.
             for _ in 0..self.readable.len() {
-                if let Some(at) = self.readable.pop_front() {
-                    self.read(at, phase)?;
+                if let Some(index) = self.readable.pop_front() {
+                    self.read(index, phase)?;
                 }
             }
         }
     }
 
+    /// Queues a readable connection, and sends the output of a writable one.
+    #[inline]
+    fn on_socket_event(&mut self, event: &mio::event::Event) -> Result<(), BenchError> {
+        let Token(index) = event.token();
+        // The token of the timer belongs to no connection.
+        let Some(connection) = self.connections.get_mut(index) else { return Ok(()) };
+
+        // The TLS handshake reads during a write, and may have buffered application data.
+        let may_have_read = event.is_writable() && connection.stream.is_encrypted();
+        let readable = event.is_readable() || event.is_read_closed() || may_have_read;
+        if readable && !connection.readable {
+            connection.readable = true;
+            self.readable.push_back(index);
+        }
+
+        if event.is_writable() {
+            connection.writable = true;
+            if !connection.connected {
+                Self::connected(connection)?;
+                self.connecting -= 1;
+            }
+            write(connection)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the result of a non-blocking connect, and starts the protocol's handshake.
     fn connected(connection: &mut Connection) -> Result<(), BenchError> {
         let context = || format!("failed to connect to {}", connection.address);
         match connection.stream.socket().take_error().map_err(BenchError::io(context()))? {
@@ -320,6 +344,8 @@ impl Worker {
         Ok(())
     }
 
+    /// Opens the next planned connections below the current target, with at most `--connecting`
+    /// attempts in progress.
     fn connect_more(&mut self) -> Result<(), BenchError> {
         let target = self.shared.target.load(Ordering::Acquire);
         while self.connecting < self.shared.options.connecting
@@ -327,17 +353,18 @@ impl Worker {
             && *number < target
         {
             let mut socket = connect(spec.target.address, *number)?;
-            let at = self.connections.len();
+            let index = self.connections.len();
             let interest = Interest::READABLE | Interest::WRITABLE;
             self.poll
                 .registry()
-                .register(&mut socket, Token(at), interest)
+                .register(&mut socket, Token(index), interest)
                 .map_err(BenchError::io("failed to register a socket"))?;
+
             let Shared { options, credentials, run, .. } = &*self.shared;
             let client = plan::new_client(options, credentials.as_ref(), spec, *run, *number);
             let (first_source, source_count) = spec.sources;
             if let Some(number) = spec.publisher {
-                self.publishers.push(Publisher { connection: at, number, pacer: None });
+                self.publishers.push(Publisher { connection: index, number, pacer: None });
             }
             self.connections.push(Connection {
                 stream: Stream::new(socket, &spec.target, &self.shared.encryption)?,
@@ -361,10 +388,11 @@ impl Worker {
 
     /// Publishes the messages that are due, and returns the time until the next one.
     fn publish(&mut self, phase: Phase) -> Result<Duration, BenchError> {
-        let mut wake = Duration::from_millis(if phase == Phase::Connect { 5 } else { 50 });
+        let mut wait = if phase == Phase::Connect { CONNECT_WAIT_MAX } else { WAIT_MAX };
         if phase < Phase::WarmUp {
-            return Ok(wake);
+            return Ok(wait);
         }
+
         for publisher in &mut self.publishers {
             let Some(connection) = self.connections.get_mut(publisher.connection) else { continue };
             let Some(progress) = self.shared.flows.get(publisher.number as usize) else { continue };
@@ -375,25 +403,26 @@ impl Worker {
                     .pacer
                     .get_or_insert_with(|| new_pacer(shared, publisher.number, now_ns));
                 match pacer.permit(progress, now_ns) {
-                    Permit::Send(count) => {
+                    Permit::Send(permitted) => {
                         let sent = progress.sent.load(Ordering::Relaxed);
-                        let count = count.min(shared.quota(publisher.number) - sent);
-                        let sent =
+                        let count = permitted.min(shared.quota(publisher.number) - sent);
+                        let buffered =
                             fill(shared, connection, progress, pacer, count, &mut self.payload);
                         if phase == Phase::Measure {
-                            self.counts.published += sent;
+                            self.counts.published += buffered;
                         }
-                        if sent == count && count > 0 {
+                        if buffered == count && count > 0 {
                             // More messages may have become due in the meantime.
-                            wake = Duration::ZERO;
+                            wait = Duration::ZERO;
                         }
                     }
                     Permit::At(due_ns) => {
-                        wake = wake.min(Duration::from_nanos(due_ns.saturating_sub(now_ns)));
+                        wait = wait.min(Duration::from_nanos(due_ns.saturating_sub(now_ns)));
                     }
                     Permit::Blocked => {}
                 }
             }
+
             if phase <= Phase::Drain {
                 connection.client.flush(&mut connection.output);
             }
@@ -401,11 +430,12 @@ impl Worker {
                 write(connection)?;
             }
         }
-        Ok(wake)
+        Ok(wait)
     }
 
-    fn read(&mut self, at: usize, phase: Phase) -> Result<(), BenchError> {
-        let Some(connection) = self.connections.get_mut(at) else { return Ok(()) };
+    /// Reads and decodes the next bytes of a connection, and queues it again if it can have more.
+    fn read(&mut self, index: usize, phase: Phase) -> Result<(), BenchError> {
+        let Some(connection) = self.connections.get_mut(index) else { return Ok(()) };
         let length = match connection.stream.read(&mut self.scratch) {
             Ok(0) => return Err(BenchError::peer("the server closed a connection")),
             Ok(length) => length,
@@ -416,17 +446,19 @@ impl Worker {
                 return write(connection);
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {
-                self.readable.push_back(at);
+                self.readable.push_back(index);
                 return Ok(());
             }
             Err(error) => return Err(BenchError::io("failed to read from the server")(error)),
         };
+
         if length < self.scratch.len() && !connection.stream.is_encrypted() {
             // A short read has drained the socket; the next readiness event signals more data.
             connection.readable = false;
         } else {
-            self.readable.push_back(at);
+            self.readable.push_back(index);
         }
+
         let fresh = self.scratch.get(..length).unwrap_or_default();
         let now_ns = self.shared.now_ns();
         let Connection {
@@ -440,11 +472,13 @@ impl Worker {
             started_ns,
             ..
         } = connection;
+
         // Decode from a shared buffer, so that idle connections keep no buffer of their own.
         self.buffer.clear();
         self.buffer.extend_from_slice(input);
         self.buffer.extend_from_slice(fresh);
         input.clear();
+
         let mut receiver = Receiver {
             shared: &self.shared,
             counts: &mut self.counts,
@@ -466,6 +500,8 @@ impl Worker {
                 }
             }
         })?;
+
+        // The connection keeps only an incomplete packet.
         if self.buffer.is_empty() {
             *input = BytesMut::new();
         } else {
@@ -485,10 +521,12 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
+    /// Verifies a delivery, and records its sequence number and its latency.
     fn message(&mut self, payload: &[u8], first_source: u32, trackers: &mut [SequenceTracker]) {
         if self.phase == Phase::Measure {
             self.counts.arrived += 1;
         }
+
         let header = match PayloadHeader::read(payload, self.shared.run) {
             PayloadCheck::Valid(header) => header,
             PayloadCheck::Corrupt => {
@@ -500,13 +538,16 @@ impl Receiver<'_> {
                 return;
             }
         };
-        let at = header.publisher.checked_sub(first_source).map(|at| at as usize);
-        let tracker = at.and_then(|at| trackers.get_mut(at));
+
+        let index = header.publisher.checked_sub(first_source).map(|index| index as usize);
+        let tracker = index.and_then(|index| trackers.get_mut(index));
         let progress = self.shared.flows.get(header.publisher as usize);
         let (Some(tracker), Some(progress)) = (tracker, progress) else {
+            // This subscriber expects no messages from that publisher.
             self.counts.foreign += 1;
             return;
         };
+
         if self.shared.options.scenario == Scenario::Queue {
             tracker.record_shared(header.number);
             progress.shared.lock().unwrap_or_else(PoisonError::into_inner).record(header.number);
@@ -517,19 +558,20 @@ impl Receiver<'_> {
         self.record(header.time_ns);
     }
 
-    fn acked(&mut self, count: u64, number: u32, times: &mut VecDeque<u64>) {
-        if times.is_empty() {
+    fn acked(&mut self, count: u64, publisher: u32, send_times: &mut VecDeque<u64>) {
+        if send_times.is_empty() {
             // The workload has subscribers, so deliveries are measured instead of acknowledgements.
             return;
         }
-        if let Some(progress) = self.shared.flows.get(number as usize) {
+
+        if let Some(progress) = self.shared.flows.get(publisher as usize) {
             progress.arrived.fetch_add(count, Ordering::Relaxed);
         }
         if self.phase == Phase::Measure {
             self.counts.arrived += count;
         }
         for _ in 0..count {
-            if let Some(time_ns) = times.pop_front() {
+            if let Some(time_ns) = send_times.pop_front() {
                 self.record(time_ns);
             }
         }
@@ -563,8 +605,9 @@ fn fill(
     count: u64,
     payload: &mut [u8],
 ) -> u64 {
-    let Some((publisher, times)) = &mut connection.publisher else { return 0 };
-    let acknowledged = shared.options.scenario == Scenario::Publish;
+    let Some((publisher, send_times)) = &mut connection.publisher else { return 0 };
+    let measures_acks = shared.options.scenario == Scenario::Publish;
+
     let mut number = progress.sent.load(Ordering::Relaxed);
     let first = number;
     while number - first < count && connection.output.len() < OUTPUT_MAX {
@@ -572,15 +615,17 @@ fn fill(
         let header = PayloadHeader { run: shared.run, publisher: *publisher, number, time_ns };
         header.write(payload);
         connection.client.publish(payload, &mut connection.output);
-        if acknowledged {
-            times.push_back(time_ns);
+        if measures_acks {
+            send_times.push_back(time_ns);
         }
         number += 1;
     }
+
     progress.sent.store(number, Ordering::Relaxed);
     number - first
 }
 
+/// Sends buffered output until the socket would block.
 fn write(connection: &mut Connection) -> Result<(), BenchError> {
     while connection.writable && connection.connected && !connection.output.is_empty() {
         match connection.stream.write(&connection.output) {
@@ -590,6 +635,8 @@ fn write(connection: &mut Connection) -> Result<(), BenchError> {
             Err(error) => return Err(BenchError::io("failed to write to the server")(error)),
         }
     }
+
+    // TLS can still have records in its own buffer.
     if connection.writable && connection.connected {
         match connection.stream.flush() {
             Ok(()) => {}
@@ -597,6 +644,8 @@ fn write(connection: &mut Connection) -> Result<(), BenchError> {
             Err(error) => return Err(BenchError::io("failed to write to the server")(error)),
         }
     }
+
+    // Subscribers can be numerous and idle, so they keep no buffer.
     if connection.output.is_empty() && connection.publisher.is_none() {
         connection.output = BytesMut::new();
     }
@@ -611,15 +660,17 @@ fn connect(address: SocketAddr, number: usize) -> Result<TcpStream, BenchError> 
     let socket = Socket::new(domain, Type::STREAM, Some(SocketProtocol::TCP))
         .map_err(BenchError::io("failed to create a socket"))?;
     socket.set_nonblocking(true).map_err(BenchError::io("failed to make a socket non-blocking"))?;
-    let source = number / PER_SOURCE;
-    if source > 0
+
+    let source_index = number / PER_SOURCE;
+    if source_index > 0
         && let IpAddr::V4(ip) = address.ip()
         && ip.is_loopback()
     {
-        let last = u8::try_from(source + 1).unwrap_or(u8::MAX);
-        let source = SocketAddr::from((Ipv4Addr::new(127, 0, 1, last), 0));
+        let last_octet = u8::try_from(source_index + 1).unwrap_or(u8::MAX);
+        let source = SocketAddr::from((Ipv4Addr::new(127, 0, 1, last_octet), 0));
         socket.bind(&source.into()).map_err(BenchError::io("failed to bind a source address"))?;
     }
+
     match socket.connect(&address.into()) {
         Ok(()) => {}
         // `std::io::ErrorKind` has no stable variant for EINPROGRESS.

@@ -16,6 +16,9 @@ use super::credentials::Credentials;
 use super::error::ClientError;
 use super::{BenchClient, Event, Role, SubscriptionScope};
 
+/// The values of the property `delivery_mode`.
+const TRANSIENT: u8 = 1;
+const PERSISTENT: u8 = 2;
 const CHANNEL: u16 = 1;
 const FRAME_MAX: u32 = 131_072;
 const EXCHANGE: &str = "amq.topic";
@@ -49,26 +52,25 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(credentials: Option<&Credentials>, role: &Role, persistent: bool) -> Self {
-        let (topic, subscriber, acknowledged) = match role {
-            Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
-            Role::Subscriber { topic, scope: SubscriptionScope::Subtree } => {
-                (format!("{topic}/#"), true, false)
-            }
-            Role::Subscriber {
+        let topic = match role {
+            Role::Subscriber { topic, scope: SubscriptionScope::Subtree } => format!("{topic}/#"),
+            Role::Publisher { topic, .. }
+            | Role::Subscriber {
                 topic,
                 scope: SubscriptionScope::Exact | SubscriptionScope::Shared,
-            } => (topic.clone(), true, false),
+            } => topic.clone(),
         };
-        let mode = if persistent { 2 } else { 1 };
+        let mode = if persistent { PERSISTENT } else { TRANSIENT };
         let view = PropertyView { delivery_mode: Some(mode), ..PropertyView::default() };
+
         Self {
             credentials: credentials.cloned(),
             key: ShortStr::truncated(&topic.replace('/', ".")),
-            subscriber,
+            subscriber: role.is_subscriber(),
             is_shared: matches!(role, Role::Subscriber { scope: SubscriptionScope::Shared, .. }),
             delivering: None,
             unacked: None,
-            acknowledged,
+            acknowledged: role.reports_acks(),
             to_subject: false,
             persistent,
             properties: view.encode(),
@@ -106,6 +108,7 @@ impl Client {
         Self::send(CHANNEL, declare, out);
     }
 
+    /// Answers the steps of the connection handshake on channel 0, and then opens the channel.
     fn connection(
         &mut self,
         method: connection::Method,
@@ -122,12 +125,14 @@ impl Client {
             };
             Self::send(0, reply, out);
         } else if let connection::Method::Tune(tune) = method {
+            // A server without a limit sends 0.
             if tune.frame_max > 0 {
                 self.frame_max = self.frame_max.min(tune.frame_max);
             }
             let channel_max = tune.channel_max;
             let reply = connection::TuneOk { channel_max, frame_max: self.frame_max, heartbeat: 0 };
             Self::send(0, reply, out);
+
             let open = connection::Open {
                 virtual_host: ShortStr::from_static("/"),
                 reserved_1: ShortStr::default(),
@@ -146,38 +151,75 @@ impl Client {
         Ok(())
     }
 
+    /// Continues the setup after the declaration of the queue. A publisher enables confirms, and a
+    /// subscriber binds and consumes the queue.
     fn queue(&mut self, method: queue::Method, out: &mut BytesMut) {
-        if let queue::Method::DeclareOk(declared) = method {
-            if self.subscriber {
-                let bind = queue::Bind {
-                    reserved_1: 0,
-                    queue: declared.queue.clone(),
-                    exchange: ShortStr::from_static(EXCHANGE),
-                    routing_key: self.key.clone(),
-                    nowait: true,
-                    arguments: Table::default(),
-                };
-                Self::send(CHANNEL, bind, out);
-                if self.is_shared {
-                    let qos =
-                        basic::Qos { prefetch_size: 0, prefetch_count: PREFETCH, global: false };
-                    Self::send(CHANNEL, qos, out);
-                }
-                let consume = basic::Consume {
-                    reserved_1: 0,
-                    queue: declared.queue,
-                    consumer_tag: ShortStr::default(),
-                    no_local: false,
-                    no_ack: !self.is_shared,
-                    exclusive: false,
-                    nowait: false,
-                    arguments: Table::default(),
-                };
-                Self::send(CHANNEL, consume, out);
-            } else {
-                Self::send(CHANNEL, confirm::Select { nowait: false }, out);
-            }
+        let queue::Method::DeclareOk(declared) = method else { return };
+        if !self.subscriber {
+            Self::send(CHANNEL, confirm::Select { nowait: false }, out);
+            return;
         }
+
+        let bind = queue::Bind {
+            reserved_1: 0,
+            queue: declared.queue.clone(),
+            exchange: ShortStr::from_static(EXCHANGE),
+            routing_key: self.key.clone(),
+            nowait: true,
+            arguments: Table::default(),
+        };
+        Self::send(CHANNEL, bind, out);
+
+        if self.is_shared {
+            let qos = basic::Qos { prefetch_size: 0, prefetch_count: PREFETCH, global: false };
+            Self::send(CHANNEL, qos, out);
+        }
+        let consume = basic::Consume {
+            reserved_1: 0,
+            queue: declared.queue,
+            consumer_tag: ShortStr::default(),
+            no_local: false,
+            no_ack: !self.is_shared,
+            exclusive: false,
+            nowait: false,
+            arguments: Table::default(),
+        };
+        Self::send(CHANNEL, consume, out);
+    }
+
+    /// Takes the first step of the setup that the client's role needs.
+    fn on_channel_open(&self, out: &mut BytesMut, sink: &mut dyn FnMut(Event<'_>)) {
+        if self.is_shared {
+            self.declare(self.key.clone(), out);
+        } else if self.subscriber {
+            // The server generates the name of the queue.
+            self.declare(ShortStr::default(), out);
+        } else if self.to_subject {
+            Self::send(CHANNEL, confirm::Select { nowait: false }, out);
+        } else if self.acknowledged {
+            self.declare(self.key.clone(), out);
+        } else {
+            sink(Event::Ready);
+        }
+    }
+
+    /// Collects a body frame, and reports the message once it is complete.
+    #[inline]
+    fn on_body(&mut self, payload: &[u8], sink: &mut dyn FnMut(Event<'_>)) {
+        self.body_left = self.body_left.saturating_sub(payload.len() as u64);
+        if self.body_left > 0 {
+            self.body.extend_from_slice(payload);
+            return;
+        }
+
+        if self.body.is_empty() {
+            // A body in a single frame needs no copy.
+            sink(Event::Message(payload));
+        } else {
+            self.body.extend_from_slice(payload);
+            sink(Event::Message(&self.body));
+        }
+        self.unacked = self.delivering.take();
     }
 
     fn method(
@@ -188,19 +230,7 @@ impl Client {
     ) -> Result<(), ClientError> {
         match method {
             Method::Connection(method) => self.connection(method, out)?,
-            Method::Channel(channel::Method::OpenOk(_)) => {
-                if self.is_shared {
-                    self.declare(self.key.clone(), out);
-                } else if self.subscriber {
-                    self.declare(ShortStr::default(), out);
-                } else if self.to_subject {
-                    Self::send(CHANNEL, confirm::Select { nowait: false }, out);
-                } else if self.acknowledged {
-                    self.declare(self.key.clone(), out);
-                } else {
-                    sink(Event::Ready);
-                }
-            }
+            Method::Channel(channel::Method::OpenOk(_)) => self.on_channel_open(out, sink),
             Method::Channel(channel::Method::Close(close)) => {
                 let text = close.reply_text.to_text();
                 return Err(ClientError::peer(format!(
@@ -211,6 +241,7 @@ impl Client {
             Method::Queue(method) => self.queue(method, out),
             Method::Confirm(confirm::Method::SelectOk(_))
             | Method::Basic(basic::Method::ConsumeOk(_)) => sink(Event::Ready),
+
             Method::Basic(basic::Method::Ack(ack)) => {
                 // Confirms without `multiple` can arrive out of order, so each counts as one.
                 let count =
@@ -224,6 +255,7 @@ impl Client {
             Method::Basic(basic::Method::Nack(_)) => {
                 return Err(ClientError::peer("the server rejected a message (basic.nack)"));
             }
+
             Method::Channel(_)
             | Method::Access(_)
             | Method::Exchange(_)
@@ -247,44 +279,29 @@ impl BenchClient for Client {
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<(), ClientError> {
         let limits = Limits { frame_max: self.frame_max };
-        loop {
-            let frame = decode(input, &limits);
-            match frame
-                .map_err(|error| ClientError::peer(format!("invalid AMQP frame: {error}")))?
-            {
-                None => {
-                    if let Some(delivery_tag) = self.unacked.take() {
-                        Self::send(CHANNEL, basic::Ack { delivery_tag, multiple: true }, out);
-                    }
-                    return Ok(());
-                }
-                Some(Frame::Heartbeat) => {}
-                Some(Frame::Method { method, .. }) => self.method(method, out, sink)?,
-                Some(Frame::Header { header, .. }) => {
+        let invalid = |error| ClientError::peer(format!("invalid AMQP frame: {error}"));
+        while let Some(frame) = decode(input, &limits).map_err(invalid)? {
+            match frame {
+                Frame::Heartbeat => {}
+                Frame::Method { method, .. } => self.method(method, out, sink)?,
+                Frame::Header { header, .. } => {
                     self.body.clear();
                     self.body_left = header.body_size;
+                    // An empty message has no body frame.
                     if header.body_size == 0 {
                         self.unacked = self.delivering.take();
                         sink(Event::Message(b""));
                     }
                 }
-                Some(Frame::Body { payload, .. }) => {
-                    let left = self.body_left.saturating_sub(payload.len() as u64);
-                    if left == 0 && self.body.is_empty() {
-                        sink(Event::Message(&payload));
-                    } else {
-                        self.body.extend_from_slice(&payload);
-                        if left == 0 {
-                            sink(Event::Message(&self.body));
-                        }
-                    }
-                    self.body_left = left;
-                    if left == 0 {
-                        self.unacked = self.delivering.take();
-                    }
-                }
+                Frame::Body { payload, .. } => self.on_body(&payload, sink),
             }
         }
+
+        // One acknowledgement covers all complete deliveries of this input.
+        if let Some(delivery_tag) = self.unacked.take() {
+            Self::send(CHANNEL, basic::Ack { delivery_tag, multiple: true }, out);
+        }
+        Ok(())
     }
 
     fn publish(&mut self, payload: &[u8], out: &mut BytesMut) {

@@ -45,6 +45,8 @@ const END: i64 = -1;
 const UNKNOWN_TOPIC: i16 = 3;
 /// Error code `LEADER_NOT_AVAILABLE`.
 const NO_LEADER: i16 = 5;
+/// The value of `acks` that waits for all replicas in sync.
+const ACKS_ALL: i16 = -1;
 const FETCH_BYTES: i32 = 4 * 1024 * 1024;
 
 /// The kind of a request in flight.
@@ -78,14 +80,11 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(credentials: Option<&Credentials>, role: &Role, batch_max: usize) -> Self {
-        let (topic, consumes) = match role {
-            Role::Publisher { topic, .. } => (topic, false),
-            Role::Subscriber { topic, .. } => (topic, true),
-        };
+        let (Role::Publisher { topic, .. } | Role::Subscriber { topic, .. }) = role;
         Self {
             credentials: credentials.cloned(),
             topic: Text::from(topic.replace('/', ".")),
-            consumes,
+            consumes: role.is_subscriber(),
             creates: true,
             offsets: Vec::new(),
             batch: Batch::default(),
@@ -113,7 +112,9 @@ impl Client {
         };
         self.in_flight.push_back(kind);
         self.correlation = self.correlation.wrapping_add(1);
-        let mut writer = Writer::new(version, false);
+
+        let is_flexible = false;
+        let mut writer = Writer::new(version, is_flexible);
         let header = RequestHeader {
             key: api.number(),
             version,
@@ -122,6 +123,7 @@ impl Client {
         };
         header.write(api, &mut writer);
         let header = writer.into_bytes();
+
         let length = i32::try_from(header.len() + body.len()).unwrap_or(i32::MAX);
         out.put_i32(length);
         out.put_slice(&header);
@@ -173,6 +175,7 @@ impl Client {
         self.send_request(RequestKind::Fetch, &request.encode(FETCH_VERSION), out);
     }
 
+    /// Handles the response to a request of this kind, and sends the request that follows it.
     fn on_response(
         &mut self,
         kind: RequestKind,
@@ -213,41 +216,19 @@ impl Client {
             }
             RequestKind::Offsets => {
                 let response = decode::<ListOffsetsResponse>(body, OFFSETS_VERSION, &limits)?;
-                let partitions = || response.topics.iter().flat_map(|topic| &topic.partitions);
-                if partitions().any(|one| one.error_code == UNKNOWN_TOPIC) {
-                    // The topic is in the metadata, but its partitions do not exist yet.
-                    self.request_metadata(out);
-                    return Ok(());
-                }
-                for one in partitions() {
-                    check_error_code("the offset request", one.error_code)?;
-                    if let Some(offset) = partition_offset(&mut self.offsets, one.partition_index) {
-                        *offset = one.offset;
-                    }
-                }
-                self.ready = true;
-                sink(Event::Ready);
-                self.request_records(out);
+                self.on_offsets(&response, out, sink)?;
             }
+
             RequestKind::Fetch => {
                 let response = decode::<FetchResponse>(body, FETCH_VERSION, &limits)?;
-                for one in response.responses.into_iter().flat_map(|topic| topic.partitions) {
-                    check_error_code("the fetch request", one.error_code)?;
-                    let Some(offset) = partition_offset(&mut self.offsets, one.partition_index)
-                    else {
-                        continue;
-                    };
-                    let records = one.records.map(Records::into_bytes).unwrap_or_default();
-                    *offset = batch::read(&records, *offset, &mut |value| {
-                        sink(Event::Message(value));
-                    })?;
-                }
-                self.request_records(out);
+                self.on_fetch(response, out, sink)?;
             }
             RequestKind::Produce(records) => {
                 let response = decode::<ProduceResponse>(body, PRODUCE_VERSION, &limits)?;
-                for one in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
-                    check_error_code("the produce request", one.error_code)?;
+                for partition in
+                    response.responses.iter().flat_map(|topic| &topic.partition_responses)
+                {
+                    check_error_code("the produce request", partition.error_code)?;
                 }
                 sink(Event::Acked(records));
             }
@@ -264,10 +245,12 @@ impl Client {
     ) {
         let topic = response.topics.first().filter(|topic| topic.error_code == 0);
         let partitions = topic.map(|topic| topic.partitions.as_slice()).unwrap_or_default();
-        let led = |one: i16, leader: i32| one == 0 && leader >= 0;
-        if partitions.is_empty()
-            || !partitions.iter().all(|part| led(part.error_code, part.leader_id))
-        {
+        let has_leaders = !partitions.is_empty()
+            && partitions
+                .iter()
+                .all(|partition| partition.error_code == 0 && partition.leader_id >= 0);
+
+        if !has_leaders {
             self.request_metadata(out);
         } else if self.consumes {
             self.offsets = vec![0; partitions.len()];
@@ -276,6 +259,56 @@ impl Client {
             self.ready = true;
             sink(Event::Ready);
         }
+    }
+
+    /// Starts to fetch at the end offset of each partition.
+    fn on_offsets(
+        &mut self,
+        response: &ListOffsetsResponse,
+        out: &mut BytesMut,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<(), ClientError> {
+        let partitions = || response.topics.iter().flat_map(|topic| &topic.partitions);
+        if partitions().any(|partition| partition.error_code == UNKNOWN_TOPIC) {
+            // The topic is in the metadata, but its partitions do not exist yet.
+            self.request_metadata(out);
+            return Ok(());
+        }
+
+        for partition in partitions() {
+            check_error_code("the offset request", partition.error_code)?;
+            if let Some(offset) = partition_offset(&mut self.offsets, partition.partition_index) {
+                *offset = partition.offset;
+            }
+        }
+
+        self.ready = true;
+        sink(Event::Ready);
+        self.request_records(out);
+        Ok(())
+    }
+
+    /// Reports the fetched records, and sends the next fetch request.
+    fn on_fetch(
+        &mut self,
+        response: FetchResponse,
+        out: &mut BytesMut,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<(), ClientError> {
+        for partition in response.responses.into_iter().flat_map(|topic| topic.partitions) {
+            check_error_code("the fetch request", partition.error_code)?;
+            let Some(offset) = partition_offset(&mut self.offsets, partition.partition_index)
+            else {
+                continue;
+            };
+            let records = partition.records.map(Records::into_bytes).unwrap_or_default();
+            *offset = batch::read(&records, *offset, &mut |value| {
+                sink(Event::Message(value));
+            })?;
+        }
+
+        self.request_records(out);
+        Ok(())
     }
 }
 
@@ -295,13 +328,8 @@ impl BenchClient for Client {
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<(), ClientError> {
-        loop {
-            let frame = frame::decode(input, &self.limits);
-            let Some(frame) = frame
-                .map_err(|error| ClientError::peer(format!("invalid Kafka frame: {error}")))?
-            else {
-                return Ok(());
-            };
+        let invalid = |error| ClientError::peer(format!("invalid Kafka frame: {error}"));
+        while let Some(frame) = frame::decode(input, &self.limits).map_err(invalid)? {
             // Skip the correlation id, because responses arrive in request order.
             let body = frame.slice(4.min(frame.len())..);
             let kind = self.in_flight.pop_front();
@@ -310,6 +338,7 @@ impl BenchClient for Client {
             })?;
             self.on_response(kind, body, out, sink)?;
         }
+        Ok(())
     }
 
     fn publish(&mut self, payload: &[u8], out: &mut BytesMut) {
@@ -324,6 +353,7 @@ impl BenchClient for Client {
         if records == 0 {
             return;
         }
+
         let data =
             PartitionProduceData { index: 0, records: Some(Records::new(vec![self.batch.take()])) };
         let topic = TopicProduceData {
@@ -332,7 +362,7 @@ impl BenchClient for Client {
             ..Default::default()
         };
         let request = ProduceRequest {
-            acks: -1,
+            acks: ACKS_ALL,
             timeout_ms: TIMEOUT_MS,
             topic_data: vec![topic],
             ..Default::default()

@@ -13,6 +13,9 @@ use super::credentials::Credentials;
 use super::error::ClientError;
 use super::{BenchClient, Event, Role, SHARE_GROUP, SubscriptionScope};
 
+/// Reason codes from this value on report a failure (MQTT 5.0 §2.4).
+const FIRST_FAILURE_CODE: u8 = 0x80;
+
 #[derive(Debug)]
 pub(crate) struct Client {
     version: Version,
@@ -37,17 +40,15 @@ impl Client {
         credentials: Option<&Credentials>,
         role: &Role,
     ) -> Self {
-        let (topic, subscriber, acknowledged) = match role {
-            Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
-            Role::Subscriber { topic, scope } => {
-                let filter = match scope {
-                    SubscriptionScope::Exact => topic.clone(),
-                    SubscriptionScope::Subtree => format!("{topic}/#"),
-                    SubscriptionScope::Shared => format!("$share/{SHARE_GROUP}/{topic}"),
-                };
-                (filter, true, false)
-            }
+        let topic = match role {
+            Role::Publisher { topic, .. } => topic.clone(),
+            Role::Subscriber { topic, scope } => match scope {
+                SubscriptionScope::Exact => topic.clone(),
+                SubscriptionScope::Subtree => format!("{topic}/#"),
+                SubscriptionScope::Shared => format!("$share/{SHARE_GROUP}/{topic}"),
+            },
         };
+
         let limits = Limits { packet_bytes_max: 256 * 1024 * 1024, ..Limits::default() };
         Self {
             version,
@@ -55,8 +56,8 @@ impl Client {
             id,
             credentials: credentials.cloned(),
             topic,
-            subscriber,
-            acknowledged,
+            subscriber: role.is_subscriber(),
+            acknowledged: role.reports_acks(),
             limits,
             next_id: NonZeroU16::MIN,
             sent: 0,
@@ -73,6 +74,7 @@ impl Client {
         MqttString::new(text.to_owned()).expect("topics and client ids are valid MQTT strings")
     }
 
+    /// Handles CONNACK, and returns `true` if the client is ready. A subscriber first needs SUBACK.
     fn connected(&self, code: ReasonCode, out: &mut BytesMut) -> Result<bool, ClientError> {
         if code != ReasonCode::Success {
             return Err(ClientError::peer(format!("the server rejected the connection: {code:?}")));
@@ -80,6 +82,7 @@ impl Client {
         if !self.subscriber {
             return Ok(true);
         }
+
         let options = SubscriptionOptions { qos: self.qos, ..SubscriptionOptions::default() };
         let subscription = Subscription { filter: Self::text(&self.topic), options };
         let subscribe = Subscribe {
@@ -113,23 +116,27 @@ impl Client {
                 self.acked += 1;
                 sink(Event::Acked(1));
             }
+
             Packet::ConnAck(connack) => {
-                if self.connected(connack.code, out)? {
+                let is_ready = self.connected(connack.code, out)?;
+                if is_ready {
                     sink(Event::Ready);
                 }
             }
             Packet::SubAck(suback) => {
-                if suback.codes.iter().any(|code| (*code as u8) >= 0x80) {
+                if suback.codes.iter().any(|code| (*code as u8) >= FIRST_FAILURE_CODE) {
                     return Err(ClientError::peer("the server rejected the subscription"));
                 }
                 sink(Event::Ready);
             }
             Packet::PingResp => {
+                // This acknowledges the QoS 0 messages before the PINGREQ of `flush`.
                 if let Some(sent) = self.sent_before_ping.take() {
                     sink(Event::Acked(sent - self.acked));
                     self.acked = sent;
                 }
             }
+
             Packet::Disconnect(disconnect) => {
                 return Err(ClientError::peer(format!(
                     "the server sent DISCONNECT: {disconnect:?}"
@@ -165,15 +172,11 @@ impl BenchClient for Client {
         out: &mut BytesMut,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<(), ClientError> {
-        loop {
-            let packet = decode(input, self.version, &self.limits);
-            match packet
-                .map_err(|error| ClientError::peer(format!("invalid MQTT packet: {error}")))?
-            {
-                None => return Ok(()),
-                Some(packet) => self.packet(packet, out, sink)?,
-            }
+        let invalid = |error| ClientError::peer(format!("invalid MQTT packet: {error}"));
+        while let Some(packet) = decode(input, self.version, &self.limits).map_err(invalid)? {
+            self.packet(packet, out, sink)?;
         }
+        Ok(())
     }
 
     fn publish(&mut self, payload: &[u8], out: &mut BytesMut) {

@@ -25,24 +25,23 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(credentials: Option<&Credentials>, role: &Role) -> Self {
-        let (subject, subscriber, acknowledged) = match role {
-            Role::Publisher { topic, acknowledged } => (topic.clone(), false, *acknowledged),
-            Role::Subscriber { topic, scope: SubscriptionScope::Subtree } => {
-                (format!("{topic}/>"), true, false)
-            }
-            Role::Subscriber {
+        let subject = match role {
+            Role::Subscriber { topic, scope: SubscriptionScope::Subtree } => format!("{topic}/>"),
+            Role::Publisher { topic, .. }
+            | Role::Subscriber {
                 topic,
                 scope: SubscriptionScope::Exact | SubscriptionScope::Shared,
-            } => (topic.clone(), true, false),
+            } => topic.clone(),
         };
-        let shares = matches!(role, Role::Subscriber { scope: SubscriptionScope::Shared, .. });
+        let is_shared = matches!(role, Role::Subscriber { scope: SubscriptionScope::Shared, .. });
+
         Self {
             decoder: ServerDecoder::default(),
             credentials: credentials.cloned(),
-            group: shares.then_some(SHARE_GROUP),
+            group: is_shared.then_some(SHARE_GROUP),
             subject: subject.replace('/', "."),
-            subscriber,
-            acknowledged,
+            subscriber: role.is_subscriber(),
+            acknowledged: role.reports_acks(),
             ready: false,
             sent: 0,
             sent_before_ping: None,
@@ -80,10 +79,12 @@ impl BenchClient for Client {
                 None => return Ok(()),
                 Some(ServerOp::Message(message)) => sink(Event::Message(&message.payload)),
                 Some(ServerOp::Ping) => encode::pong(out),
+                // The first PONG answers the PING of `open`, so the server has handled the setup.
                 Some(ServerOp::Pong) if !self.ready => {
                     self.ready = true;
                     sink(Event::Ready);
                 }
+                // A later one acknowledges the messages before the PING of `flush`.
                 Some(ServerOp::Pong) => {
                     if let Some(sent) = self.sent_before_ping.take() {
                         sink(Event::Acked(sent - self.acked));

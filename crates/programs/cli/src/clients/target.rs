@@ -69,14 +69,15 @@ impl Target {
         address: &str,
         is_encrypted: bool,
     ) -> Result<Self, ClientError> {
-        let given =
+        let with_port =
             address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = given.unwrap_or_else(|| (address, protocol.port(is_encrypted)));
+        let (host, port) = with_port.unwrap_or_else(|| (address, protocol.port(is_encrypted)));
         let host = host.trim_matches(['[', ']']);
-        let found = (host, port).to_socket_addrs();
-        let found = found.map_err(ClientError::io(format!("failed to resolve {address}")))?;
+
+        let resolved = (host, port).to_socket_addrs();
+        let resolved = resolved.map_err(ClientError::io(format!("failed to resolve {address}")))?;
         // Prefer IPv4, which most servers listen on, but accept IPv6.
-        let first = found.min_by_key(SocketAddr::is_ipv6);
+        let first = resolved.min_by_key(SocketAddr::is_ipv6);
         let no_address =
             || ClientError::Config(format!("{address} did not resolve to any address"));
         Ok(Self { protocol, address: first.ok_or_else(no_address)?, host: host.into() })

@@ -88,17 +88,17 @@ impl<S: Read + Write> Stream<S> {
     /// Wraps a socket, which may still be connecting.
     pub(crate) fn new(
         socket: S,
-        end: &Target,
+        target: &Target,
         encryption: &Encryption,
     ) -> Result<Self, ClientError> {
         let Some(config) = encryption else { return Ok(Self::Plain(socket)) };
         let no_tls = |error: &dyn std::fmt::Display| {
-            ClientError::Config(format!("failed to set up TLS with {}: {error}", end.host))
+            ClientError::Config(format!("failed to set up TLS with {}: {error}", target.host))
         };
-        let name = ServerName::try_from(end.host.to_string()).map_err(|error| no_tls(&error))?;
+        let name = ServerName::try_from(target.host.to_string()).map_err(|error| no_tls(&error))?;
         let client = ClientConnection::new(Arc::clone(config), name);
         let stream = StreamOwned::new(client.map_err(|error| no_tls(&error))?, socket);
-        let awaits_info = end.protocol == Protocol::Nats;
+        let awaits_info = target.protocol == Protocol::Nats;
         Ok(Self::Encrypted(Box::new(Encrypted { stream, awaits_info })))
     }
 

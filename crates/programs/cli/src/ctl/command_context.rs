@@ -79,30 +79,33 @@ impl CommandContext {
     pub(crate) fn list(
         &self,
         resource: &Resource,
-        part: &ListArgs,
+        paging: &ListArgs,
         columns: &[Column],
     ) -> CliResult {
-        self.list_formatted(resource, part, columns, |_| ())
+        self.list_formatted(resource, paging, columns, |_| ())
     }
 
     /// Like [`Self::list`], but applies `show` to each item unless the output is JSON or YAML.
     pub(crate) fn list_formatted(
         &self,
         resource: &Resource,
-        part: &ListArgs,
+        paging: &ListArgs,
         columns: &[Column],
         show: impl FnMut(&mut Value),
     ) -> CliResult {
-        let mut part = part.clone();
-        let title = part.sort.as_ref().map(|name| name.replace('_', " ").to_uppercase());
+        // `--sort` also accepts the title of a column, but the server knows only the field.
+        let mut paging = paging.clone();
+        let title = paging.sort.as_ref().map(|name| name.replace('_', " ").to_uppercase());
         if let Some(column) = columns.iter().find(|column| Some(column.title()) == title) {
-            part.sort = Some(column.field.to_owned());
+            paging.sort = Some(column.field.to_owned());
         }
-        let (mut items, next) = self.items(resource, &part)?;
+
+        let (mut items, next) = self.items(resource, &paging)?;
         if !self.printer.is_structured() {
             items.iter_mut().for_each(show);
         }
         self.printer.list(&items, columns)?;
+
         match next {
             Some(next) => {
                 self.printer.note(&format!("more items are available: use --after '{next}'"))
@@ -115,25 +118,26 @@ impl CommandContext {
     pub(crate) fn items(
         &self,
         resource: &Resource,
-        part: &ListArgs,
+        paging: &ListArgs,
     ) -> CliResult<(Vec<Value>, Option<String>)> {
         let mut items = Vec::new();
-        let mut next = part.after.clone();
-        let sign = if part.ascending { "" } else { "-" };
+        let mut next = paging.after.clone();
+        let sign = if paging.ascending { "" } else { "-" };
         loop {
-            let limit = (part.limit - items.len()).min(PAGE_SIZE);
-            let page = resource
+            let limit = (paging.limit - items.len()).min(PAGE_SIZE);
+            let request = resource
                 .clone()
-                .with("match", part.pattern.as_ref())
-                .with("sort", part.sort.as_ref().map(|field| format!("{sign}{field}")))
+                .with("match", paging.pattern.as_ref())
+                .with("sort", paging.sort.as_ref().map(|field| format!("{sign}{field}")))
                 .with("after", next.as_ref())
                 .with("limit", Some(limit));
-            let mut page = self.api.get(&page)?;
+            let mut page = self.api.get(&request)?;
             let more = items_of(&mut page)?;
+
             // A page can be short because of its size in bytes, or empty because of a filter.
             items.extend(more);
             next = page.get("next").and_then(Value::as_str).map(str::to_owned);
-            if next.is_none() || items.len() >= part.limit {
+            if next.is_none() || items.len() >= paging.limit {
                 return Ok((items, next));
             }
         }
@@ -153,9 +157,9 @@ impl CommandContext {
         column: Column,
         key: &str,
     ) -> CliResult {
-        let mut part = ListArgs { limit: PAGE_SIZE, ..ListArgs::default() };
+        let mut paging = ListArgs { limit: PAGE_SIZE, ..ListArgs::default() };
         loop {
-            let (items, next) = self.items(list, &part)?;
+            let (items, next) = self.items(list, &paging)?;
             if let Some(item) = items.iter().find(|item| column.raw(item) == key) {
                 return self.printer.one(item);
             }
@@ -165,7 +169,7 @@ impl CommandContext {
                     format!("{kind} {key:?} not found"),
                 ));
             }
-            part.after = next;
+            paging.after = next;
         }
     }
 
@@ -183,11 +187,15 @@ impl CommandContext {
         if !self.printer.is_table() {
             return self.printer.one(&item);
         }
+
+        // The lists are removed from the object, so that they are not printed twice.
         let mut take = |field| item.as_object_mut().and_then(|fields| fields.remove(field));
         let lists: Vec<_> = lists.iter().map(|(field, columns)| (take(*field), columns)).collect();
+
         self.printer.one(&item)?;
         for (list, columns) in lists {
-            if let Some(list) = list.as_ref().and_then(Value::as_array).filter(|it| !it.is_empty())
+            if let Some(Value::Array(list)) = &list
+                && !list.is_empty()
             {
                 self.printer.text("\n")?;
                 self.printer.list(list, columns)?;
@@ -239,18 +247,19 @@ impl CommandContext {
     }
 
     /// Asks for confirmation on a terminal. Without a terminal, `--yes` is required.
-    pub(crate) fn confirm(&self, object: &str) -> CliResult {
+    pub(crate) fn confirm(&self, action: &str) -> CliResult {
         if self.assume_yes {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
             return Err(CliError::usage(format!(
-                "cannot ask for confirmation to {object}: stdin is not a terminal"
+                "cannot ask for confirmation to {action}: stdin is not a terminal"
             ))
             .hint("pass --yes to confirm"));
         }
+
         let mut response = String::new();
-        let question = format!("{object} on {}? [y/N] ", self.api.url());
+        let question = format!("{action} on {}? [y/N] ", self.api.url());
         let result = io::stderr()
             .write_all(super::output::table::escape(&question).as_bytes())
             .and_then(|()| io::stdin().read_line(&mut response));

@@ -62,11 +62,14 @@ impl ContextStore {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(CliError::local(&name, error)),
         };
+
         let text = fs::read_to_string(path).map_err(|error| CliError::local(&name, error))?;
         let contexts: Self = toml::from_str(&text)
             .map_err(|error| CliError::local(&name, error.to_string().trim_end()))?;
+
         let has_tokens = contexts.by_name.values().any(|context| context.token.is_some());
-        if has_tokens && mode & 0o077 != 0 {
+        let is_accessible_to_others = mode & 0o077 != 0;
+        if has_tokens && is_accessible_to_others {
             return Err(CliError::new(
                 ErrorClass::Failed,
                 format!("{name} contains tokens but is accessible to other users"),
@@ -91,6 +94,7 @@ impl ContextStore {
         {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         }
+
         let temporary = path.with_extension(format!("{}.new", std::process::id()));
         let written = fs::OpenOptions::new()
             .write(true)

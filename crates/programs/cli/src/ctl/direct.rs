@@ -58,17 +58,24 @@ impl Endpoint {
                     ));
             }
         };
-        let target = Target::resolve(protocol, address, is_encrypted);
-        let target =
-            target.map_err(|error| CliError::new(ErrorClass::Unreachable, error.to_string()))?;
-        let config = is_encrypted.then(|| tls_config_builder(cx.api.ca())).transpose();
-        let config =
-            config.map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;
-        let encryption = config.map(|config| config.with_no_client_auth().into());
+
+        let target = Target::resolve(protocol, address, is_encrypted)
+            .map_err(|error| CliError::new(ErrorClass::Unreachable, error.to_string()))?;
+        let encryption: Encryption = if is_encrypted {
+            let builder = tls_config_builder(cx.api.ca())
+                .map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;
+            Some(builder.with_no_client_auth().into())
+        } else {
+            None
+        };
+
         let user = std::env::var("ROBUST_USER").ok().filter(|user| !user.is_empty());
-        let credentials = user
-            .zip(Secret::from_environment("ROBUST_PASSWORD"))
-            .map(|(user, password)| Credentials { user, password: password.expose().to_owned() });
+        let credentials = match (user, Secret::from_environment("ROBUST_PASSWORD")) {
+            (Some(user), Some(password)) => {
+                Some(Credentials { user, password: password.expose().to_owned() })
+            }
+            (None, _) | (_, None) => None,
+        };
         Ok(Self { protocol, target, encryption, credentials, timeout: cx.api.timeout() })
     }
 
@@ -84,13 +91,16 @@ impl Endpoint {
                 "invalid subject {subject:?}: wildcards are allowed only in filters"
             )));
         }
+
         let topic = client_topic(self.protocol, subject, &mqtt_spelling(subject))?;
         let role = Role::Publisher { topic, acknowledged: true };
         let mut connection = self.open(&role)?;
+
         let mut out = BytesMut::new();
         connection.client.publish(payload, &mut out);
         connection.client.flush(&mut out);
         connection.send(self, &out)?;
+
         let mut is_acked = false;
         while !is_acked {
             connection.receive(self, &mut |event| is_acked |= matches!(event, Event::Acked(_)))?;
@@ -106,7 +116,7 @@ impl Endpoint {
     ) -> CliResult {
         let (topic, scope) = parse_filter(filter)?;
         let topic = client_topic(self.protocol, filter, &topic)?;
-        if (self.protocol, scope) == (Protocol::Kafka, SubscriptionScope::Subtree) {
+        if self.protocol == Protocol::Kafka && scope == SubscriptionScope::Subtree {
             return Err(CliError::usage(
                 "a Kafka client reads one topic and supports no wildcards",
             )
@@ -114,32 +124,40 @@ impl Endpoint {
                 "remove the wildcard, or omit --protocol: `robust-ctl tail '{filter}'`"
             )));
         }
+
         let mut connection = self.open(&Role::Subscriber { topic, scope })?;
-        let no_timeout = connection.stream.socket().set_read_timeout(None);
-        no_timeout.map_err(|error| self.failed(&error))?;
-        let mut outcome = Ok(true);
-        while let Ok(true) = outcome {
+        // A subscription can be idle for any time.
+        connection.stream.socket().set_read_timeout(None).map_err(|error| self.failed(&error))?;
+
+        // One read can yield several messages. Those after a stop or an error are dropped.
+        let mut wants_more = Ok(true);
+        while let Ok(true) = wants_more {
             connection.receive(self, &mut |event| {
-                if let (Event::Message(payload), Ok(true)) = (event, &outcome) {
-                    outcome = on_message(payload);
+                if let Event::Message(payload) = event
+                    && matches!(wants_more, Ok(true))
+                {
+                    wants_more = on_message(payload);
                 }
             })?;
         }
-        outcome.map(|_| ())
+        wants_more.map(|_| ())
     }
 
+    /// Connects, and waits until the client is ready for its role.
     fn open(&self, role: &Role) -> CliResult<ProtocolClient> {
         let socket = TcpStream::connect_timeout(&self.target.address, self.timeout)
             .map_err(|error| self.failed(&error))?;
         socket.set_read_timeout(Some(self.timeout)).map_err(|error| self.failed(&error))?;
         let stream = Stream::new(socket, &self.target, &self.encryption)
             .map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;
+
         let mut client =
             standalone(self.protocol, self.credentials.as_ref(), role, std::process::id());
         let mut out = BytesMut::new();
         client.open(&mut out);
         let mut connection = ProtocolClient { stream, client, input: BytesMut::new() };
         connection.send(self, &out)?;
+
         let mut is_ready = false;
         while !is_ready {
             connection.receive(self, &mut |event| is_ready |= matches!(event, Event::Ready))?;
@@ -179,6 +197,7 @@ fn client_topic(protocol: Protocol, given: &str, topic: &str) -> CliResult<Strin
         ))
         .hint("omit --protocol"));
     }
+
     let convert = |level: &str| match (protocol, level) {
         (Protocol::Mqtt, _) => level.to_owned(),
         (Protocol::Nats, "*") => "%2A".to_owned(),
@@ -218,6 +237,7 @@ impl ProtocolClient {
             Ok(length) => self.input.extend_from_slice(&chunk[..length]),
             Err(error) => return Err(endpoint.failed(&error)),
         }
+
         let mut out = BytesMut::new();
         let result = self.client.receive(&mut self.input, &mut out, sink);
         result.map_err(|error| CliError::new(ErrorClass::Failed, error.to_string()))?;

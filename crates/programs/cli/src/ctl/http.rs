@@ -104,6 +104,7 @@ impl Client {
     pub(crate) fn new(mut server: Server, credentials: Option<Credentials>) -> CliResult<Self> {
         server.url.truncate(server.url.trim_end_matches('/').len());
         check_address(&server.url)?;
+
         let roots = CaCertificates::load(server.ca.clone().unwrap_or_default())
             .map_err(|reason| CliError::new(ErrorClass::Failed, reason))?;
         let agent = ureq::Agent::config_builder()
@@ -116,11 +117,12 @@ impl Client {
             .tls_config(roots.http().build())
             .build()
             .into();
+
         let authorization = credentials.map(|credentials| match credentials {
             Credentials::Token { token } => Secret::new(format!("Bearer {}", token.expose())),
             Credentials::Password { user, password } => {
-                let both = BASE64_STANDARD.encode(format!("{user}:{}", password.expose()));
-                Secret::new(format!("Basic {both}"))
+                let encoded = BASE64_STANDARD.encode(format!("{user}:{}", password.expose()));
+                Secret::new(format!("Basic {encoded}"))
             }
         });
         Ok(Self { agent, server, authorization })
@@ -226,6 +228,7 @@ impl Client {
         if (200..300).contains(&status) {
             return Ok(body);
         }
+
         let mut text = String::new();
         let read = body.read_to_string(&mut text);
         read.map_err(|error| CliError::local(&self.server.url, error))?;
@@ -288,6 +291,7 @@ impl Client {
                 }
             }
         }
+
         Err(CliError::new(
             ErrorClass::Unreachable,
             format!("{} closed the response stream", self.server.url),
@@ -301,6 +305,7 @@ impl Client {
         if let Some(tenant) = &self.server.tenant {
             request = request.header("Tenant", utf8_percent_encode(tenant, UNRESERVED).to_string());
         }
+
         // Only the requests that accept the secret carry it.
         let takes_secret =
             ["/api/v1/cluster", "/api/v1/setup"].iter().any(|path| resource.0.starts_with(path));
@@ -313,6 +318,7 @@ impl Client {
         }
     }
 
+    /// Sends a request, and returns the status and the whole body of the response.
     fn exchange(
         &self,
         method: Method,
@@ -326,6 +332,7 @@ impl Client {
             let request = request.header(header::CONTENT_TYPE, "application/json");
             self.agent.run(request.body(body).map_err(invalid_request)?)
         };
+
         let mut response = response.map_err(|error| self.unreachable(&error))?;
         let text = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_string();
         Ok((response.status().as_u16(), text.map_err(|error| self.unreachable(&error))?))
@@ -338,6 +345,7 @@ impl Client {
         host == "localhost" || host.starts_with("127.") || host == "[::1]"
     }
 
+    /// Converts a transport error, and adds a hint for its most likely cause.
     fn unreachable(&self, error: &ureq::Error) -> CliError {
         let url = &self.server.url;
         if let ureq::Error::Timeout(_) = error {
@@ -346,6 +354,7 @@ impl Client {
             return CliError::new(ErrorClass::Unreachable, text)
                 .hint("use --timeout to wait longer");
         }
+
         let failure =
             CliError::new(ErrorClass::Unreachable, format!("failed to connect to {url}: {error}"));
         if is_untrusted(error) {
@@ -393,6 +402,7 @@ fn error_from_response(status: u16, text: &str) -> CliError {
         408 | 503 | 504 => ErrorClass::Unreachable,
         _ => ErrorClass::Failed,
     };
+
     let response: Value = serde_json::from_str(text).unwrap_or_default();
     let field_text =
         |field: &str| response.pointer(field).and_then(Value::as_str).map(str::to_owned);

@@ -66,8 +66,8 @@ impl MetricsSnapshot {
             return vec![(None, self.clone())];
         }
         let of_node = |(name, _): (String, f64)| {
-            let own = self.samples().filter(|sample| sample.label(NODE_LABEL) == Some(&name));
-            let page = own.map(|sample| sample.line).collect::<Vec<_>>().join("\n");
+            let samples = self.samples().filter(|sample| sample.label(NODE_LABEL) == Some(&name));
+            let page = samples.map(|sample| sample.line).collect::<Vec<_>>().join("\n");
             (Some(name), Self(page))
         };
         answered.into_iter().filter(|(_, value)| *value > 0.0).map(of_node).collect()
@@ -78,7 +78,7 @@ impl MetricsSnapshot {
         let missing = self.family("cluster_node_answered").filter(|sample| sample.value == 0.0);
         let describe = |sample: Sample<'_>| {
             let [name, error] =
-                [NODE_LABEL, "error"].map(|it| sample.label(it).unwrap_or_default());
+                [NODE_LABEL, "error"].map(|label| sample.label(label).unwrap_or_default());
             format!("{name} ({})", error.replace("\\\"", "\""))
         };
         missing.map(describe).collect()
@@ -87,7 +87,8 @@ impl MetricsSnapshot {
     /// Returns the increase of a counter since an earlier snapshot, grouped by the value of a label.
     /// A series that is new or has been reset adds nothing, as after the restart of a node.
     pub(crate) fn increase(&self, before: &Self, name: &str, label: &str) -> BTreeMap<String, f64> {
-        let before: BTreeMap<_, _> = before.family(name).map(|it| (it.series, it.value)).collect();
+        let before: BTreeMap<_, _> =
+            before.family(name).map(|sample| (sample.series, sample.value)).collect();
         let mut sums = BTreeMap::new();
         for sample in self.family(name) {
             let Some(group) = sample.label(label) else { continue };
@@ -136,8 +137,10 @@ impl MetricsSnapshot {
             .family(&name)
             .filter_map(|sample| Some((sample.label("le")?.parse::<f64>().ok()?, sample.value)));
         let buckets: Vec<_> = buckets.collect();
-        let (_, all) = buckets.last().filter(|(_, all)| *all > 0.0)?;
-        buckets.iter().find(|(_, below)| *below >= all * quantile).map(|(bound, _)| *bound)
+
+        // Buckets are cumulative, so the last one counts all observations.
+        let (_, total) = buckets.last().filter(|(_, total)| *total > 0.0)?;
+        buckets.iter().find(|(_, below)| *below >= total * quantile).map(|(bound, _)| *bound)
     }
 
     fn family(&self, name: &str) -> impl Iterator<Item = Sample<'_>> {

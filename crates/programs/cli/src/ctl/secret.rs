@@ -110,6 +110,7 @@ fn prompt(question: &str) -> CliResult<Secret> {
         )
         .hint("pass it with --password-stdin or --password-file"));
     }
+
     let password = rpassword::prompt_password(question)
         .map_err(|error| CliError::local("failed to read the password", error))?;
     if password.is_empty() {

@@ -88,16 +88,19 @@ impl LoadedConfig {
         if agents.result_retention.0 < 1_000 {
             return Err(self.invalid("agents.result_retention", "expected at least 1s"));
         }
+
         if agents.mcp_endpoints.iter().any(|item| parse_endpoint(item).is_none()) {
             return Err(self.invalid("agents.mcp_endpoints", "expected NAME -> TOOL TOOL ..."));
         }
-        let urls = [agents.mcp_url.strip_suffix("/mcp").unwrap_or(""), self.config.mcp_issuer()];
         let is_url = |text: &str| matches!(text.split_once("://"), Some(("http" | "https", _)));
-        if !agents.mcp_url.is_empty() && !urls.into_iter().all(is_url) {
+        let has_oauth_urls = agents.mcp_url.strip_suffix("/mcp").is_some_and(is_url)
+            && is_url(self.config.mcp_issuer());
+        if !agents.mcp_url.is_empty() && !has_oauth_urls {
             let message =
                 "expected a URL that ends with /mcp, and one in oidc.issuer or jwt.issuer";
             return Err(self.invalid("agents.mcp_url", message));
         }
+
         agents.check_embeddings().map_err(|(path, message)| self.invalid(path, &message))
     }
 }
@@ -138,35 +141,36 @@ impl AgentsConfig {
     fn check_embeddings(&self) -> Result<(), (&'static str, String)> {
         let url = &self.embeddings_url;
         let directory = &self.embeddings_directory;
+        let chosen = self.embeddings.as_str();
+        match chosen {
+            "openai" if !url.starts_with("http://") && !url.starts_with("https://") => {
+                let message = "expected a URL such as https://host/v1/embeddings";
+                return Err(("agents.embeddings_url", message.into()));
+            }
+            "local" if !cfg!(feature = "local-embeddings") => {
+                return Err(("agents.embeddings", LOCAL_UNAVAILABLE.into()));
+            }
+            "local" if !directory.is_empty() && !std::path::Path::new(directory).is_dir() => {
+                let message = format!("{directory} is not a directory");
+                return Err(("agents.embeddings_directory", message));
+            }
+            "none" | "openai" | "local" => {}
+            other => {
+                let message = format!("expected none, openai or local, found {other:?}");
+                return Err(("agents.embeddings", message));
+            }
+        }
+
         let dependent_keys = [
             ("agents.embeddings_url", "openai", !url.is_empty()),
             ("agents.embeddings_api_key", "openai", self.embeddings_api_key != Secret::default()),
             ("agents.embeddings_directory", "local", !directory.is_empty()),
         ];
-        let (path, message) = match self.embeddings.as_str() {
-            "openai" if !url.starts_with("http://") && !url.starts_with("https://") => (
-                "agents.embeddings_url",
-                "expected a URL such as https://host/v1/embeddings".into(),
-            ),
-            "local" if !cfg!(feature = "local-embeddings") => {
-                ("agents.embeddings", LOCAL_UNAVAILABLE.into())
+        for (path, source, is_set) in dependent_keys {
+            if is_set && source != chosen {
+                return Err((path, format!("needs agents.embeddings = {source:?}")));
             }
-            "local" if !directory.is_empty() && !std::path::Path::new(directory).is_dir() => {
-                ("agents.embeddings_directory", format!("{directory} is not a directory"))
-            }
-            chosen @ ("none" | "openai" | "local") => {
-                let mut keys = dependent_keys.into_iter();
-                match keys.find(|(_, source, is_set)| *is_set && *source != chosen) {
-                    Some((path, source, _)) => {
-                        (path, format!("needs agents.embeddings = {source:?}"))
-                    }
-                    None => return Ok(()),
-                }
-            }
-            other => {
-                ("agents.embeddings", format!("expected none, openai or local, found {other:?}"))
-            }
-        };
-        Err((path, message))
+        }
+        Ok(())
     }
 }

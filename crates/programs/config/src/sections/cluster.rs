@@ -106,12 +106,14 @@ impl ClusterConfig {
                  `openssl rand -hex 32` creates one"
             )
         };
+
         let mut secrets = Vec::new();
         let keys =
             [("cluster.secret", &self.secret), ("cluster.previous_secret", &self.previous_secret)];
         for (key, secret) in keys {
             match secret.read_key().map_err(|reason| (key, reason))?.map(String::from_utf8) {
                 Some(Ok(text)) if text.len() >= SECRET_BYTES_MIN => secrets.push(text),
+                // Only the previous secret is optional.
                 None if !secrets.is_empty() => {}
                 Some(_) | None => return Err((key, expected())),
             }
@@ -131,23 +133,20 @@ impl LoadedConfig {
         changed.map_or(Ok(()), |key| Err(self.invalid(&key.path(), message)))
     }
 
-    /// Validates `[cluster]`.
-    pub(crate) fn check_cluster(&self) -> Result<(), ConfigError> {
+    /// Validates the addresses of this node, of its peers and of the other site.
+    fn check_cluster_addresses(&self) -> Result<(), ConfigError> {
         let cluster = &self.config.cluster;
-        if !cluster.is_enabled() {
-            return self.check_unused_cluster();
-        }
         let Ok(listen) = cluster.listen.parse::<SocketAddr>() else {
             let message =
                 format!("expected an address such as 10.0.0.1:7400, found {:?}", cluster.listen);
             return Err(self.invalid("cluster.listen", &message));
         };
-        if self.advertise("cluster.advertise", &cluster.advertise)?.is_none()
-            && listen.ip().is_unspecified()
-        {
+        let advertised = self.advertise("cluster.advertise", &cluster.advertise)?;
+        if advertised.is_none() && listen.ip().is_unspecified() {
             let message = "set the host:port under which the other nodes reach this one";
             return Err(self.invalid("cluster.advertise", message));
         }
+
         for (key, addresses) in
             [("cluster.peers", &cluster.peers), ("cluster.other_site", &cluster.other_site)]
         {
@@ -156,7 +155,19 @@ impl LoadedConfig {
                 self.advertise(key, address)?.ok_or_else(empty)?;
             }
         }
-        if cluster.roles.is_empty() || !cluster.roles.iter().all(|role| ROLES.contains(&&**role)) {
+        Ok(())
+    }
+
+    /// Validates `[cluster]`.
+    pub(crate) fn check_cluster(&self) -> Result<(), ConfigError> {
+        let cluster = &self.config.cluster;
+        if !cluster.is_enabled() {
+            return self.check_unused_cluster();
+        }
+        self.check_cluster_addresses()?;
+
+        let has_unknown_role = cluster.roles.iter().any(|role| !ROLES.contains(&role.as_str()));
+        if cluster.roles.is_empty() || has_unknown_role {
             return Err(
                 self.invalid("cluster.roles", "expected one or more of broker, meta and engine")
             );
@@ -170,6 +181,7 @@ impl LoadedConfig {
                 self.invalid("cluster.peers", "a broker node needs the address of another node")
             );
         }
+
         if self.config.node.name == NodeConfig::default().name
             && !self.source("node.name").is_chosen()
         {
@@ -180,6 +192,7 @@ impl LoadedConfig {
         if cluster.has_storage() && self.config.storage.engine != EngineKind::Journal {
             return Err(self.invalid("storage.engine", "a cluster needs the engine \"journal\""));
         }
+
         if ![3, 5].contains(&cluster.replication_factor) {
             return Err(self.invalid("cluster.replication_factor", "expected 3 or 5"));
         }

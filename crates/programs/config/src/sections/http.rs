@@ -36,6 +36,6 @@ section! {
 /// cookie or in a URL, and cannot be read as the name of another host.
 pub fn is_path_prefix(path: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    let is_segment = |it: &str| !matches!(it, "" | "." | "..") && it.bytes().all(is_plain);
+    let is_segment = |text: &str| !matches!(text, "" | "." | "..") && text.bytes().all(is_plain);
     path.len() <= 255 && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment))
 }

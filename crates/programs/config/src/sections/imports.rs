@@ -90,8 +90,8 @@ pub fn import_rules(config: &Config) -> Result<Rules, ConfigError> {
     };
     match imports::check(&rules) {
         Ok(()) => Ok(rules),
-        Err((at, reason)) => {
-            Err(config.imports[at].invalid(rules.imports[at].kind.as_str(), reason))
+        Err((index, reason)) => {
+            Err(config.imports[index].invalid(rules.imports[index].kind.as_str(), reason))
         }
     }
 }
@@ -110,16 +110,19 @@ fn subject<T: TableKeys>(
     }
 }
 
+/// Validates an `[[export]]` table, and converts it.
 fn export(table: &Table<ExportConfig>) -> Result<Export, ConfigError> {
     let keys = &table.values;
     let (kind, subject) = subject(table, &keys.stream, &keys.service)?;
     if kind == Kind::Stream {
         table.forbid(&["response_type", "response_threshold"], "for a stream")?;
     }
+
     let position = keys.account_token_position.0.map(|position| position as usize);
     if let Some(position) = position {
         table.forbid(&["importers"], "with `account_token_position`")?;
-        if position.checked_sub(1).and_then(|at| subject.split('.').nth(at)) != Some("*") {
+        let token = position.checked_sub(1).and_then(|index| subject.split('.').nth(index));
+        if token != Some("*") {
             let message = "expected the position of a `*` in the subject, counted from 1";
             return Err(table.invalid("account_token_position", message));
         }
@@ -127,8 +130,9 @@ fn export(table: &Table<ExportConfig>) -> Result<Export, ConfigError> {
     if keys.response_threshold.0 == 0 {
         return Err(table.invalid("response_threshold", "expected a time above 0"));
     }
+
     let types = [ResponseType::Singleton, ResponseType::Stream, ResponseType::Chunked];
-    let types = types.map(|it| (it.as_str(), it));
+    let types = types.map(|response_type| (response_type.as_str(), response_type));
     let export = Export {
         tenant: keys.tenant.clone(),
         kind,

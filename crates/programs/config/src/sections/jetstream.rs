@@ -86,6 +86,7 @@ impl LoadedConfig {
             );
             return Err(self.invalid("jetstream.domain", &message));
         }
+
         for (key, limit) in [
             ("jetstream.max_ack_pending", max_ack_pending),
             ("jetstream.max_request_batch", max_request_batch),

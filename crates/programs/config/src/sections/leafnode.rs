@@ -106,26 +106,35 @@ impl RemoteUrl {
         if text.contains('@') {
             return Err("a URL cannot have credentials; set the user and the password".to_owned());
         }
+
         let invalid = || {
             format!(
                 "expected a URL such as nats-leaf://hub:7422, or with tls, ws or wss; found {text:?}"
             )
         };
         let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
-        let (is_encrypted, is_websocket, default_port) = match scheme {
-            _ if super::protocols::PLAIN_HUB_SCHEMES.contains(&scheme) => (false, false, 7422),
-            "tls" => (true, false, 7422),
-            "ws" => (false, true, 80),
-            "wss" => (true, true, 443),
+        let default_port = match scheme {
+            _ if super::protocols::PLAIN_HUB_SCHEMES.contains(&scheme) => 7422,
+            "tls" => 7422,
+            "ws" => 80,
+            "wss" => 443,
             _ => return Err(invalid()),
         };
+        let is_encrypted = matches!(scheme, "tls" | "wss");
+        let is_websocket = matches!(scheme, "ws" | "wss");
+
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().map_err(|_| invalid())?),
-            None => (authority, default_port),
+        let is_ipv6_without_port = authority.ends_with(']');
+        let (host, port) = match authority.rsplit_once(':') {
+            Some((host, port)) if !is_ipv6_without_port => {
+                (host, port.parse().map_err(|_| invalid())?)
+            }
+            Some(_) | None => (authority, default_port),
         };
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        if host.is_empty() || port == 0 || !(path.is_empty() || is_websocket) {
+
+        let has_unexpected_path = !path.is_empty() && !is_websocket;
+        if host.is_empty() || port == 0 || has_unexpected_path {
             return Err(invalid());
         }
         Ok(Self { text: text.to_owned(), host, port, is_encrypted, is_websocket })
@@ -163,7 +172,9 @@ impl RemoteConfig {
         for (key, list) in lists {
             Self::filters(list).map_err(|message| (key, message))?;
         }
-        let has_space = self.name.contains(|one: char| one.is_whitespace() || one.is_control());
+
+        let has_space =
+            self.name.contains(|letter: char| letter.is_whitespace() || letter.is_control());
         let (key, message) = if has_space || self.name.len() > 255 {
             ("name", "expected up to 255 bytes without spaces")
         } else if !self.proxy.is_empty() && self.proxy_address().is_none() {
@@ -201,19 +212,19 @@ impl LoadedConfig {
         if !(100..=600_000).contains(&self.config.leafnode.ping_interval.0) {
             return Err(self.invalid("leafnode.ping_interval", "expected 100ms to 10m"));
         }
-        let is_of_remote = |key: &&String| {
-            let name = key.strip_prefix("leafnode.");
-            name.is_some_and(|name| {
-                !(name.ends_with("listen") || ["isolate", "ping_interval", "urls"].contains(&name))
-            })
+
+        let needs_hub = |key: &&String| {
+            let Some(name) = key.strip_prefix("leafnode.") else { return false };
+            !name.ends_with("listen") && !["isolate", "ping_interval", "urls"].contains(&name)
         };
-        if self.config.leafnode.remote.urls.is_empty()
-            && let Some(key) = self.origins.keys().find(is_of_remote)
-            && !self.origins.contains_key("leafnode.urls")
-            && !self.origins.contains_key("sync.hub")
-        {
+        // An empty value counts too, because the output of `config show` must be valid.
+        let mentions_hub = !self.config.leafnode.remote.urls.is_empty()
+            || self.origins.contains_key("leafnode.urls")
+            || self.origins.contains_key("sync.hub");
+        if !mentions_hub && let Some(key) = self.origins.keys().find(needs_hub) {
             return Err(self.invalid(key, "applies only to the link to a hub; set leafnode.urls"));
         }
+
         if let Some((_, remote)) = self.config.remote() {
             remote
                 .check()

@@ -7,7 +7,7 @@ use crate::schema::section;
 use crate::tables::check_name;
 use crate::{
     CertificateUser, ClientCertificates, Config, ConfigError, ConfigValue, Endpoint, Key, Ports,
-    Table, TableKeys, TlsConfig, TlsVersion,
+    ProtocolListener, Table, TableKeys, TlsConfig, TlsVersion,
 };
 
 section! {
@@ -85,28 +85,30 @@ impl Config {
 
     /// Returns the TLS settings of a port.
     pub fn tls_of(&self, port: u16) -> TlsConfig {
-        fn pick<T: Clone>(is_set: bool, own: &T, general: &T) -> T {
-            if is_set { own.clone() } else { general.clone() }
+        let mut tls = self.tls.clone();
+        let Some(table) = self.listener_table(port) else { return tls };
+
+        let listener = &table.values;
+        if table.is_set("certificates") {
+            tls.certificates.clone_from(&listener.certificates);
         }
-        let Some(table) = self.listener_table(port) else { return self.tls.clone() };
-        let own = &table.values;
-        let tls = &self.tls;
-        let is_set = |key| table.is_set(key);
-        let mode =
-            pick(is_set("client_certificates"), &own.client_certificates, &tls.client_certificates);
-        let has_own_lists = is_set("crl_files") || mode == ClientCertificates::None;
-        TlsConfig {
-            certificates: pick(is_set("certificates"), &own.certificates, &tls.certificates),
-            keys: pick(is_set("keys"), &own.keys, &tls.keys),
-            client_ca_file: pick(
-                is_set("client_ca_file"),
-                &own.client_ca_file,
-                &tls.client_ca_file,
-            ),
-            client_certificates: mode,
-            crl_files: pick(has_own_lists, &own.crl_files, &tls.crl_files),
-            min_version: pick(is_set("min_version"), &own.min_version, &tls.min_version),
+        if table.is_set("keys") {
+            tls.keys.clone_from(&listener.keys);
         }
+        if table.is_set("client_ca_file") {
+            tls.client_ca_file.clone_from(&listener.client_ca_file);
+        }
+        if table.is_set("client_certificates") {
+            tls.client_certificates = listener.client_certificates;
+        }
+        // Revocation lists are invalid without client certificates, so such a port inherits none.
+        if table.is_set("crl_files") || tls.client_certificates == ClientCertificates::None {
+            tls.crl_files.clone_from(&listener.crl_files);
+        }
+        if table.is_set("min_version") {
+            tls.min_version = listener.min_version;
+        }
+        tls
     }
 
     /// Validates the tables. A mistake in one could leave a port less protected than intended.
@@ -125,16 +127,20 @@ impl Config {
         if self.customized_ports().filter(|other| *other == port).count() > 1 {
             return Err(table.invalid("ports", format!("port {port} is listed more than once")));
         }
-        let Some(is_encrypted) = self.is_port_encrypted(port).filter(|_| port != 0) else {
+        // Port 0 stands for a free port or a Unix socket, so it identifies no listener.
+        let encryption = if port == 0 { None } else { self.is_port_encrypted(port) };
+        let Some(is_encrypted) = encryption else {
             let message =
                 format!("no listener has port {port}; add it to a key such as mqtt.listen");
             return Err(table.invalid("ports", message));
         };
+
         if !is_encrypted {
             table.forbid(TLS_KEYS, &format!("on port {port}, which has no TLS"))?;
         }
         let tls = self.tls_of(port);
         tls.check("listener").map_err(|(key, message)| table.invalid(key, message))?;
+
         let can_use_certificate = is_encrypted
             && tls.client_certificates != ClientCertificates::None
             && self.security.certificate_user != CertificateUser::None;
@@ -150,9 +156,14 @@ impl Config {
 
     /// Returns whether a listener on this port has TLS, or `None` if the port has no listener.
     fn is_port_encrypted(&self, port: u16) -> Option<bool> {
-        let protocols = self.listeners().flat_map(|(_, transport, endpoints)| {
-            endpoints.0.iter().map(Endpoint::port).map(move |own| (own, transport.is_encrypted()))
-        });
+        let protocols =
+            self.listeners().flat_map(|ProtocolListener { transport, endpoints, .. }| {
+                endpoints
+                    .0
+                    .iter()
+                    .map(Endpoint::port)
+                    .map(move |own| (own, transport.is_encrypted()))
+            });
         let http = self.http.listen.0.iter().map(|address| (address.port(), false));
         let https = self.http.tls_listen.0.iter().map(|address| (address.port(), true));
         let management = u16::try_from(self.http.management_port).map(|own| (own, false));

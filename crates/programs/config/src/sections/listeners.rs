@@ -215,13 +215,26 @@ section! {
     }
 }
 
+/// The addresses at which one protocol listens over one transport.
+#[derive(Clone, Copy, Debug)]
+pub struct ProtocolListener<'a> {
+    /// The index of the protocol in the registry.
+    pub protocol: usize,
+    /// The transport.
+    pub transport: Transport,
+    /// The addresses, which are empty if the listener is disabled.
+    pub endpoints: &'a Endpoints,
+}
+
 impl Config {
-    /// Returns all listeners as the protocol's registry index, the transport and the addresses.
-    pub fn listeners(&self) -> impl Iterator<Item = (usize, Transport, &Endpoints)> {
+    /// Returns the listener of each protocol and transport.
+    pub fn listeners(&self) -> impl Iterator<Item = ProtocolListener<'_>> {
         self.listen.iter().enumerate().flat_map(|(protocol, listeners)| {
-            Transport::ALL
-                .into_iter()
-                .map(move |transport| (protocol, transport, &listeners[transport]))
+            Transport::ALL.into_iter().map(move |transport| ProtocolListener {
+                protocol,
+                transport,
+                endpoints: &listeners[transport],
+            })
         })
     }
 }

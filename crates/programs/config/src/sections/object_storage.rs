@@ -107,6 +107,7 @@ impl ObjectStoreConfig {
         let secret = self.secret_access_key.read().and_then(|bytes| {
             bytes.map(String::from_utf8).transpose().map_err(|_| "it is not text".to_owned())
         });
+
         Ok(StoreOptions {
             endpoint: given(&self.endpoint),
             ca_certificates: CaCertificates::load(&self.ca_file)
@@ -139,6 +140,7 @@ impl LoadedConfig {
         if backup.interval.0.is_some() && backup.url.is_empty() {
             return Err(self.invalid("backup.interval", "it requires backup.url"));
         }
+
         let interval_ms = backup.interval.0.map_or(u64::MAX, |span| span.0);
         let ranges = [
             ("backup.interval", interval_ms, 1_000..=u64::MAX, "at least 1s"),
@@ -162,9 +164,11 @@ impl LoadedConfig {
                 "100ms to 1h",
             ),
         ];
-        match ranges.into_iter().find(|(_, value, range, _)| !range.contains(value)) {
-            Some((key, _, _, expected)) => Err(self.invalid(key, &format!("expected {expected}"))),
-            None => Ok(()),
+        for (key, value, range, expected) in ranges {
+            if !range.contains(&value) {
+                return Err(self.invalid(key, &format!("expected {expected}")));
+            }
         }
+        Ok(())
     }
 }

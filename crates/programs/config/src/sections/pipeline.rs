@@ -30,6 +30,7 @@ impl ConfigValue for Fields {
             };
             return Some(Self(Vec::<String>::from_toml(value)?.into_iter().map(field).collect()));
         };
+
         let fields = table.iter().map(|(name, source)| {
             Some((name.get_ref().as_ref().to_owned(), source.get_ref().as_str()?.to_owned()))
         });

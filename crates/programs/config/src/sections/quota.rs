@@ -25,8 +25,8 @@ section! {
         /// messages are rejected. Queues do not count.
         pub stored_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// Maximum number of messages that a user publishes per second, over all its connections. The
-/// server reads them more slowly beyond it. Each anonymous connection has its own rates.
-pub messages_in_per_second: OptionalLimit<u32> = OptionalLimit(None),
+        /// server reads them more slowly beyond it. Each anonymous connection has its own rates.
+        pub messages_in_per_second: OptionalLimit<u32> = OptionalLimit(None),
         /// Maximum number of bytes that a user sends per second.
         pub bytes_in_per_second: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// Maximum number of messages that are delivered to a user per second. The resulting

@@ -85,7 +85,7 @@ impl Config {
     /// Returns `true` if the link to the hub is that of a site.
     pub(crate) fn is_site(&self) -> bool {
         !self.sync.hub.is_empty()
-            || !(self.sync.site.is_empty() || self.leafnode.remote.urls.is_empty())
+            || (!self.sync.site.is_empty() && !self.leafnode.remote.urls.is_empty())
     }
 
     /// Returns the settings of the site, or `None` if this server is not a site.
@@ -97,6 +97,7 @@ impl Config {
         if !self.is_site() {
             return Ok(None);
         }
+
         let link = &self.leafnode.remote;
         let hub = &self.sync.hub;
         if !hub.is_empty() {
@@ -106,6 +107,7 @@ impl Config {
                 return Err(("sync.hub", text.to_owned()));
             }
         }
+
         let unused = [
             (link.name.is_empty(), "leafnode.name", "site"),
             (link.max_bytes_per_second.0.is_none(), "leafnode.max_bytes_per_second", "bandwidth"),
@@ -113,8 +115,10 @@ impl Config {
             (link.allow_exports.is_empty(), "leafnode.allow_exports", "shared"),
             (link.local_user.is_empty(), "leafnode.local_user", "shared"),
         ];
-        if let Some((_, key, other)) = unused.into_iter().find(|(is_unset, ..)| !is_unset) {
-            return Err((key, format!("does not apply to a site; use sync.{other}")));
+        for (is_unset, key, replacement) in unused {
+            if !is_unset {
+                return Err((key, format!("does not apply to a site; use sync.{replacement}")));
+            }
         }
         self.sync.settings().map(Some)
     }
@@ -127,46 +131,15 @@ impl SyncConfig {
     ///
     /// Returns the first invalid key and the reason.
     pub fn settings(&self) -> Result<SiteSettings, Invalid> {
-        let bandwidth = self.bandwidth.0.map(|bytes| bytes.0);
-        RemoteConfig::filters(&self.managed_subjects)
-            .map_err(|text| ("sync.managed_subjects", text))?;
-        let checks = [
-            (
-                self.managed.iter().all(|key| MANAGED_KEYS.contains(&key.as_str())),
-                "sync.managed",
-                "expected up, urgent, down, bandwidth or pipeline",
-            ),
-            (
-                is_site_name(&self.site),
-                "sync.site",
-                "expected 1 to 64 letters, digits, '-' and '_'",
-            ),
-            (
-                bandwidth.is_none_or(|rate| rate >= BANDWIDTH_MIN),
-                "sync.bandwidth",
-                "expected at least 1KiB",
-            ),
-            (
-                self.buffer_bytes.0 >= BUFFER_BYTES_MIN,
-                "sync.buffer_bytes",
-                "expected at least 16KiB",
-            ),
-            (self.upload_delay.0 <= 3_600_000, "sync.upload_delay", "expected at most 1h"),
-            (self.flush_interval.0 <= 600_000, "sync.flush_interval", "expected at most 10m"),
-            (
-                (100..=3_600_000).contains(&self.keepalive.0),
-                "sync.keepalive",
-                "expected 100ms to 1h",
-            ),
-        ];
-        if let Some((_, key, text)) = checks.into_iter().find(|(is_valid, ..)| !is_valid) {
-            return Err((key, text.to_owned()));
-        }
+        self.check_values()?;
+
         let up = distinct_filters(&self.up, &[]).map_err(|text| ("sync.up", text))?;
         let urgent = distinct_filters(&self.urgent, &up).map_err(|text| ("sync.urgent", text))?;
         let uploaded = [&up[..], &urgent].concat();
         let down = distinct_filters(&self.down, &uploaded).map_err(|text| ("sync.down", text))?;
-        for shared in RemoteConfig::filters(&self.shared).map_err(|text| ("sync.shared", text))? {
+        let shared_filters =
+            RemoteConfig::filters(&self.shared).map_err(|text| ("sync.shared", text))?;
+        for shared in shared_filters {
             if let Some(other) = uploaded.iter().chain(&down).find(|other| other.overlaps(&shared))
             {
                 let text = format!(
@@ -175,6 +148,7 @@ impl SyncConfig {
                 return Err(("sync.shared", text));
             }
         }
+
         Ok(SiteSettings {
             name: self.site.clone(),
             up,
@@ -183,12 +157,43 @@ impl SyncConfig {
             schedule: Schedule::parse(&self.schedule).map_err(|text| ("sync.schedule", text))?,
             live_first: self.live_first,
             is_managed: !self.managed.is_empty(),
-            bandwidth,
+            bandwidth: self.bandwidth.0.map(|bytes| bytes.0),
             upload_delay: Duration::from_millis(self.upload_delay.0),
             flush_interval: Duration::from_millis(self.flush_interval.0),
             buffer_bytes: self.buffer_bytes.0,
             discard_new: self.discard == Discard::New,
         })
+    }
+
+    /// Checks the name of the site, the limits of its hub, and the ranges of sizes and times.
+    fn check_values(&self) -> Result<(), Invalid> {
+        let invalid = |key: &'static str, text: &str| Err((key, text.to_owned()));
+        RemoteConfig::filters(&self.managed_subjects)
+            .map_err(|text| ("sync.managed_subjects", text))?;
+        if !self.managed.iter().all(|key| MANAGED_KEYS.contains(&key.as_str())) {
+            return invalid("sync.managed", "expected up, urgent, down, bandwidth or pipeline");
+        }
+        if !is_site_name(&self.site) {
+            return invalid("sync.site", "expected 1 to 64 letters, digits, '-' and '_'");
+        }
+
+        if self.bandwidth.0.is_some_and(|ByteSize(rate)| rate < BANDWIDTH_MIN) {
+            return invalid("sync.bandwidth", "expected at least 1KiB");
+        }
+        if self.buffer_bytes.0 < BUFFER_BYTES_MIN {
+            return invalid("sync.buffer_bytes", "expected at least 16KiB");
+        }
+
+        if self.upload_delay.0 > 3_600_000 {
+            return invalid("sync.upload_delay", "expected at most 1h");
+        }
+        if self.flush_interval.0 > 600_000 {
+            return invalid("sync.flush_interval", "expected at most 10m");
+        }
+        if !(100..=3_600_000).contains(&self.keepalive.0) {
+            return invalid("sync.keepalive", "expected 100ms to 1h");
+        }
+        Ok(())
     }
 
     /// Returns the link of a site, whose other settings are those of `link`.
@@ -198,6 +203,7 @@ impl SyncConfig {
         // These subjects would otherwise arrive twice.
         let synchronized = [&self.up[..], &self.urgent, &self.down].concat();
         let needs_user = link.user.is_empty() && link.password != Secret::default();
+
         RemoteConfig {
             urls: if self.hub.is_empty() { link.urls } else { vec![self.hub.clone()] },
             name: self.site.clone(),
@@ -227,6 +233,7 @@ fn distinct_filters(texts: &[String], others: &[Filter]) -> Result<Vec<Filter>, 
                 "{text:?} is private to one protocol; use a mirror for a key-value or object store"
             ));
         }
+
         if let Some(other) = filters.iter().chain(others).find(|other| other.overlaps(&filter)) {
             return Err(format!(
                 "{text:?} overlaps {other}; list each subject once, in up, urgent or down"
@@ -242,11 +249,15 @@ impl LoadedConfig {
     pub(crate) fn check_sync(&self) -> Result<(), ConfigError> {
         let settings =
             self.config.site_settings().map_err(|(key, text)| self.invalid(key, &text))?;
-        let is_unused = settings.is_none() && !self.origins.contains_key("sync.hub");
+        // An empty `sync.hub` counts too, because the output of `config show` must be valid.
+        if settings.is_some() || self.origins.contains_key("sync.hub") {
+            return Ok(());
+        }
+
         let is_set = |key: &&String| {
             key.starts_with("sync.") && *key != "sync.silent_after" && self.source(key).is_chosen()
         };
-        match self.origins.keys().find(|key| is_unused && is_set(key)) {
+        match self.origins.keys().find(is_set) {
             Some(key) => {
                 Err(self.invalid(key, "applies only to a site; set sync.site and sync.hub"))
             }

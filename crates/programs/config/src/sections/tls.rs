@@ -3,7 +3,7 @@
 use crate::load::LoadedConfig;
 use crate::schema::section;
 use crate::value::keyword_value;
-use crate::{Config, ConfigError, Endpoint, Endpoints, ProtocolSection};
+use crate::{Config, ConfigError, Endpoint, Endpoints, ProtocolListener, ProtocolSection};
 
 section! {
     /// `[tls]`.
@@ -61,19 +61,24 @@ impl LoadedConfig {
             .check("tls")
             .map_err(|(key, text)| self.invalid(&format!("tls.{key}"), &text))?;
         config.check_listener_tables()?;
-        let lacks_certificate = |Endpoints(all): &Endpoints| {
-            all.iter().map(Endpoint::port).any(|port| config.tls_of(port).certificates.is_empty())
+
+        let lacks_certificate = |Endpoints(endpoints): &Endpoints| {
+            let mut ports = endpoints.iter().map(Endpoint::port);
+            ports.any(|port| config.tls_of(port).certificates.is_empty())
         };
-        let listeners = config.listeners().filter(|(_, transport, _)| transport.is_encrypted());
-        let listeners = listeners.filter(|(.., endpoints)| lacks_certificate(endpoints));
-        let listeners = listeners.filter_map(|(protocol, transport, _)| {
-            Some(format!("{}.{}", sections.get(protocol)?.name, transport.key()))
-        });
-        let http = lacks_certificate(&config.http.tls_listen.clone().into());
-        if let Some(key) = listeners.chain(http.then(|| "http.tls_listen".to_owned())).next() {
-            let message = "requires tls.certificates and tls.keys; `robust-ctl cert dev` creates \
+        let message = "requires tls.certificates and tls.keys; `robust-ctl cert dev` creates \
                  them for testing";
-            return Err(self.invalid(&key, message));
+        for ProtocolListener { protocol, transport, endpoints } in config.listeners() {
+            if transport.is_encrypted()
+                && lacks_certificate(endpoints)
+                && let Some(section) = sections.get(protocol)
+            {
+                let key = format!("{}.{}", section.name, transport.key());
+                return Err(self.invalid(&key, message));
+            }
+        }
+        if lacks_certificate(&config.http.tls_listen.clone().into()) {
+            return Err(self.invalid("http.tls_listen", message));
         }
         Ok(())
     }
@@ -91,6 +96,7 @@ impl TlsConfig {
             );
             return Err(("keys", message));
         }
+
         if self.client_certificates != ClientCertificates::None && self.client_ca_file.is_empty() {
             let message = format!(
                 "requires {section}.client_ca_file, which verifies the client certificates"

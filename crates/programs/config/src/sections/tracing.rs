@@ -32,6 +32,7 @@ impl LoadedConfig {
                            standard build";
             return Err(self.invalid("tracing.endpoint", message));
         }
+
         let bad = || {
             let message = format!(
                 "expected a URL with a port, such as http://127.0.0.1:4318/v1/traces, found {url:?}"

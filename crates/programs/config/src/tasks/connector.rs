@@ -8,7 +8,7 @@ use client_tls::CaCertificates;
 use connectors::{Definition, Kind, Login, Mechanism, Remote, TlsSettings, WebhookFormat};
 use service::task::SubjectTemplate;
 
-use super::table_sink::{self, Store};
+use super::table_sink::{self, DefinedBy, Store};
 use super::{choice, dead_letter, input, start, template};
 use crate::sections::stream::is_stream_name;
 use crate::spelling;
@@ -61,11 +61,13 @@ const SCHEMES: [(&str, (System, u16, bool)); 19] = [
 pub fn connector_definitions(config: &Config) -> Result<Vec<Definition>, ConfigError> {
     let complete = |table: &Connector| {
         let mut definition = definition(table)?;
-        table_sink::complete(&mut definition, table, config, false).map(|()| definition)
+        table_sink::complete(&mut definition, table, config, DefinedBy::Operator)
+            .map(|()| definition)
     };
     config.connectors.iter().map(complete).collect()
 }
 
+/// Validates and converts one connector. A Parquet sink also needs [`table_sink::complete`].
 pub(super) fn definition(table: &Connector) -> Result<Definition, ConfigError> {
     table.require(&["type", "url", "from"])?;
     let keys = &table.values;
@@ -74,13 +76,17 @@ pub(super) fn definition(table: &Connector) -> Result<Definition, ConfigError> {
         ("batch_timeout", keys.batch_timeout.0, 0..=5_000, "expected at most 5s"),
         ("timeout", keys.timeout.0, 1_000..=600_000, "expected 1s to 10m"),
     ];
-    if let Some((key, _, _, message)) = ranges.iter().find(|(_, n, range, _)| !range.contains(n)) {
-        return Err(table.invalid(key, message));
+    for (key, value, range, message) in ranges {
+        if !range.contains(&value) {
+            return Err(table.invalid(key, message));
+        }
     }
+
     let (system, remote) = remote(table)?;
     let mut batch_size = keys.batch_size;
     let mut batch_timeout = keys.batch_timeout.0;
     if let System::Table(store) = system {
+        // Sinks that write rows have their own defaults.
         if !table.is_set("batch_size") {
             batch_size = table_sink::BATCH_SIZE;
         }
@@ -90,6 +96,7 @@ pub(super) fn definition(table: &Connector) -> Result<Definition, ConfigError> {
     } else {
         table.forbid(&table_sink::KEYS, "except with a database or Parquet files")?;
     }
+
     Ok(Definition {
         name: keys.name.clone(),
         state_name: keys.name.clone(),
@@ -102,9 +109,9 @@ pub(super) fn definition(table: &Connector) -> Result<Definition, ConfigError> {
     })
 }
 
-fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
+/// Rejects the keys that have no effect with this system and direction.
+fn forbid_unused_keys(table: &Connector, system: System, is_sink: bool) -> Result<(), ConfigError> {
     let keys = &table.values;
-    let is_sink = choice(table, "type", &keys.direction, &[("sink", true), ("source", false)])?;
     if !is_sink {
         table.forbid(&["stream", "batch_timeout"], "in a source")?;
     }
@@ -117,6 +124,7 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
     if system != System::Kafka || is_sink {
         table.forbid(&["keep_offsets"], "except in a Kafka source")?;
     }
+
     if !keys.keep_offsets {
         table.forbid(&["schema_registry"], "without `keep_offsets`")?;
     }
@@ -127,25 +135,24 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
     if !has_subjects || !keys.queue.is_empty() || !keys.to.contains("{subject}") {
         table.forbid(&["remove_prefix"], "unless `to` has {subject}")?;
     }
+    Ok(())
+}
+
+/// Converts the keys that select the input and the output of a connector.
+fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
+    let keys = &table.values;
+    let is_sink = choice(table, "type", &keys.direction, &[("sink", true), ("source", false)])?;
+    forbid_unused_keys(table, system, is_sink)?;
+
     let input = || input(table, &keys.from, &keys.stream, &keys.start);
     let remote_from = || match &keys.from[..] {
-        [one] => Ok(one),
+        [name] => Ok(name),
         _ => Err(table.invalid("from", "expected one topic or queue; add a connector for each")),
     };
+
     Ok(match (system, is_sink) {
         (System::Mqtt, true) => Kind::MqttSink { input: input()?, to: destination(table)? },
-        (System::Mqtt, false) => {
-            table.forbid(&["start"], "in an MQTT source")?;
-            if keys.from.iter().any(|text| text.starts_with("$share/")) {
-                return Err(table.invalid("from", "shared subscriptions are not supported"));
-            }
-            let from: Result<_, _> =
-                keys.from.iter().map(|text| spelling::slash_filter(text)).collect();
-            let from = from
-                .and_then(service::task::FilterSet::new)
-                .map_err(|message| table.invalid("from", message))?;
-            Kind::MqttSource { from, to: destination(table)? }
-        }
+        (System::Mqtt, false) => mqtt_source(table)?,
         (System::Kafka, true) => {
             table.require(&["to"])?;
             Kind::KafkaSink { input: input()?, topic: topic(table, "to", &keys.to)? }
@@ -185,10 +192,26 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
     })
 }
 
+fn mqtt_source(table: &Connector) -> Result<Kind, ConfigError> {
+    let keys = &table.values;
+    table.forbid(&["start"], "in an MQTT source")?;
+    if keys.from.iter().any(|text| text.starts_with("$share/")) {
+        return Err(table.invalid("from", "shared subscriptions are not supported"));
+    }
+
+    let filters: Result<_, _> = keys.from.iter().map(|text| spelling::slash_filter(text)).collect();
+    let from = filters
+        .and_then(service::task::FilterSet::new)
+        .map_err(|message| table.invalid("from", message))?;
+    Ok(Kind::MqttSource { from, to: destination(table)? })
+}
+
+/// Converts a Kafka source with `keep_offsets`.
 fn topic_copies(table: &Connector) -> Result<Kind, ConfigError> {
     let keys = &table.values;
     let unused = ["to", "remove_prefix", "start", "batch_size", "dead_letter"];
     table.forbid(&unused, "with `keep_offsets`")?;
+
     let topics = keys.from.iter().map(|name| topic(table, "from", name));
     let topics = Vec::from_iter(topics.collect::<Result<BTreeSet<_>, _>>()?);
     if !(1..=COPIED_TOPICS_MAX).contains(&topics.len()) {
@@ -196,10 +219,12 @@ fn topic_copies(table: &Connector) -> Result<Kind, ConfigError> {
     } else if topics.iter().any(|name| name == "__consumer_offsets") {
         return Err(table.invalid("from", "omit __consumer_offsets; the groups are copied anyway"));
     }
-    let registry = (!keys.schema_registry.is_empty()).then(|| registry(table)).transpose()?;
+
+    let registry = if keys.schema_registry.is_empty() { None } else { Some(registry(table)?) };
     Ok(Kind::TopicCopies { topics, registry: registry.map(Box::new) })
 }
 
+/// Returns the connection settings of `schema_registry`.
 fn registry(table: &Connector) -> Result<Remote, ConfigError> {
     let key = "schema_registry";
     let keys = &table.values;
@@ -211,12 +236,13 @@ fn registry(table: &Connector) -> Result<Remote, ConfigError> {
         return Err(malformed());
     }
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+
     let authorization = &keys.schema_registry_authorization;
     Ok(Remote {
         scheme: scheme.to_owned(),
         addresses: vec![with_port(authority, default_port).ok_or_else(malformed)?],
         path: path.trim_end_matches('/').to_owned(),
-        tls: (scheme == "https").then(|| tls(table)).transpose()?,
+        tls: if scheme == "https" { Some(tls(table)?) } else { None },
         login: None,
         authorization: secret(table, "schema_registry_authorization", authorization)?,
         client_id: None,
@@ -242,6 +268,8 @@ fn topic(table: &Connector, key: &str, name: &str) -> Result<String, ConfigError
     Err(table.invalid(key, "expected a Kafka topic of up to 249 letters, digits, '.', '_' and '-'"))
 }
 
+/// Returns the remote system of `url`, with the settings of the connection to it.
+///
 /// The errors do not quote the URL, because its path can contain a secret.
 fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
     let keys = &table.values;
@@ -252,20 +280,23 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
     if authority.contains('@') {
         return Err(table.invalid("url", "put the credentials into `user` and `password`"));
     }
+
     let (addresses, path) = if system == System::Table(Store::Parquet) {
+        // The URL of an object store names a location, and `[object_store]` has the endpoint.
         table_sink::check_location(table, scheme, rest)?;
         (Vec::new(), rest)
     } else {
         let addresses = authority.split(',').map(|address| with_port(address, default_port));
         (addresses.collect::<Option<Vec<_>>>().ok_or_else(malformed)?, path)
     };
-    if (addresses.len() > 1 && system != System::Kafka)
-        || (path.len() > 1 && matches!(system, System::Mqtt | System::Kafka))
-        || (path.contains('?') && system == System::Amqp)
-        || !path.bytes().all(|byte| byte.is_ascii_graphic())
-    {
+    let has_extra_addresses = addresses.len() > 1 && system != System::Kafka;
+    let has_unused_path = path.len() > 1 && matches!(system, System::Mqtt | System::Kafka);
+    let has_unused_query = path.contains('?') && system == System::Amqp;
+    let is_printable = path.bytes().all(|byte| byte.is_ascii_graphic());
+    if has_extra_addresses || has_unused_path || has_unused_query || !is_printable {
         return Err(malformed());
     }
+
     if system != System::Http {
         table.forbid(&["format"], "except in a webhook")?;
     }
@@ -279,16 +310,16 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
     if !is_encrypted && !keys.schema_registry.starts_with("https:") {
         table.forbid(&["ca_file", "cert_file", "key_file"], "without TLS in `url`")?;
     }
+
     let remote = Remote {
         scheme: scheme.to_owned(),
         addresses,
-        path: match path.strip_prefix('/').filter(|vhost| !vhost.is_empty()) {
-            _ if let System::Table(store) = system => store.path(table, path)?,
-            _ if system != System::Amqp => path.to_owned(),
-            Some(vhost) => percent_encoding::percent_decode_str(vhost).decode_utf8_lossy().into(),
-            None => "/".to_owned(),
+        path: match system {
+            System::Table(store) => store.path(table, path)?,
+            System::Amqp => virtual_host(path),
+            System::Mqtt | System::Kafka | System::Http => path.to_owned(),
         },
-        tls: is_encrypted.then(|| tls(table)).transpose()?,
+        tls: if is_encrypted { Some(tls(table)?) } else { None },
         login: login(table)?,
         authorization: secret(table, "authorization", &keys.authorization)?,
         client_id: (!keys.client_id.is_empty()).then(|| keys.client_id.clone()),
@@ -298,11 +329,20 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
     Ok((system, remote))
 }
 
+/// Returns the virtual host that the path of an AMQP URL names.
+fn virtual_host(path: &str) -> String {
+    match path.strip_prefix('/') {
+        None | Some("") => "/".to_owned(),
+        Some(name) => percent_encoding::percent_decode_str(name).decode_utf8_lossy().into(),
+    }
+}
+
 /// Returns `host:port`, or `None` if the address is malformed.
 fn with_port(address: &str, default_port: u16) -> Option<String> {
-    let (host, port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
-        Some((host, port)) => (host, port.parse().ok()?),
-        None => (address, default_port),
+    let is_ipv6_without_port = address.ends_with(']');
+    let (host, port) = match address.rsplit_once(':') {
+        Some((host, port)) if !is_ipv6_without_port => (host, port.parse().ok()?),
+        Some(_) | None => (address, default_port),
     };
     let is_valid = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| format!("{host}:{port}"))
@@ -314,6 +354,7 @@ fn login(table: &Connector) -> Result<Option<Login>, ConfigError> {
         return table.forbid(&["password", "sasl_mechanism"], "without `user`").map(|()| None);
     }
     table.forbid(&["authorization"], "together with `user`")?;
+
     let mechanisms = [
         ("PLAIN", Mechanism::Plain),
         ("SCRAM-SHA-256", Mechanism::ScramSha256),
@@ -341,6 +382,7 @@ fn tls(table: &Connector) -> Result<Arc<TlsSettings>, ConfigError> {
         CaCertificates::load(&keys.ca_file).map_err(|reason| table.invalid("ca_file", reason))?;
     let chain = read("cert_file", &keys.cert_file)?;
     let key = read("key_file", &keys.key_file)?;
+
     if chain.is_some() != key.is_some() {
         return Err(table.invalid("cert_file", "set both `cert_file` and `key_file`, or neither"));
     }

@@ -80,23 +80,8 @@ impl RuleText {
     ) -> Result<Self, String> {
         let mut keys =
             identified::<ConnectorConfig>(parse::<ConnectorConfig>(text)?, name, tenant)?;
-        let kept = stored.map(|stored| stored.secrets.clone()).unwrap_or_default();
-        let shown = parse::<ConnectorConfig>(stored.map_or("", |stored| &stored.public))?;
-        let mut before = shown.clone();
-        let mut kept_key = None;
-        before.extend(kept.iter().map(|(key, secret)| (key.clone(), secret.clone().into())));
-        for (key, value) in keys.iter_mut().filter(|(key, value)| is_hidden(key, value)) {
-            let secret = kept.get(key).filter(|_| shown.get(key) == Some(&*value));
-            let missing = || format!("connector.{key}: no such secret is stored; enter it again");
-            *value = secret.ok_or_else(missing)?.clone().into();
-            kept_key = Some(key.clone());
-        }
-        let changed = RECIPIENT_KEYS.into_iter().find(|key| keys.get(*key) != before.get(*key));
-        if let Some((key, changed)) = kept_key.zip(changed) {
-            return Err(format!(
-                "connector.{key}: enter the secret again, because `{changed}` has changed"
-            ));
-        }
+        restore_secrets(&mut keys, stored)?;
+
         let mut secrets = BTreeMap::new();
         for (key, value) in &mut keys {
             let Value::String(text) = value else { continue };
@@ -147,34 +132,44 @@ impl RuleText {
         let mut table = self.table::<ConnectorConfig>()?;
         tenant.clone_into(&mut table.values.tenant);
         table.values.ca_file.clone_from(&config.security.connector_ca_file);
+        self.confined_connector(&table, config).map_err(|error| error.message)
+    }
+
+    /// Converts the table of a connector that can use only the allowed hosts and stores.
+    #[cfg(feature = "standard")]
+    fn confined_connector(
+        &self,
+        table: &Table<ConnectorConfig>,
+        config: &crate::Config,
+    ) -> Result<connectors::Definition, crate::ConfigError> {
+        use super::table_sink::{self, DefinedBy};
+
+        // These checks precede the conversion, which would read the files.
+        let is_reference =
+            |key: &str| self.secrets.get(key).is_some_and(|text| Secret::is_reference(text));
+        let mut keys = table.key_sources.iter().map(|(key, _)| *key);
+        if let Some(key) = keys.find(|key| key.ends_with("_file") || is_reference(key)) {
+            let message =
+                "only the configuration file can name local files and environment variables";
+            return Err(table.invalid(key, message));
+        }
+        let mut definition = super::connector::definition(table)?;
+
+        let mut remotes = vec![("url", &mut definition.remote)];
+        if let connectors::Kind::TopicCopies { registry: Some(registry), .. } = &mut definition.kind
+        {
+            remotes.push(("schema_registry", &mut **registry));
+        }
         let allowed = &config.security.allowed_hosts;
-        let confine = || {
-            // These checks precede the conversion, which would read the files.
-            let is_reference =
-                |key: &str| self.secrets.get(key).is_some_and(|text| Secret::is_reference(text));
-            let mut keys = table.key_sources.iter().map(|(key, _)| *key);
-            if let Some(key) = keys.find(|key| key.ends_with("_file") || is_reference(key)) {
-                let message =
-                    "only the configuration file can name local files and environment variables";
-                return Err(table.invalid(key, message));
+        for (key, remote) in remotes {
+            for address in &remote.addresses {
+                allowed.check(address).map_err(|message| table.invalid(key, message))?;
             }
-            let mut definition = super::connector::definition(&table)?;
-            let mut remotes = vec![("url", &mut definition.remote)];
-            if let connectors::Kind::TopicCopies { registry: Some(registry), .. } =
-                &mut definition.kind
-            {
-                remotes.push(("schema_registry", &mut **registry));
-            }
-            for (key, remote) in remotes {
-                for address in &remote.addresses {
-                    allowed.check(address).map_err(|message| table.invalid(key, message))?;
-                }
-                remote.allowed_hosts = Some(allowed.clone());
-            }
-            super::table_sink::complete(&mut definition, &table, config, true)?;
-            Ok(definition)
-        };
-        confine().map_err(|error| error.message)
+            remote.allowed_hosts = Some(allowed.clone());
+        }
+
+        table_sink::complete(&mut definition, table, config, DefinedBy::Client)?;
+        Ok(definition)
     }
 
     /// Returns the table with its secrets.
@@ -197,6 +192,38 @@ impl RuleText {
     }
 }
 
+/// Replaces the hidden values in the keys of a connector by the secrets of its stored definition.
+fn restore_secrets(keys: &mut toml::Table, stored: Option<&RuleText>) -> Result<(), String> {
+    let secrets = stored.map(|stored| stored.secrets.clone()).unwrap_or_default();
+    let shown = parse::<ConnectorConfig>(stored.map_or("", |stored| &stored.public))?;
+
+    let mut restored_key = None;
+    for (key, value) in keys.iter_mut().filter(|(key, value)| is_hidden(key, value)) {
+        // A hidden URL still shows its host, which must be the stored one.
+        let is_unchanged = shown.get(key) == Some(&*value);
+        match secrets.get(key) {
+            Some(secret) if is_unchanged => *value = secret.clone().into(),
+            Some(_) | None => {
+                return Err(format!("connector.{key}: no such secret is stored; enter it again"));
+            }
+        }
+        restored_key = Some(key.clone());
+    }
+
+    // A client must not redirect a secret that it does not know.
+    let mut before = shown;
+    before.extend(secrets.into_iter().map(|(key, secret)| (key, Value::from(secret))));
+    let changed = RECIPIENT_KEYS.into_iter().find(|key| keys.get(*key) != before.get(*key));
+    if let Some(key) = restored_key
+        && let Some(changed) = changed
+    {
+        return Err(format!(
+            "connector.{key}: enter the secret again, because `{changed}` has changed"
+        ));
+    }
+    Ok(())
+}
+
 /// Parses one table, with or without its header. An error does not quote the text.
 fn parse<T: TableKeys>(text: &str) -> Result<toml::Table, String> {
     if text.len() > DEFINITION_BYTES_MAX {
@@ -206,6 +233,7 @@ fn parse<T: TableKeys>(text: &str) -> Result<toml::Table, String> {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         format!("line {} of the definition: {}", before.split('\n').count(), error.message())
     })?;
+
     match keys.get(T::NAME).and_then(Value::as_array).map(Vec::as_slice) {
         Some([Value::Table(only)]) if keys.len() == 1 => Ok(only.clone()),
         Some(_) => Err(format!("a definition must be a single [[{}]] table", T::NAME)),
@@ -219,10 +247,10 @@ fn identified<T: TableKeys>(
     name: &str,
     tenant: &str,
 ) -> Result<toml::Table, String> {
-    let given = [
-        ("name", keys.insert("name".to_owned(), name.into()), name),
-        ("tenant", keys.remove("tenant"), tenant),
-    ];
+    let given_name = keys.insert("name".to_owned(), name.into());
+    let given_tenant = keys.remove("tenant");
+
+    let given = [("name", given_name, name), ("tenant", given_tenant, tenant)];
     for (key, value, expected) in given {
         if value.is_some_and(|value| value.as_str() != Some(expected)) {
             return Err(format!("{}.{key}: the request is for the {key} {expected:?}", T::NAME));
@@ -251,6 +279,7 @@ fn hide(key: &str, text: &str) -> Option<String> {
         let row = ConnectorConfig::KEYS.iter().find(|row| row.name == key)?;
         return (row.expected == Secret::EXPECTED && !text.is_empty()).then(|| HIDDEN.to_owned());
     }
+
     let (scheme, rest) = text.split_once("://")?;
     let (authority, path) = rest.split_at(rest.find(['/', '?'])?);
     let pairs = path.split_once('?').into_iter().flat_map(|(_, query)| query.split('&'));

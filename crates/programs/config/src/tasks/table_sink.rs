@@ -21,6 +21,15 @@ const COLUMNS_PER_SOURCE_MAX: usize = 4;
 /// Maximum length of the name of a sink's table or column, which some formats repeat in each row.
 const TABLE_NAME_BYTES_MAX: usize = 255;
 
+/// The author of a connector.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DefinedBy {
+    /// The operator, in the configuration file.
+    Operator,
+    /// A client, at run time.
+    Client,
+}
+
 /// The kind of system that stores the rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Store {
@@ -47,6 +56,7 @@ impl Store {
         let has = |key: &str| query.split('&').any(|pair| pair.starts_with(key));
         let database = base.strip_prefix('/').filter(|name| !name.is_empty() && query.is_empty());
         let database = database.map(percent_encoding::percent_decode_str);
+
         let path = match self {
             Self::Postgres | Self::ClickHouse => database
                 .map(|name| name.decode_utf8_lossy().into_owned())
@@ -68,7 +78,12 @@ pub(super) fn check_location(
     rest: &str,
 ) -> Result<(), ConfigError> {
     let is_file = scheme == "file";
-    let mut segments = rest.strip_suffix('/').unwrap_or(rest).split('/').skip(is_file.into());
+    let mut segments = rest.strip_suffix('/').unwrap_or(rest).split('/');
+    if is_file {
+        // An absolute path starts with an empty segment.
+        segments.next();
+    }
+
     let is_invalid = |segment: &str| {
         matches!(segment, "" | "." | "..") || segment.contains(['?', '#', '@', '\\', '%'])
     };
@@ -90,12 +105,14 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
     if store != Store::Postgres {
         table.forbid(&["upsert"], "except with PostgreSQL")?;
     }
-    let has = |fields: &Fields, name: &str| fields.0.iter().any(|(own, _)| own == name);
+
+    let has = |Fields(fields): &Fields, name: &str| fields.iter().any(|(field, _)| field == name);
     if let Some(name) = keys.upsert.iter().find(|name| !has(&keys.columns, name)) {
         return Err(table.invalid("upsert", format!("{name:?} is not in `columns`")));
     } else if has(&keys.tags, "*") || (store == Store::Parquet && has(&keys.columns, "*")) {
         return Err(table.invalid("columns", "only the `columns` of a database can have \"*\""));
     }
+
     if store != Store::Parquet {
         table.forbid(&["flush_interval", "flush_bytes"], "except with Parquet files")?;
         table.require(&["table", "columns"])?;
@@ -105,9 +122,11 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
             return Err(table.invalid("table", "expected the name of a table"));
         }
     }
+
     let target = match store {
         Store::Postgres => {
-            table.require(&["user"]).map(|()| Target::Postgres { upsert: keys.upsert.clone() })?
+            table.require(&["user"])?;
+            Target::Postgres { upsert: keys.upsert.clone() }
         }
         Store::ClickHouse => Target::ClickHouse,
         Store::InfluxDb => Target::InfluxDb { tags: keys.tags.0.len() },
@@ -135,6 +154,7 @@ fn columns(table: &Connector) -> Result<Vec<Column>, ConfigError> {
     if count > COLUMNS_MAX || (table.is_set("columns") && keys.columns.0.is_empty()) {
         return Err(table.invalid("columns", format!("expected 1 to {COLUMNS_MAX} columns")));
     }
+
     let mut columns = Vec::new();
     let mut names = BTreeSet::new();
     for (key, Fields(fields)) in [("tags", &keys.tags), ("columns", &keys.columns)] {
@@ -146,10 +166,10 @@ fn columns(table: &Connector) -> Result<Vec<Column>, ConfigError> {
                     table.invalid(key, format!("a name has over {TABLE_NAME_BYTES_MAX} bytes"))
                 );
             }
+
             let column = Column::new(name, source).map_err(|reason| table.invalid(key, reason))?;
-            if columns.iter().filter(|one| column.has_source_of(one)).count()
-                >= COLUMNS_PER_SOURCE_MAX
-            {
+            let same_source = columns.iter().filter(|other| column.has_source_of(other)).count();
+            if same_source >= COLUMNS_PER_SOURCE_MAX {
                 let message =
                     format!("over {COLUMNS_PER_SOURCE_MAX} columns have the source {source}");
                 return Err(table.invalid(key, message));
@@ -157,10 +177,14 @@ fn columns(table: &Connector) -> Result<Vec<Column>, ConfigError> {
             columns.push(column);
         }
     }
+
     for (name, kind) in &keys.types.0.0 {
-        let column = columns.iter_mut().skip(keys.tags.0.len()).find(|one| one.name == *name);
-        let unknown = || table.invalid("types", format!("{name:?} is not in `columns`"));
-        column.ok_or_else(unknown)?.kind = Some(choice(table, "types", kind, &ColumnType::NAMES)?);
+        let kind = choice(table, "types", kind, &ColumnType::NAMES)?;
+        let mut without_tags = columns.iter_mut().skip(keys.tags.0.len());
+        let Some(column) = without_tags.find(|column| column.name == *name) else {
+            return Err(table.invalid("types", format!("{name:?} is not in `columns`")));
+        };
+        column.kind = Some(kind);
     }
     Ok(columns)
 }
@@ -171,29 +195,35 @@ pub(super) fn complete(
     definition: &mut Definition,
     table: &Connector,
     config: &Config,
-    is_run_time: bool,
+    defined_by: DefinedBy,
 ) -> Result<(), ConfigError> {
     let Kind::TableSink { table: Table { target: Target::Parquet(files), .. }, .. } =
         &mut definition.kind
     else {
         return Ok(());
     };
+
     // The access belongs to the server, so each named tenant has a directory of its own.
     let directory = match table.values.tenant.as_str() {
         "" => String::new(),
+        // The escapes make each name a single, distinct path segment.
         tenant => format!("/{}", tenant.replace('_', "__").replace('/', "_-")),
     };
     let is_below = |allowed: &String| {
-        let rest = table.values.url.strip_prefix(allowed.strip_suffix('/').unwrap_or(allowed));
-        let rest = rest.and_then(|rest| rest.strip_prefix(&directory));
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) && allowed.contains("://")
+        let base = allowed.strip_suffix('/').unwrap_or(allowed);
+        let Some(rest) = table.values.url.strip_prefix(&format!("{base}{directory}")) else {
+            return false;
+        };
+        let ends_at_segment = rest.is_empty() || rest.starts_with('/');
+        ends_at_segment && allowed.contains("://")
     };
-    if is_run_time && !config.security.allowed_stores.iter().any(is_below) {
+    if defined_by == DefinedBy::Client && !config.security.allowed_stores.iter().any(is_below) {
         let message = format!(
             "the location must be below URL{directory} for a URL of security.allowed_stores"
         );
         return Err(table.invalid("url", message));
     }
+
     files.store = Some(config.object_store.access().map_err(|why| table.invalid("url", why))?);
     Ok(())
 }

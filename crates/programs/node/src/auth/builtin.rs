@@ -60,24 +60,28 @@ impl BuiltinAuthenticator {
     pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         match &attempt.credentials {
             Credentials::Password { user, password } => self.password(attempt, user, &password.0),
+            // Built-in tokens are generated secrets, which `check_generated` has already handled.
             Credentials::Token(_) => None,
-            Credentials::Sasl { mechanism, message } => Some(Ok(
-                match (str::from_utf8(mechanism).ok().and_then(Mechanism::of), attempt.conn) {
+            Credentials::Sasl { mechanism, message } => {
+                let mechanism = str::from_utf8(mechanism).ok().and_then(Mechanism::of);
+                let result = match (mechanism, attempt.conn) {
                     (Some(mechanism), Some(conn)) => {
                         self.scram(attempt, conn, mechanism, &message.0)
                     }
                     _ => AuthResult::Failure(None),
-                },
-            )),
-            Credentials::Nkey { key, nonce, signature } => Some(Ok(
-                match attempt
-                    .policy
-                    .user_with(key, |it| is_signature(&self.keys, it, nonce, signature))
-                {
-                    Some((user, known)) => accept(user, known),
+                };
+                Some(Ok(result))
+            }
+            Credentials::Nkey { key, nonce, signature } => {
+                let signer = attempt.policy.user_with(key, |credential| {
+                    is_signature(&self.keys, credential, nonce, signature)
+                });
+                let result = match signer {
+                    Some((user, credential)) => accept(user, credential),
                     None => AuthResult::Failure(None),
-                },
-            )),
+                };
+                Some(Ok(result))
+            }
             Credentials::None | Credentials::UserJwt(_) | Credentials::Verified(_) => {
                 Some(Ok(AuthResult::Failure(None)))
             }
@@ -90,10 +94,12 @@ impl BuiltinAuthenticator {
         let exchanges = self.exchanges.lock().expect("no panic under this lock");
         let exchange = exchanges.get(&attempt.conn?)?.0.clone();
         drop(exchanges);
+
         let name = exchange.user.clone();
         let is_generated =
             attempt.policy.user(&name).is_some_and(|user| user.has_generated_secret());
-        (!is_generated || exchange.finish(message).is_err()).then_some(name)
+        let proves_generated_secret = is_generated && exchange.finish(message).is_ok();
+        if proves_generated_secret { None } else { Some(name) }
     }
 
     /// Discards the SCRAM exchange of a closed connection.
@@ -101,6 +107,7 @@ impl BuiltinAuthenticator {
         self.exchanges.lock().expect("no panic under this lock").remove(&conn);
     }
 
+    /// Checks a password. Returns `None` unless the user is a built-in one with a local credential.
     fn password(
         &self,
         attempt: &AuthAttempt,
@@ -111,15 +118,21 @@ impl BuiltinAuthenticator {
         if !user.has_local_credential() {
             return None;
         }
+
         let check = || {
-            let imported = user.credentials.iter().find(|one| one.is_imported());
-            match imported.filter(|hash| user.enabled && hash.is_password(password)) {
-                Some(hash) => {
-                    self.rehasher.get().inspect(|queue| queue.submit(&user.name, hash, password));
-                    true
+            let imported = user.credentials.iter().find(|credential| credential.is_imported());
+            if let Some(hash) = imported
+                && user.enabled
+                && hash.is_password(password)
+            {
+                // The password is known only now, so this is the time to replace its imported hash.
+                if let Some(rehasher) = self.rehasher.get() {
+                    rehasher.submit(&user.name, hash, password);
                 }
-                None => self.is_password(&user.credentials, password) && user.enabled,
+                return true;
             }
+            // The hash comes first, so that a disabled user is not rejected any faster.
+            self.is_password(&user.credentials, password) && user.enabled
         };
         let accept = || AuthResult::Success(identity_of(user, None), Bytes::new());
         Some(self.verify_password(attempt, name, password, &user.encode(), check, accept))
@@ -142,6 +155,7 @@ impl BuiltinAuthenticator {
         let is_wrong = attempt.throttle_keys.is_some_and(|keys| self.throttle.is_wrong(&keys, now));
         let lookup = || is_wrong || self.cache.contains(&proof, now);
         let is_cached = match &attempt.throttle_keys {
+            // In the first stage, a miss reveals a wrong guess before the throttle has counted it.
             Some(keys) if !attempt.can_hash() => {
                 self.throttle.limit_cache_lookup(keys, now, lookup)
             }
@@ -150,6 +164,7 @@ impl BuiltinAuthenticator {
         if is_cached {
             return Ok(if is_wrong { attempt.failure(name) } else { accept() });
         }
+
         if !attempt.can_hash() {
             return Err(Stage::Hash);
         }
@@ -172,11 +187,12 @@ impl BuiltinAuthenticator {
 
     /// Returns `true` if the password matches one of the slow hashes. Missing ones are replaced by
     /// dummies, so that a mismatch always takes the same time.
-    fn is_password(&self, own: &[Credential], password: &[u8]) -> bool {
+    fn is_password(&self, credentials: &[Credential], password: &[u8]) -> bool {
         self.dummy_credentials().iter().any(|dummy| {
             let kind = std::mem::discriminant(dummy);
-            let mut slow = own.iter().filter(|one| !one.is_generated() && !one.is_imported());
-            match slow.find(|one| std::mem::discriminant(*one) == kind) {
+            let mut slow =
+                credentials.iter().filter(|hash| !hash.is_generated() && !hash.is_imported());
+            match slow.find(|hash| std::mem::discriminant(*hash) == kind) {
                 Some(credential) => credential.is_password(password),
                 None => {
                     black_box(dummy.is_password(password));
@@ -196,6 +212,7 @@ impl BuiltinAuthenticator {
         })
     }
 
+    /// Handles a SCRAM message, which is the final one if the connection has an open exchange.
     fn scram(
         &self,
         attempt: &AuthAttempt,
@@ -209,19 +226,22 @@ impl BuiltinAuthenticator {
             drop(exchanges);
             let name = exchange.user.clone();
             return match exchange.finish(message) {
-                Ok(last) => match attempt.policy.user(&name) {
-                    Some(user) => AuthResult::Success(identity_of(user, None), last.into()),
+                Ok(reply) => match attempt.policy.user(&name) {
+                    Some(user) => AuthResult::Success(identity_of(user, None), reply.into()),
                     None => AuthResult::Failure(None),
                 },
                 Err(_) => attempt.failure(name.as_bytes()),
             };
         }
+
+        // This is the first message, which needs room for a new exchange.
         if exchanges.len() >= EXCHANGES {
             exchanges.retain(|_, (_, since)| now.duration_since(*since) < EXCHANGE_TIME);
             if exchanges.len() >= EXCHANGES {
                 return AuthResult::Unavailable;
             }
         }
+
         let mut random = [0; 18];
         if getrandom::fill(&mut random).is_err() {
             return AuthResult::Unavailable;
@@ -229,6 +249,8 @@ impl BuiltinAuthenticator {
         let Ok(mut exchange) = ScramServer::begin(mechanism, message, &random) else {
             return AuthResult::Failure(None);
         };
+
+        // An unknown or disabled user also gets a challenge, and fails only at the final message.
         let user = attempt.policy.user(&exchange.user).filter(|user| user.enabled);
         let credentials = user.map_or(&[][..], |user| &user.credentials);
         let challenge = exchange.challenge(credentials, &self.secret);
@@ -251,10 +273,11 @@ pub(super) fn check_generated(attempt: &AuthAttempt, secret: &[u8]) -> Option<Au
         let (user, token) = attempt.policy.user_with_token(secret, unix_ms())?;
         return Some(accept(user, token));
     }
+
     let user = attempt.policy.user(attempt.user_name()?)?;
-    let matches = |one: &&Credential| match one.is_generated() {
-        true => one.is_password(secret),
-        false => one.is_token(secret, unix_ms()),
+    let matches = |credential: &&Credential| match credential.is_generated() {
+        true => credential.is_password(secret),
+        false => credential.is_token(secret, unix_ms()),
     };
     user.credentials.iter().find(matches).map(|proof| accept(user, proof))
 }

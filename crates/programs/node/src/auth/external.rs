@@ -54,31 +54,34 @@ pub(super) struct ExternalBackends {
 impl ExternalBackends {
     /// Opens the configured backends. Returns `None` if there are none.
     pub(super) fn open(keys: &AuthConfig) -> Result<Option<Self>, AuthConfigError> {
-        let all = Self {
+        let backends = Self {
             jwt: JwtAuthenticator::open(&keys.jwt)?,
             oidc: OidcClient::open(&keys.oidc)?,
             http: HttpAuthenticator::open(&keys.http)?,
             ldap: LdapAuthenticator::open(&keys.ldap)?,
         };
-        let any = all.jwt.is_some() || all.http.is_some() || all.ldap.is_some();
-        Ok((any || all.oidc.is_some()).then_some(all))
+        let has_any = backends.jwt.is_some()
+            || backends.oidc.is_some()
+            || backends.http.is_some()
+            || backends.ldap.is_some();
+        Ok(has_any.then_some(backends))
     }
 
     fn jwt(&self, attempt: &AuthAttempt) -> Option<&JwtAuthenticator> {
-        self.jwt.as_ref().filter(|_| attempt.allows(LoginMethod::Jwt))
+        if attempt.allows(LoginMethod::Jwt) { self.jwt.as_ref() } else { None }
     }
 
     fn oidc(&self, attempt: &AuthAttempt) -> Option<&OidcClient> {
         let is_access_token = attempt.resource.is_some() && attempt.secret().is_some_and(is_jwt);
-        self.oidc.as_ref().filter(|_| is_access_token && attempt.allows(LoginMethod::Oidc))
+        if is_access_token && attempt.allows(LoginMethod::Oidc) { self.oidc.as_ref() } else { None }
     }
 
     fn http(&self, attempt: &AuthAttempt) -> Option<&HttpAuthenticator> {
-        self.http.as_ref().filter(|_| attempt.allows(LoginMethod::HttpAuth))
+        if attempt.allows(LoginMethod::HttpAuth) { self.http.as_ref() } else { None }
     }
 
     fn ldap(&self, attempt: &AuthAttempt) -> Option<&LdapAuthenticator> {
-        self.ldap.as_ref().filter(|_| attempt.allows(LoginMethod::Ldap))
+        if attempt.allows(LoginMethod::Ldap) { self.ldap.as_ref() } else { None }
     }
 
     /// Returns `true` if the listener of an attempt uses any of the backends.
@@ -107,35 +110,47 @@ impl ExternalBackends {
         attempt: &AuthAttempt,
     ) -> Result<Option<ExternalUser>, BackendUnavailable> {
         if let Some(token) = attempt.secret() {
-            let resource = attempt.resource.as_deref();
-            let until = attempt.deadline;
-            let mut user = self
-                .jwt(attempt)
-                .map_or(Err(JwtError::Invalid), |jwt| jwt.read(token, resource, until));
-            if let (Err(JwtError::Invalid), Some(oidc)) = (&user, self.oidc(attempt)) {
-                user = oidc.read_access_token(token, resource, until);
-            }
-            match user {
-                Ok(found) => return Ok(Some(found)),
+            match self.read_token(attempt, token) {
+                Ok(user) => return Ok(Some(user)),
                 Err(JwtError::Unavailable) => return Err(BackendUnavailable),
                 Err(JwtError::Invalid) if self.needs_signature(attempt) => return Ok(None),
+                // The secret can still be a password or a token of another backend.
                 Err(JwtError::Invalid) => {}
             }
         }
-        let http = self.http(attempt);
-        let mut result =
-            http.map_or(BackendResult::Unknown, |c| c.authenticate(attempt, attempt.deadline));
-        if let (BackendResult::Unknown, Some(ldap), Credentials::Password { user, password }) =
-            (&result, self.ldap(attempt), &attempt.credentials)
-            && let (Ok(user), Ok(password)) =
-                (std::str::from_utf8(user), std::str::from_utf8(&password.0))
+
+        let mut result = match self.http(attempt) {
+            Some(http) => http.authenticate(attempt, attempt.deadline),
+            None => BackendResult::Unknown,
+        };
+        if result == BackendResult::Unknown
+            && let Some(ldap) = self.ldap(attempt)
+            && let Credentials::Password { user, password } = &attempt.credentials
+            && let Ok(user) = std::str::from_utf8(user)
+            && let Ok(password) = std::str::from_utf8(&password.0)
         {
             result = ldap.authenticate(user, password, attempt.deadline);
         }
+
         match result {
-            BackendResult::Accepted(found) => Ok(Some(found)),
+            BackendResult::Accepted(user) => Ok(Some(user)),
             BackendResult::Rejected | BackendResult::Unknown => Ok(None),
             BackendResult::Unavailable => Err(BackendUnavailable),
         }
+    }
+
+    /// Reads a secret as a token of `[jwt]`, or else as an access token of the OpenID provider.
+    fn read_token(&self, attempt: &AuthAttempt, token: &[u8]) -> Result<ExternalUser, JwtError> {
+        let resource = attempt.resource.as_deref();
+        let result = match self.jwt(attempt) {
+            Some(jwt) => jwt.read(token, resource, attempt.deadline),
+            None => Err(JwtError::Invalid),
+        };
+        if result == Err(JwtError::Invalid)
+            && let Some(oidc) = self.oidc(attempt)
+        {
+            return oidc.read_access_token(token, resource, attempt.deadline);
+        }
+        result
     }
 }

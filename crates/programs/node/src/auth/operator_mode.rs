@@ -90,17 +90,20 @@ impl TrustedAccounts {
         let trust = Arc::new(Trust::read(config, domain)?);
         let mut task = lock(&self.expiry_task);
         *self.trust.write().expect("no panic under this lock") = trust.clone();
+
         if let Some(earlier) = task.take() {
             earlier.abort();
         }
-        if let Some((due, runtime)) =
-            sharing::declare(&self.imports, &trust, unix_ms()).zip(self.runtime.as_ref())
+        let next_change_ms = sharing::declare(&self.imports, &trust, unix_ms());
+        if let Some(due_ms) = next_change_ms
+            && let Some(runtime) = &self.runtime
         {
-            *task = Some(runtime.spawn(self.clone().follow_expiries(due)).abort_handle());
+            *task = Some(runtime.spawn(self.clone().follow_expiries(due_ms)).abort_handle());
         }
         Ok(())
     }
 
+    /// Declares the imports again whenever a JWT starts or ends, until no such time remains.
     async fn follow_expiries(self: Arc<Self>, mut due_ms: i64) {
         loop {
             while unix_ms() < due_ms {

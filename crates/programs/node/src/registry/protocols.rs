@@ -145,12 +145,13 @@ pub fn fence_in_copy(
 /// that address. This is the VIP port of RocketMQ, unless the configuration uses it otherwise.
 pub fn companion_addresses(config: &Config) -> Vec<(SocketAddr, SocketAddr)> {
     let remoting = all().iter().position(|protocol| protocol.name() == "rocketmq_remoting");
-    let listeners = config.listeners().flat_map(|(protocol, _, endpoints)| {
-        endpoints.0.iter().filter_map(move |endpoint| match endpoint {
-            Endpoint::Ip(address) => Some((protocol, *address)),
-            Endpoint::Unix(_) => None,
-        })
-    });
+    let listeners =
+        config.listeners().flat_map(|config::ProtocolListener { protocol, endpoints, .. }| {
+            endpoints.0.iter().filter_map(move |endpoint| match endpoint {
+                Endpoint::Ip(address) => Some((protocol, *address)),
+                Endpoint::Unix(_) => None,
+            })
+        });
     let listeners: Vec<_> = listeners.collect();
     let others = config.http.listen.0.iter().chain(&config.http.tls_listen.0).copied();
     let used = listeners.iter().map(|(_, address)| *address).chain(others);

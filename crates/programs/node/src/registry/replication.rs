@@ -64,7 +64,10 @@ impl Replication {
         let silent_after = config.sync.silent_after.0.map(|time| Duration::from_millis(time.0));
         let hub = Hub::new(context.clone(), message_bytes, silent_after);
         let protocol = super::protocols::all().iter().position(|own| own.name() == leafnode::NAME);
-        if config.listeners().any(|(own, _, at)| Some(own) == protocol && !at.0.is_empty()) {
+        if config
+            .listeners()
+            .any(|listener| Some(listener.protocol) == protocol && !listener.endpoints.0.is_empty())
+        {
             context.spawn(hub.clone().load_all());
         }
         Ok(Self { sources: SourceService::start(context.clone()), hub, site, links })

@@ -48,7 +48,7 @@ impl<A: Protocol, B: Protocol> Protocol for SharedListener<A, B> {
         [self.0.message_fields(record), self.1.message_fields(record)].concat()
     }
 
-    fn counters(&self, node: &Node) -> Vec<(&'static str, &'static str, u64)> {
+    fn counters(&self, node: &Node) -> Vec<broker_api::ProtocolCounter> {
         [self.0.counters(node), self.1.counters(node)].concat()
     }
 

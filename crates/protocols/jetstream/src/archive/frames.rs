@@ -19,6 +19,7 @@ const BODY_BYTES_MAX: usize = CONTENT_BYTES_MAX + 64;
 const HEAD_BYTES: usize = 4;
 const COMPRESSED: u8 = 0;
 const PLAIN: u8 = 1;
+const STREAM_IDENTIFIER: u8 = 0xff;
 
 /// A frame that breaks the format.
 #[derive(Debug)]
@@ -44,6 +45,7 @@ impl<'a> Frame<'a> {
         if length > BODY_BYTES_MAX {
             return Err(MalformedFrame);
         }
+
         let bytes = HEAD_BYTES + length;
         let Some(mut data) = input.get(HEAD_BYTES..bytes) else { return Ok(None) };
         match kind {
@@ -55,7 +57,7 @@ impl<'a> Frame<'a> {
                     size.filter(|size| *size <= CONTENT_BYTES_MAX).ok_or(MalformedFrame)?;
                 Ok(Some(Self { bytes, content_bytes, checksum, is_compressed, data }))
             }
-            0xff if data != b"sNaPpY" && data != b"S2sTwO" => Err(MalformedFrame),
+            STREAM_IDENTIFIER if data != b"sNaPpY" && data != b"S2sTwO" => Err(MalformedFrame),
             // These are the stream identifier, padding, and optional data such as an index.
             0x80.. => Ok(Some(Self { bytes, ..Self::default() })),
             _ => Err(MalformedFrame),
@@ -72,6 +74,7 @@ impl<'a> Frame<'a> {
         } else {
             plain.extend_from_slice(self.data);
         }
+        // The Snappy framing format defines this mask.
         let actual = crc32c::crc32c(&plain[start..]).rotate_right(15).wrapping_add(0xa282_ead8);
         if actual == checksum { Ok(()) } else { Err(MalformedFrame) }
     }
@@ -118,22 +121,28 @@ impl FrameBuffer {
         plain: &mut BytesMut,
         missing: usize,
     ) -> Result<bool, MalformedFrame> {
+        // The headers of the frames tell whether the entry has arrived, without decompression.
         while self.content_bytes <= missing
             && let Some(frame) = Frame::parse(&self.compressed[self.complete_bytes..])?
         {
             self.complete_bytes += frame.bytes;
             self.content_bytes += frame.content_bytes;
         }
+
         // Frames that do not expand need not wait. This also keeps padding from piling up.
-        if self.content_bytes < missing && self.content_bytes > self.complete_bytes {
+        let expands = self.content_bytes > self.complete_bytes;
+        if self.content_bytes < missing && expands {
             return Ok(false);
         }
+
         let Some(frame) = Frame::parse(&self.compressed)? else { return Ok(false) };
-        if (CONTENT_BYTES_MAX..=self.content_bytes).contains(&missing) {
+        let completes_large_entry = (CONTENT_BYTES_MAX..=self.content_bytes).contains(&missing);
+        if completes_large_entry {
             // The buffer would otherwise grow by doubling, to twice the size of the entry.
             plain.reserve(missing + CONTENT_BYTES_MAX);
         }
         frame.decode(plain)?;
+
         let Frame { bytes, content_bytes, .. } = frame;
         self.compressed.advance(bytes);
         self.complete_bytes -= bytes;

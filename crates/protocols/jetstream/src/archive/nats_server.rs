@@ -107,34 +107,47 @@ impl Converter {
         limits: EntryLimits,
     ) -> Result<NextEntry, &'static str> {
         if self.has_ended {
+            // Only the deferred entries remain, and no bytes may follow the end.
             let next = self.closing.pop_front().map_or(NextEntry::Missing(1), NextEntry::Complete);
             return if plain.is_empty() { Ok(next) } else { Err(CORRUPT) };
         }
+
         let mut rest = &plain[..];
         let numbers = [(); 5].map(|()| take_varint(&mut rest));
-        let [Some(name), Some(time), Some(sequence), Some(headers), Some(payload)] = numbers else {
+        let [Some(name_len), Some(time), Some(sequence), Some(headers_len), Some(payload_len)] =
+            numbers
+        else {
             return if plain.len() < HEAD_BYTES_MAX {
                 Ok(NextEntry::Missing(1))
             } else {
                 Err(CORRUPT)
             };
         };
-        let lengths = [name, headers, payload].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+
+        let lengths = [name_len, headers_len, payload_len]
+            .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
         let length = lengths.into_iter().fold(0, usize::saturating_add);
-        if length > if sequence == 0 { limits.state_bytes } else { limits.record_bytes } {
+        let limit = if sequence == 0 { limits.state_bytes } else { limits.record_bytes };
+        if length > limit {
             return Err(TOO_LARGE);
         } else if rest.len() < length {
             return Ok(NextEntry::Missing(length - rest.len()));
         }
+
         plain.advance(plain.len() - rest.len());
         let [name, headers, payload] = lengths.map(|length| plain.split_to(length).freeze());
         match offset(sequence) {
-            Some(offset) if !self.closing.is_empty() => {
+            Some(offset) if self.has_stream_state() => {
                 message(offset, time, &name, headers, payload).map(NextEntry::Complete)
             }
             Some(_) => Err(CORRUPT),
             None => self.convert(&name, &payload, limits).map(NextEntry::Complete),
         }
+    }
+
+    /// Returns `true` once `state.json` has been read, whose end offset starts `closing`.
+    fn has_stream_state(&self) -> bool {
+        !self.closing.is_empty()
     }
 
     /// Converts an entry that is not a message.
@@ -144,9 +157,10 @@ impl Converter {
         json: &[u8],
         limits: EntryLimits,
     ) -> Result<ArchiveEntry, &'static str> {
-        if self.closing.is_empty() != (name == b"state.json") {
-            Err(CORRUPT)
-        } else if self.closing.is_empty() {
+        if !self.has_stream_state() {
+            if name != b"state.json" {
+                return Err(CORRUPT);
+            }
             let state: StreamState = serde_json::from_slice(json).map_err(|_| CORRUPT)?;
             self.closing.push_back(ArchiveEntry::EndOffset(state.last_seq));
             Ok(ArchiveEntry::Header)
@@ -163,6 +177,7 @@ impl Converter {
                 .push_back(ArchiveEntry::ConsumerState(Bytes::copy_from_slice(name), state));
             Ok(ArchiveEntry::Consumer(Bytes::copy_from_slice(consumer.config.get().as_bytes())))
         } else if name.is_empty() {
+            // This entry ends the archive, so the deferred entries follow.
             self.has_ended = true;
             self.closing.push_back(ArchiveEntry::Trailer);
             self.closing.pop_front().ok_or(CORRUPT)
@@ -182,8 +197,10 @@ fn message(
 ) -> Result<ArchiveEntry, &'static str> {
     let subject = render::nats::parse(subject)
         .map_err(|_| "a message of the archive has a subject that is invalid or has a wildcard")?;
+    // This reverses the zigzag encoding.
     let nanos = (time >> 1).cast_signed() ^ -(time & 1).cast_signed();
     let timestamp_ms = nanos.div_euclid(1_000_000);
+
     let mut record = Record { value: Some(payload), timestamp_ms, ..Record::default() };
     if !headers.is_empty() {
         let raw = RawProperties { protocol: SourceProtocol::Nats, block: headers };

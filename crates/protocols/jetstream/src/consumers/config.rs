@@ -167,7 +167,8 @@ fn parse_time(text: &str) -> Result<Timestamp, ApiError> {
 /// timestamp plus one nanosecond, with which clients ask for the messages after that one.
 fn parse_start_time(text: &str) -> Result<Timestamp, ApiError> {
     let below_ms = text.split_once('.').and_then(|(_, fraction)| fraction.get(3..9));
-    Ok(Timestamp(parse_time(text)?.0 + i64::from(below_ms == Some("000001"))))
+    let Timestamp(ms) = parse_time(text)?;
+    Ok(Timestamp(if below_ms == Some("000001") { ms + 1 } else { ms }))
 }
 
 /// Converts the end of a pause to Unix milliseconds. Go's zero time stands for no pause.
@@ -190,10 +191,18 @@ pub(super) fn check_group(name: &str) -> Result<(), ApiError> {
     ])
 }
 
-/// Returns the error of the first check whose condition holds.
+/// Returns the error of the first check whose condition holds. A check is a row of a table: the
+/// condition, nats-server's error code and its description.
 fn first_error<const N: usize>(checks: [(bool, u16, &str); N]) -> Result<(), ApiError> {
     let failed = checks.into_iter().find(|(is_wrong, ..)| *is_wrong);
     failed.map_or(Ok(()), |(_, code, description)| Err(invalid(code, description)))
+}
+
+/// Gives a field its default if it is 0, which means "not set".
+fn set_default(value: &mut i64, default: i64) {
+    if *value == 0 {
+        *value = default;
+    }
 }
 
 fn positive(number: i64) -> Option<u64> {
@@ -226,8 +235,10 @@ impl Config {
         let name = String::from_utf8_lossy(&status.consumer.name).into_owned();
         let mut config = Self { name, pause_until, ..stored };
         for (value, usual) in config.usual_values() {
-            *value = if *value == 0 { usual } else { *value };
+            set_default(value, usual);
         }
+
+        // Pauses and priority groups require the API level 1, and all else the level 0.
         let needs_level = config.pause_until.is_some() || !config.priority_groups.is_empty();
         let values = [
             ("level", crate::API_LEVEL.to_string()),
@@ -277,22 +288,18 @@ impl Config {
         first_error([(!self.durable_name.is_empty(), 10020, text)])
     }
 
+    /// Checks a request whose subject demands a durable consumer.
+    pub(super) fn check_durable(&self) -> Result<(), ApiError> {
+        let text = "consumer expected to be durable but a durable name was not set";
+        first_error([(self.durable_name.is_empty(), 10018, text)])
+    }
+
     /// Checks a request against the consumer name and the filter in its subject, and adopts the
     /// name.
-    pub(super) fn check_subject(
-        &mut self,
-        name: &str,
-        must_be_durable: bool,
-        filter: &str,
-    ) -> Result<(), ApiError> {
+    pub(super) fn check_subject(&mut self, name: &str, filter: &str) -> Result<(), ApiError> {
         let durable = &self.durable_name;
         let has_filter = !filter.is_empty();
         first_error([
-            (
-                must_be_durable && durable.is_empty(),
-                10018,
-                "consumer expected to be durable but a durable name was not set",
-            ),
             (
                 !durable.is_empty() && durable != name,
                 10017,
@@ -325,14 +332,52 @@ impl Config {
         name.clone_into(&mut self.name);
         self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
         self.apply_flow_control_acks()?;
-        let limits = &stream.consumer_limits;
-        let server = &node.stream_limits;
+
+        let replaced = self.apply_limits(stream, node)?;
+        if pedantic && let Some(field) = replaced {
+            return Err(
+                ErrorCode::PEDANTIC.with(format_args!("pedantic mode: {field} would be replaced"))
+            );
+        }
+
+        let server_pending = node.stream_limits.max_pending.map(i64::from);
+        set_default(&mut self.max_deliver, -1);
+        if self.deliver_subject.is_empty() {
+            set_default(&mut self.max_waiting, MAX_WAITING);
+        }
+        if self.ack_policy != Acks::None {
+            let pending = MAX_ACK_PENDING.min(server_pending.unwrap_or(i64::MAX));
+            set_default(&mut self.max_ack_pending, pending);
+        }
+        if self.priority_policy == PriorityPolicy::PinnedClient {
+            set_default(&mut self.priority_timeout, PRIORITY_TIMEOUT);
+        }
+        self.check_stream_limits(stream, server_pending, node.replica_count())?;
+        if self.durable_name.is_empty() {
+            set_default(&mut self.inactive_threshold, EPHEMERAL_INACTIVITY);
+        }
+
+        self.check_general()?;
+        self.check_mode()?;
+        self.check_priorities()?;
+        Ok(self)
+    }
+
+    /// Raises the values that are below their range, derives `ack_wait`, and fills unset fields
+    /// from the limits of the stream and the server. Returns the first field that was replaced.
+    fn apply_limits(
+        &mut self,
+        stream: &StreamConfig,
+        node: &Node,
+    ) -> Result<Option<&'static str>, ApiError> {
         let mut replaced = None;
         let mut replace = |field: &'static str, value: &mut i64, new: i64| {
-            if std::mem::replace(value, new) != new {
+            if *value != new {
+                *value = new;
                 replaced.get_or_insert(field);
             }
         };
+
         for (field, value, lowest) in [
             ("max_deliver", &mut self.max_deliver, -1),
             ("max_ack_pending", &mut self.max_ack_pending, -1),
@@ -346,22 +391,25 @@ impl Config {
         ] {
             replace(field, value, lowest.max(*value));
         }
+
         let has_acks = self.ack_policy != Acks::None;
-        let set_default = |value: &mut i64, applies: bool, default: i64| {
-            *value = if applies && *value == 0 { default } else { *value };
-        };
-        set_default(&mut self.ack_wait, has_acks && self.ack_policy != Acks::FlowControl, ACK_WAIT);
+        if has_acks && self.ack_policy != Acks::FlowControl {
+            set_default(&mut self.ack_wait, ACK_WAIT);
+        }
         if let Some(first) = self.backoff.first() {
             replace("ack_wait", &mut self.ack_wait, *first);
         }
+
+        let limits = &stream.consumer_limits;
         if self.max_ack_pending == 0 && has_acks {
             replace("max_ack_pending", &mut self.max_ack_pending, limits.max_ack_pending);
         }
         if self.inactive_threshold == 0 {
             replace("inactive_threshold", &mut self.inactive_threshold, limits.inactive_threshold);
         }
-        let server_batch = server.max_pull_records.filter(|_| self.deliver_subject.is_empty());
-        if let Some(limit) = server_batch.map(i64::from) {
+
+        let is_pull = self.deliver_subject.is_empty();
+        if is_pull && let Some(limit) = node.stream_limits.max_pull_records.map(i64::from) {
             if self.max_batch == 0 {
                 replace("max_batch", &mut self.max_batch, limit);
             } else if self.max_batch > limit {
@@ -369,25 +417,7 @@ impl Config {
                 return Err(invalid(10125, text));
             }
         }
-        if let Some(field) = replaced.filter(|_| pedantic) {
-            return Err(
-                ErrorCode::PEDANTIC.with(format_args!("pedantic mode: {field} would be replaced"))
-            );
-        }
-        set_default(&mut self.max_deliver, true, -1);
-        set_default(&mut self.max_waiting, self.deliver_subject.is_empty(), MAX_WAITING);
-        let server_pending = server.max_pending.map(i64::from);
-        let pending = MAX_ACK_PENDING.min(server_pending.unwrap_or(i64::MAX));
-        set_default(&mut self.max_ack_pending, has_acks, pending);
-        let is_pinned = self.priority_policy == PriorityPolicy::PinnedClient;
-        set_default(&mut self.priority_timeout, is_pinned, PRIORITY_TIMEOUT);
-        self.check_stream_limits(stream, server_pending, node.replica_count())?;
-        let is_ephemeral = self.durable_name.is_empty();
-        set_default(&mut self.inactive_threshold, is_ephemeral, EPHEMERAL_INACTIVITY);
-        self.check_general()?;
-        self.check_mode()?;
-        self.check_priorities()?;
-        Ok(self)
+        Ok(replaced)
     }
 
     fn check_stream_limits(
@@ -396,19 +426,24 @@ impl Config {
         server_pending: Option<i64>,
         replicas: usize,
     ) -> Result<(), ApiError> {
-        let inactive = stream.consumer_limits.inactive_threshold;
-        let of_stream = Some(stream.consumer_limits.max_ack_pending).filter(|limit| *limit > 0);
-        if let Some(pending) = of_stream.into_iter().chain(server_pending).min()
+        let stream_pending =
+            Some(stream.consumer_limits.max_ack_pending).filter(|limit| *limit > 0);
+        let lowest_limit = [stream_pending, server_pending].into_iter().flatten().min();
+        // The value -1 means "unlimited", so it exceeds every limit.
+        if let Some(pending) = lowest_limit
             && !(0..=pending).contains(&self.max_ack_pending)
         {
             let text = format_args!("consumer max ack pending exceeds system limit of {pending}");
             return Err(invalid(10121, text));
         }
+
+        let inactive = stream.consumer_limits.inactive_threshold;
         if inactive > 0 && self.inactive_threshold > inactive {
             let limit = duration_text(inactive.unsigned_abs().div_ceil(1_000_000));
             let text = format_args!("consumer inactive threshold exceeds system limit of {limit}");
             return Err(invalid(10153, text));
         }
+
         let is_pull = self.deliver_subject.is_empty();
         first_error([
             (
@@ -431,6 +466,7 @@ impl Config {
         let metadata: usize = self.metadata.iter().map(|(key, text)| key.len() + text.len()).sum();
         let is_reserved = |c: char| c.is_whitespace() || c.is_control() || ".*>".contains(c);
         let has_filters = !self.filter_subjects.is_empty();
+
         first_error([
             (
                 self.name.len() > NAME_MAX,
@@ -478,9 +514,11 @@ impl Config {
         ])
     }
 
+    /// Checks the settings that apply only to push consumers or only to pull consumers.
     fn check_mode(&self) -> Result<(), ApiError> {
         let is_pull = self.deliver_subject.is_empty();
         let heartbeat = self.idle_heartbeat;
+
         first_error([
             (
                 !is_pull && self.max_waiting > 0,
@@ -586,8 +624,9 @@ impl Config {
         if self.ack_policy != Acks::FlowControl {
             return Ok(());
         }
+
         self.flow_control = true;
-        self.idle_heartbeat = if self.idle_heartbeat == 0 { SECOND } else { self.idle_heartbeat };
+        set_default(&mut self.idle_heartbeat, SECOND);
         first_error([
             (
                 self.deliver_subject.is_empty(),
@@ -610,15 +649,18 @@ impl Config {
         stream: &StreamDeclaration,
         private: &Exchange,
     ) -> Result<ConsumerConfig, ApiError> {
-        let waits = match self.backoff.is_empty() && self.ack_policy != Acks::FlowControl {
-            true => std::slice::from_ref(&self.ack_wait),
-            false => &self.backoff[..],
-        };
+        let uses_ack_wait = self.backoff.is_empty() && self.ack_policy != Acks::FlowControl;
+        let waits =
+            if uses_ack_wait { std::slice::from_ref(&self.ack_wait) } else { &self.backoff[..] };
+
         // The broker keeps the end of the pause, because it changes without an update.
         let mut stored = Self { pause_until: None, ..self.clone() };
         for (value, usual) in stored.usual_values() {
-            *value = if *value == usual { 0 } else { *value };
+            if *value == usual {
+                *value = 0;
+            }
         }
+
         Ok(ConsumerConfig {
             filters: self.filters()?,
             start: self.start()?,
@@ -636,6 +678,7 @@ impl Config {
                 true => DeliveryMode::Pull(self.pull_config()),
                 false => DeliveryMode::Push(self.push_config(stream, private)?),
             },
+            // The API counts bits, and the broker counts bytes.
             max_rate: (self.rate_limit_bps > 0).then(|| self.rate_limit_bps.div_ceil(8)),
             original_pace: self.replay_policy == ReplayPolicy::Original,
             sample_percent: self.sample_percent()?,
@@ -650,8 +693,11 @@ impl Config {
     }
 
     fn sample_percent(&self) -> Result<u8, ApiError> {
+        if self.sample_freq.is_empty() {
+            return Ok(0);
+        }
         let text = self.sample_freq.strip_suffix('%').unwrap_or(&self.sample_freq);
-        match if self.sample_freq.is_empty() { Ok(0) } else { text.parse::<u64>() } {
+        match text.parse::<u64>() {
             Ok(percent) => Ok(u8::try_from(percent).unwrap_or(u8::MAX).min(100)),
             Err(error) => Err(invalid(
                 10095,
@@ -668,20 +714,24 @@ impl Config {
                 .ok_or_else(|| ErrorCode::STREAM_INVALID_CONFIG.with("invalid subject"))
         };
         let filters = subjects.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        let nests = |(at, one): (usize, &&String)| {
-            subjects[..at].iter().any(|other| contains(one, other) || contains(other, one))
-        };
-        if subjects.iter().enumerate().any(nests) {
-            return Err(invalid(10138, "consumer subject filters cannot overlap"));
+
+        for (index, subject) in subjects.iter().enumerate() {
+            let earlier = &subjects[..index];
+            if earlier.iter().any(|other| contains(subject, other) || contains(other, subject)) {
+                return Err(invalid(10138, "consumer subject filters cannot overlap"));
+            }
         }
+
         // The broker reads and counts faster without a filter.
         let is_everything = |filter: &Filter| filter.tokens().eq([FilterToken::TailOne]);
         Ok(if filters.iter().any(is_everything) { Vec::new() } else { filters })
     }
 
+    /// Returns the start that the deliver policy selects, if the other settings agree with it.
     fn start(&self) -> Result<ConsumerStart, ApiError> {
         let time = self.opt_start_time.as_deref().map(parse_start_time).transpose()?;
         let has_filter = !self.filter_subject.is_empty() || !self.filter_subjects.is_empty();
+
         let (policy, missing) = match (self.deliver_policy, offset(self.opt_start_seq), time) {
             (DeliverPolicy::All, None, None) => return Ok(ConsumerStart::First),
             (DeliverPolicy::Last, None, None) => return Ok(ConsumerStart::Last),
@@ -695,6 +745,8 @@ impl Config {
             (DeliverPolicy::ByStartTime, None, Some(time)) => {
                 return Ok(ConsumerStart::Time(time.0));
             }
+
+            // The policy lacks a setting that it needs.
             (DeliverPolicy::LastPerSubject, None, None) => {
                 ("last per subject", Some("filter subject"))
             }
@@ -702,6 +754,8 @@ impl Config {
                 ("by start sequence", Some("start sequence"))
             }
             (DeliverPolicy::ByStartTime, _, None) => ("by start time", Some("start time")),
+
+            // The policy has a start sequence or a start time that it does not use.
             (DeliverPolicy::All, ..) => ("all", None),
             (DeliverPolicy::Last, ..) => ("last", None),
             (DeliverPolicy::New, ..) => ("new", None),
@@ -709,6 +763,7 @@ impl Config {
             (DeliverPolicy::ByStartSequence, ..) => ("by start sequence", None),
             (DeliverPolicy::ByStartTime, ..) => ("by start time", None),
         };
+
         let is_sequence =
             self.opt_start_seq > 0 && self.deliver_policy != DeliverPolicy::ByStartSequence;
         let problem = match missing {
@@ -752,6 +807,7 @@ impl Config {
         if stream.filters.iter().any(|filter| filter.matches(&to.subject)) {
             return Err(invalid(10081, "consumer deliver subject forms a cycle"));
         }
+
         Ok(PushConfig {
             to,
             group: Some(self.deliver_group.clone().into()).filter(|name: &Bytes| !name.is_empty()),

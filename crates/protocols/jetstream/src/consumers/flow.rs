@@ -51,11 +51,12 @@ impl WaitingPulls {
 
     fn insert(&mut self, key: String, to: Bytes, until: Option<Instant>) {
         let is_full = self.bytes > WAITING_BYTES_MAX;
-        let old = self.by_consumer.remove_entry(&key);
-        if let Some((key, (to, _))) =
-            old.or_else(|| is_full.then(|| self.by_consumer.pop_first())?)
-        {
-            self.bytes -= Self::entry_bytes(&key, &to);
+        let mut removed = self.by_consumer.remove_entry(&key);
+        if removed.is_none() && is_full {
+            removed = self.by_consumer.pop_first();
+        }
+        if let Some((old_key, (old_to, _))) = removed {
+            self.bytes -= Self::entry_bytes(&old_key, &old_to);
         }
         self.bytes += Self::entry_bytes(&key, &to);
         self.by_consumer.insert(key, (to, until));
@@ -112,13 +113,17 @@ pub(super) fn pull(
     let Some(to) = cx.reply_to.and_then(|to| inbox(to, cx.connection.private)) else {
         return Next::Done;
     };
+
     match parse_pull(PullRequest::new(to, 1), body.trim_ascii()) {
         Ok(pull) => {
-            if let Some(to) = cx.reply_to.filter(|_| !pull.no_wait) {
+            if !pull.no_wait
+                && let Some(to) = cx.reply_to
+            {
                 let wait = pull.wait_ms.map(Duration::from_millis);
                 let until = wait.and_then(|wait| cx.connection.now.instant.checked_add(wait));
                 waiting.insert(format!("{stream}.{name}"), to.clone(), until);
             }
+
             let step = Step {
                 has_heartbeat: pull.heartbeat_ms.is_some(),
                 has_pin: pull.pin.is_some(),
@@ -134,12 +139,14 @@ pub(super) fn pull(
     }
 }
 
-fn parse_pull(one: PullRequest, body: &[u8]) -> Result<PullRequest, String> {
+/// Applies the body of a pull request to `defaults`. An error is the reason for the client.
+fn parse_pull(defaults: PullRequest, body: &[u8]) -> Result<PullRequest, String> {
     let positive = |number: Option<i64>| u64::try_from(number?).ok().filter(|number| *number > 0);
     if !body.starts_with(b"{") {
         let records = std::str::from_utf8(body).ok().and_then(|text| text.parse().ok());
-        return Ok(PullRequest { records: positive(records).unwrap_or(1), ..one });
+        return Ok(PullRequest { records: positive(records).unwrap_or(1), ..defaults });
     }
+
     if body.len() > BODY_MAX {
         return Err("the request exceeds the limit of 4 KiB".to_owned());
     }
@@ -148,14 +155,17 @@ fn parse_pull(one: PullRequest, body: &[u8]) -> Result<PullRequest, String> {
     if heartbeat > 0 && heartbeat.saturating_mul(2) > body.expires.unwrap_or(0) {
         return Err("heartbeat value too large".to_owned());
     }
+
     let priority =
         u8::try_from(body.priority.unwrap_or(0)).ok().filter(|priority| *priority <= PRIORITY_MAX);
     // A pin that the server has not issued matches no consumer.
     let pin =
         body.id.filter(|id| !id.is_empty()).map(|id| u64::from_str_radix(&id, 16).unwrap_or(0));
+
     Ok(PullRequest {
         records: positive(body.batch).unwrap_or(1),
         bytes: positive(body.max_bytes),
+        // The value 0 means no expiry, and a negative one has already passed.
         wait_ms: body
             .expires
             .filter(|nanos| *nanos != 0)
@@ -167,7 +177,7 @@ fn parse_pull(one: PullRequest, body: &[u8]) -> Result<PullRequest, String> {
         min_pending: positive(body.min_ack_pending),
         pin,
         priority: priority.ok_or("Priority must be between 0 and 9")?,
-        ..one
+        ..defaults
     })
 }
 
@@ -182,12 +192,13 @@ pub(super) fn acknowledge<'a>(
     tokens: &[&'a str],
     body: &[u8],
 ) -> Option<Answer<'a>> {
-    let (stream, name, sequence) = split_ack_subject(tokens)?;
+    let AckSubject { stream, name, sequence } = split_ack_subject(tokens)?;
     let offset = offset(sequence.parse().ok()?)?;
     let (verb, argument) = match body.iter().position(|byte| *byte == b' ') {
-        Some(at) => (&body[..at], body[at..].trim_ascii()),
+        Some(space) => (&body[..space], body[space..].trim_ascii()),
         None => (body, &[][..]),
     };
+
     let outcome = match verb {
         b"" | b"+ACK" | b"+OK" | b"+NXT" => AckOutcome::Processed,
         b"-NAK" => AckOutcome::Retry(nak_delay_ms(argument)),
@@ -197,6 +208,7 @@ pub(super) fn acknowledge<'a>(
         )),
         _ => return None,
     };
+
     // The reply subject of `+NXT` receives the next messages instead of a confirmation.
     let confirm = cx.reply_to.is_some() && verb != b"+NXT";
     let operation =
@@ -204,11 +216,19 @@ pub(super) fn acknowledge<'a>(
     Some(Answer { stream, name, operation: Some(operation), confirm, last_stored: None })
 }
 
-/// Returns the stream, the consumer and the sequence from the tokens that follow `$JS.ACK`.
-fn split_ack_subject<'a>(tokens: &[&'a str]) -> Option<(&'a str, &'a str, &'a str)> {
+/// The tokens of an acknowledgement subject that identify the message.
+struct AckSubject<'a> {
+    stream: &'a str,
+    /// The name of the consumer.
+    name: &'a str,
+    sequence: &'a str,
+}
+
+/// Parses the tokens that follow `$JS.ACK`.
+fn split_ack_subject<'a>(tokens: &[&'a str]) -> Option<AckSubject<'a>> {
     match *tokens {
         [stream, name, _, sequence, _, _, _] | [_, _, stream, name, _, sequence, _, _, _, ..] => {
-            Some((stream, name, sequence))
+            Some(AckSubject { stream, name, sequence })
         }
         _ => None,
     }
@@ -218,7 +238,8 @@ fn split_ack_subject<'a>(tokens: &[&'a str]) -> Option<(&'a str, &'a str, &'a st
 pub(crate) fn implied_pull(ack: &Publish) -> Option<Publish> {
     let body = ack.payload.strip_prefix(b"+NXT").filter(|rest| matches!(rest, [] | [b' ', ..]))?;
     let subject = std::str::from_utf8(&ack.subject).ok()?.strip_prefix("$JS.ACK.")?;
-    let (stream, name, _) = split_ack_subject(&subject.split('.').collect::<Vec<_>>())?;
+    let AckSubject { stream, name, .. } =
+        split_ack_subject(&subject.split('.').collect::<Vec<_>>())?;
     let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}").into();
     Some(Publish { subject, payload: ack.payload.slice_ref(body), ..ack.clone() })
 }
@@ -272,11 +293,10 @@ pub(super) fn resume(cx: &mut Context<'_, '_>, step: Step, reply: &Reply) {
 /// Returns the status line of a rejected pull request.
 fn pull_status(error: &RequestError, has_pin: bool, has_group: bool) -> (u16, String) {
     let RequestError::Consumer(reason) = error else {
-        return (
-            if *error == RequestError::PermissionDenied { 403 } else { 409 },
-            error.to_string(),
-        );
+        let status = if *error == RequestError::PermissionDenied { 403 } else { 409 };
+        return (status, error.to_string());
     };
+
     let bad = |text: &str| (400, format!("Bad Request - {text}"));
     match *reason {
         ConsumerError::NotPull => (409, "Consumer is push based".to_owned()),

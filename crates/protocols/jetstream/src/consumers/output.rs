@@ -42,7 +42,6 @@ pub fn write_reply_subject(
 ) -> bool {
     match &envelope.output {
         ConsumerOutput::Record(delivery) => {
-            let ms = record.timestamp_ms.clamp(0, i64::MAX / 1_000_000).unsigned_abs();
             out.extend_from_slice(b"$JS.ACK.");
             put_names(envelope, out);
             for number in [delivery.deliveries.into(), sequence(delivery.offset), delivery.sequence]
@@ -50,7 +49,9 @@ pub fn write_reply_subject(
                 put_number(out, number);
                 out.extend_from_slice(b".");
             }
-            // The time is in nanoseconds.
+
+            // The time is in nanoseconds, which are the milliseconds followed by six zeros.
+            let ms = record.timestamp_ms.clamp(0, i64::MAX / 1_000_000).unsigned_abs();
             put_number(out, ms);
             out.extend_from_slice(if ms > 0 { b"000000." } else { b"." });
             put_number(out, delivery.backlog);
@@ -61,13 +62,14 @@ pub fn write_reply_subject(
     true
 }
 
-/// Returns the header block of a consumer's output. `own` is the block of the message's record,
-/// which is empty if it has no headers.
-pub fn output_headers(envelope: &ConsumerEnvelope, own: Bytes) -> Bytes {
+/// Returns the header block of a consumer's output. `record_block` is the block of the message's
+/// record, which is empty if it has no headers.
+pub fn output_headers(envelope: &ConsumerEnvelope, record_block: Bytes) -> Bytes {
     let mut fields: Vec<(&str, Bytes)> = Vec::new();
     let text = |number: u64| Bytes::from(number.to_string());
+
     let (status, description) = match &envelope.output {
-        ConsumerOutput::Record(record) => return record_headers(record, own),
+        ConsumerOutput::Record(record) => return record_headers(record, record_block),
         ConsumerOutput::FlowControl(_) => (100, "FlowControl Request"),
         ConsumerOutput::Heartbeat { sequence, next_offset, flow_control } => {
             fields.push(("Nats-Last-Consumer", text(*sequence)));
@@ -99,6 +101,7 @@ pub fn output_headers(envelope: &ConsumerEnvelope, own: Bytes) -> Bytes {
             }
         }
     };
+
     let mut block = HeaderBuilder::with_status(status, description);
     for (name, value) in fields {
         // The names of streams and consumers contain no line breaks, so no field is left out.
@@ -108,28 +111,32 @@ pub fn output_headers(envelope: &ConsumerEnvelope, own: Bytes) -> Bytes {
 }
 
 /// Adds the fields of a delivery to the header block of its record.
-fn record_headers(record: &ConsumedRecord, own: Bytes) -> Bytes {
+fn record_headers(record: &ConsumedRecord, record_block: Bytes) -> Bytes {
     if record.omitted_bytes.is_none() && record.pin.is_none() {
-        return own;
+        return record_block;
     }
-    let mut block = own.strip_suffix(b"\r\n").unwrap_or(b"NATS/1.0\r\n").to_vec();
-    let size = record.omitted_bytes.map(|size| format!("Nats-Msg-Size: {size}\r\n"));
-    let pin = record.pin.map(|pin| format!("Nats-Pin-Id: {}\r\n", pin_text(pin)));
-    block.extend(size.into_iter().chain(pin).flat_map(String::into_bytes));
+
+    let mut block = record_block.strip_suffix(b"\r\n").unwrap_or(b"NATS/1.0\r\n").to_vec();
+    if let Some(size) = record.omitted_bytes {
+        block.extend_from_slice(format!("Nats-Msg-Size: {size}\r\n").as_bytes());
+    }
+    if let Some(pin) = record.pin {
+        block.extend_from_slice(format!("Nats-Pin-Id: {}\r\n", pin_text(pin)).as_bytes());
+    }
     block.extend_from_slice(b"\r\n");
     block.into()
 }
 
 /// Returns the size by which clients count a delivered message against `max_bytes`: its subject,
-/// reply subject, headers and payload. `own` is as for [`output_headers`].
-pub fn output_size(envelope: &ConsumerEnvelope, record: &Record, own: Bytes) -> usize {
+/// reply subject, headers and payload. `record_block` is as for [`output_headers`].
+pub fn output_size(envelope: &ConsumerEnvelope, record: &Record, record_block: Bytes) -> usize {
     let ConsumerOutput::Record(delivery) = &envelope.output else { return 0 };
     let mut reply = BytesMut::with_capacity(128);
     write_reply_subject(envelope, record, &mut reply);
     let payload = record.value.as_ref().map_or(0, Bytes::len);
     render::nats::length(&delivery.subject)
         + reply.len()
-        + record_headers(delivery, own).len()
+        + record_headers(delivery, record_block).len()
         + payload
 }
 
@@ -153,6 +160,7 @@ pub fn consumer_advisory(
     let name = &event.consumer;
     let stream = StreamName::of_partition(name.stream.clone(), name.partition, event.partitions);
     let consumer = String::from_utf8_lossy(&name.name);
+
     let action = "advisory.v1.consumer_action";
     let (prefix, schema, mut body) = match &event.kind {
         AdvisoryKind::DeliveryLimit => {
@@ -178,11 +186,13 @@ pub fn consumer_advisory(
             ("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", body)
         }
     };
+
     body["type"] = format!("io.nats.jetstream.{schema}").into();
     body["id"] = format!("{:032X}", u128::from_be_bytes(id)).into();
     body["timestamp"] = Timestamp(unix_ms).to_string().into();
     body["stream"] = stream.to_string().into();
     body["consumer"] = consumer[..].into();
+
     let subject = format!("$JS.EVENT.{prefix}.{stream}.{consumer}");
     let to = Address::Subject(private.clone(), render::nats::parse(subject.as_bytes()).ok()?);
     Some(Publish::new(to, Record { value: Some(body.to_string().into()), ..Record::default() }))

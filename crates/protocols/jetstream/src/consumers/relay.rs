@@ -61,7 +61,18 @@ impl LocalConsumers {
     }
 
     fn find(&self, stream: &str, name: &str) -> Option<&ConsumerName> {
-        self.0.iter().find(|known| known.0 == stream && known.1.name == name).map(|known| &known.1)
+        let (_, consumer) =
+            self.0.iter().find(|(known, consumer)| known == stream && consumer.name == name)?;
+        Some(consumer)
+    }
+
+    /// Remembers that a consumer is local, in place of the oldest one if the list is full.
+    fn remember(&mut self, stream: String, name: &str) {
+        if self.find(&stream, name).is_none() {
+            let consumer = consumer_name(&StreamName::parse(&stream), name);
+            self.0.truncate(LOCAL_MAX - 1);
+            self.0.insert(0, (stream, consumer));
+        }
     }
 
     /// Starts to handle the answer that was parsed from `message`.
@@ -75,6 +86,7 @@ impl LocalConsumers {
             return Next::Done;
         };
         let Some(operation) = operation else { return publish(cx, message, confirm) };
+
         if !confirm
             && last_stored.is_none()
             && let Some(consumer) = self.find(stream, name)
@@ -82,6 +94,7 @@ impl LocalConsumers {
             send_oneway(cx.connection.out, consumer, operation);
             return Next::Done;
         }
+
         let request = request(&StreamName::parse(stream), name, operation);
         let consumer = (stream.to_owned(), name.to_owned());
         let message = Box::new(message.clone());
@@ -102,10 +115,18 @@ impl LocalConsumers {
             // Clients take any answer for a confirmation, so a failure gets none.
             Step::Local { .. } if matches!(reply, Reply::Error(_)) => {}
             Step::Local { consumer, last_stored: Some(offset), .. } => {
-                let stream = StreamName::parse(&consumer.0);
-                let describe = request(&stream, &consumer.1, ConsumerOperation::Describe);
+                let (stream, name) = &consumer;
+                let describe =
+                    request(&StreamName::parse(stream), name, ConsumerOperation::Describe);
                 return Next::Request(describe, Step::Describe { consumer, offset });
             }
+            Step::Local { consumer: (stream, name), confirm, .. } => {
+                self.remember(stream, &name);
+                if confirm {
+                    cx.respond(Bytes::new(), Bytes::new());
+                }
+            }
+
             Step::Describe { consumer: (stream, name), offset } => {
                 if let Reply::Consumers(page) = reply
                     && let Some(status) = page.consumers.first()
@@ -117,18 +138,10 @@ impl LocalConsumers {
                     cx.connection.out.send_oneway(request(&StreamName::parse(&stream), &name, ack));
                 }
             }
-            Step::Local { consumer: (stream, name), confirm, .. } => {
-                if self.find(&stream, &name).is_none() {
-                    let consumer = consumer_name(&StreamName::parse(&stream), &name);
-                    self.0.truncate(LOCAL_MAX - 1);
-                    self.0.insert(0, (stream, consumer));
-                }
-                if confirm {
-                    cx.respond(Bytes::new(), Bytes::new());
-                }
-            }
+
             Step::Published { confirm } => {
-                if confirm && !matches!(reply, Reply::Published(to) if to.matched > 0) {
+                let has_responders = matches!(reply, Reply::Published(to) if to.matched > 0);
+                if confirm && !has_responders {
                     respond_status(cx, 503, "");
                 }
             }
@@ -145,7 +158,8 @@ fn send_oneway(out: &mut Outbox, consumer: &ConsumerName, mut operation: Consume
         && let ConsumerOperation::Acknowledge(earlier) = &mut last.operation
         && earlier.len() < JOINED_ACKS_MAX
     {
-        return earlier.append(acks);
+        earlier.append(acks);
+        return;
     }
     let consumer = consumer.clone();
     out.send_oneway(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })));
@@ -163,6 +177,7 @@ fn publish(cx: &Context<'_, '_>, message: &nats_codec::Publish, confirm: bool) -
         let protocol = model::fields::SourceProtocol::Nats;
         record.properties_mut().raw = Some(model::record::RawProperties { protocol, block });
     }
+
     let publish = Publish::new(Address::Subject(private.clone(), subject), record);
     Next::Request(Request::Publish(publish), Step::Published { confirm })
 }

@@ -98,6 +98,8 @@ impl Batches {
         let id = id_of(&message).ok_or(INVALID_ID)?.to_owned();
         let to = message.reply.as_deref().map(Bytes::copy_from_slice);
         let deadline = cx.now.instant + Duration::from_millis(IDLE_MS.unsigned_abs());
+
+        // The batch returns to the map only at the end, so every error abandons it.
         let mut batch = match (self.0.remove(&id), target) {
             (Some(batch), _) => batch,
             (None, Some(_)) if self.0.len() >= BATCHES_MAX => {
@@ -114,11 +116,14 @@ impl Batches {
             },
             (None, None) => return Err(INCOMPLETE.into()),
         };
+
         let number = message.header("Nats-Batch-Sequence").map(String::from_utf8_lossy);
         let number: usize = number.and_then(|text| text.parse().ok()).ok_or(MISSING_SEQUENCE)?;
         if number != batch.records.len() + 1 {
             return Err(INCOMPLETE.into());
         }
+
+        // `eob` (end of batch) commits the earlier messages without storing this one.
         let (is_stored, is_last) = match message.header("Nats-Batch-Commit") {
             None => (true, false),
             Some(b"1") => (true, true),
@@ -129,6 +134,7 @@ impl Batches {
         if is_stored {
             batch.push(message)?;
         }
+
         if exceeds("messages per atomic batch", batch.records.len(), MESSAGES_MAX) {
             return Err(TOO_LARGE.with("atomic publish batch is too large: 1000"));
         }
@@ -136,8 +142,11 @@ impl Batches {
             let text = "atomic publish batch is too large: a connection can hold 64 MiB of batches";
             return Err(TOO_LARGE.with(text));
         }
+
         if is_last {
-            batch.records.iter_mut().for_each(|new| start_at(&mut new.record, cx.now.unix_ms));
+            for new in &mut batch.records {
+                start_at(&mut new.record, cx.now.unix_ms);
+            }
             let target = WriteTarget::Publish(Some(batch.partition));
             let write = WriteRecords { target, records: batch.records, checkpoint: None };
             return Ok(Next::Request(
@@ -145,6 +154,7 @@ impl Batches {
                 Step::Commit(id, to),
             ));
         }
+
         self.0.insert(id, Batch { deadline, ..batch });
         respond(cx, to, Bytes::new());
         Ok(Next::Done)
@@ -153,7 +163,8 @@ impl Batches {
 
 /// Moves the timestamp of a record, and with it the start of its TTL, to the time of the commit.
 fn start_at(record: &mut Record, unix_ms: i64) {
-    let waited_ms = unix_ms.saturating_sub(std::mem::replace(&mut record.timestamp_ms, unix_ms));
+    let waited_ms = unix_ms.saturating_sub(record.timestamp_ms);
+    record.timestamp_ms = unix_ms;
     if let Some(expiry) = record.properties.as_mut().and_then(|all| all.expires_at_ms.as_mut()) {
         *expiry = expiry.saturating_add(waited_ms);
     }
@@ -168,11 +179,14 @@ impl Batch {
             let text = format!("atomic publish unsupported header used: {name}");
             return Err(UNSUPPORTED_HEADER.with(text));
         }
+
         let mut write = message.conditions("Nats-Batch-")?;
         write.reject_duplicate = true;
         let earlier = self.records.len() as u64;
+        // No stream ends at `u64::MAX`, so an impossible expectation still fails.
         write.expected_end =
             write.expected_end.map(|end| end.checked_sub(earlier).unwrap_or(u64::MAX));
+
         let Address::Subject(_, subject) = &message.publish.to else {
             return Err(INCOMPLETE.into());
         };
@@ -180,12 +194,13 @@ impl Batch {
         let stored = transformed.unwrap_or_else(|| subject.detached());
         if let Some((filter, _)) = &mut write.expected_subject_end {
             // A condition on the message's own subject applies to the subject that is stored.
-            let is_own = *filter == Filter::literal(subject);
-            if self
-                .stored
-                .iter()
-                .any(|subject| if is_own { *subject == stored } else { filter.matches(subject) })
-            {
+            let is_own_subject = *filter == Filter::literal(subject);
+            let conflicts = if is_own_subject {
+                self.stored.contains(&stored)
+            } else {
+                self.stored.iter().any(|other| filter.matches(other))
+            };
+            if conflicts {
                 let text =
                     "wrong last sequence: an earlier message of the batch has the expected subject";
                 return Err(ErrorCode::WRONG_LAST_SEQUENCE.with(text));
@@ -194,6 +209,7 @@ impl Batch {
         }
         self.bytes += size_of::<Subject>() + stored.as_bytes().len();
         self.stored.push(stored);
+
         message.remove_reply_address();
         let to = detached_address(&message.publish.to);
         let mut record = message.publish.record;
@@ -213,6 +229,7 @@ pub(super) fn acknowledge(cx: &mut Connection<'_>, id: &str, to: Option<Bytes>, 
     };
     let last = written.records.last().map(|record| record.offset);
     let mut ack = acknowledgement(cx, &name_of(&written.partition), last);
-    (ack["batch"], ack["count"]) = (id.into(), written.records.len().into());
+    ack["batch"] = id.into();
+    ack["count"] = written.records.len().into();
     respond(cx, to, ack.to_string());
 }

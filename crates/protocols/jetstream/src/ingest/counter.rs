@@ -4,8 +4,8 @@
 //! last one. If another connection was faster, the increment starts again.
 
 use broker_api::{
-    AckLevel, GetRecords, Publish, ReadRequest, RecordSelector, Reply, Request, RequestError,
-    StreamOptions, StreamViolation, StreamWrite, TargetPartition,
+    AckLevel, FoundRecord, GetRecords, Publish, ReadRequest, RecordSelector, Reply, Request,
+    RequestError, StreamOptions, StreamViolation, StreamWrite, TargetPartition,
 };
 use model::filter::Filter;
 use model::record::Address;
@@ -53,6 +53,7 @@ pub(super) fn start(
         Ok(parsed) => parsed,
         Err(error) => return reject(cx, message.reply, error),
     };
+
     let Address::Subject(_, subject) = &message.publish.to else { return Next::Done };
     let transformed = options.transform.as_ref().and_then(|rule| rule.apply(subject));
     let stored = transformed.unwrap_or_else(|| subject.clone());
@@ -61,12 +62,14 @@ pub(super) fn start(
     read(Box::new(Step { message, write, stream, stored, increment, total: None, attempts: 0 }))
 }
 
+/// Returns the increment of a message and the conditions of its write.
 fn parse(message: &IncomingMessage) -> Result<(i128, StreamWrite), ApiError> {
     if !message.publish.record.payload().is_empty() {
         return Err(HAS_PAYLOAD.into());
     }
     let text = message.header("Nats-Incr").map(String::from_utf8_lossy);
     let increment = text.and_then(|text| text.parse().ok()).ok_or(INVALID)?;
+
     let write = message.conditions("Nats-Incr")?;
     let has_condition = write.expected_end.is_some()
         || write.expected_subject_end.is_some()
@@ -78,7 +81,8 @@ fn parse(message: &IncomingMessage) -> Result<(i128, StreamWrite), ApiError> {
 }
 
 fn read(mut step: Box<Step>) -> Next<super::Step> {
-    (step.total, step.attempts) = (None, step.attempts + 1);
+    step.total = None;
+    step.attempts += 1;
     let get = GetRecords {
         stream: step.stream.stream_ref(),
         partition: step.stream.partition(),
@@ -90,16 +94,21 @@ fn read(mut step: Box<Step>) -> Next<super::Step> {
     Next::Request(Request::Read(ReadRequest::Records(get)), super::Step::Counter(step))
 }
 
-/// Stores the sum of the increment and the last total, which is at `offset`.
-fn write(
-    mut step: Box<Step>,
-    old: i128,
-    offset: Option<u64>,
-) -> Result<Next<super::Step>, ApiError> {
+fn parse_total(payload: &[u8]) -> Option<i128> {
+    serde_json::from_slice::<Total>(payload).ok()?.val.parse().ok()
+}
+
+/// Stores the sum of the increment and the total in `last`, which a new counter does not have.
+fn write(mut step: Box<Step>, last: Option<&FoundRecord>) -> Result<Next<super::Step>, ApiError> {
+    let old = match last {
+        Some(last) => parse_total(&last.record.payload()).ok_or(BROKEN)?,
+        None => 0,
+    };
     let total = old.checked_add(step.increment);
     let total = total.ok_or_else(|| INVALID.with("the counter would exceed 128 bits"))?;
     step.total = Some(total);
-    let condition = (Filter::literal(&step.stored), offset.map_or(0, |offset| offset + 1));
+
+    let condition = (Filter::literal(&step.stored), last.map_or(0, |last| last.offset + 1));
     let write = StreamWrite { expected_subject_end: Some(condition), ..step.write.clone() };
     let original = &step.message.publish;
     let mut publish = Publish::new(original.to.clone(), original.record.clone());
@@ -109,17 +118,14 @@ fn write(
     Ok(Next::Request(Request::Publish(publish), super::Step::Counter(step)))
 }
 
+/// Continues an increment with the reply to its read or to its write.
 pub(super) fn resume(cx: &mut Connection<'_>, step: Box<Step>, reply: Reply) -> Next<super::Step> {
     let to = step.message.reply.clone();
     if let Reply::Records(found) = &reply {
-        let last = found.records.first().map_or(Some((0, None)), |last| {
-            let total: Total = serde_json::from_slice(&last.record.payload()).ok()?;
-            Some((total.val.parse().ok()?, Some(last.offset)))
-        });
-        let next =
-            last.ok_or_else(|| BROKEN.into()).and_then(|(old, offset)| write(step, old, offset));
-        return next.unwrap_or_else(|error| reject(cx, to, error));
+        return write(step, found.records.first()).unwrap_or_else(|error| reject(cx, to, error));
     }
+
+    // Another connection has changed the counter since the read.
     if let Reply::Error(RequestError::Stream(StreamViolation::WrongEnd(_))) = reply {
         if step.attempts < ATTEMPTS_MAX {
             return read(step);
@@ -127,12 +133,15 @@ pub(super) fn resume(cx: &mut Connection<'_>, step: Box<Step>, reply: Reply) -> 
         let text = "other clients change the counter too often; retry later";
         return reject(cx, to, ErrorCode::STORE_FAILED.with(text));
     }
+
     let Reply::Stored(stored) = &reply else { return reject(cx, to, failure(&reply, None)) };
     let mut ack = acknowledgement(cx, &step.stream, Some(stored.offset));
-    match step.total.filter(|_| !stored.duplicate) {
-        Some(total) => ack["val"] = total.to_string().into(),
-        None => ack["duplicate"] = true.into(),
+    match step.total {
+        Some(total) if !stored.duplicate => ack["val"] = total.to_string().into(),
+        _ => ack["duplicate"] = true.into(),
     }
-    respond(cx, to.filter(|_| !stored.no_ack), ack.to_string());
+    if !stored.no_ack {
+        respond(cx, to, ack.to_string());
+    }
     Next::Done
 }

@@ -53,6 +53,7 @@ struct Control<'a> {
 }
 
 impl<'a> Control<'a> {
+    /// Reads the tokens from the end, because the inbox can have any number of them.
     fn parse(reply: &'a [u8]) -> Option<Self> {
         let mut tokens = std::str::from_utf8(reply.strip_suffix(SUFFIX)?).ok()?.rsplit('.');
         let operation = match tokens.next()? {
@@ -69,8 +70,10 @@ impl<'a> Control<'a> {
             "fail" => false,
             _ => return None,
         };
-        let flow = Some(tokens.next()?.parse().ok()?).filter(|flow| *flow > 0);
-        let flow = flow.unwrap_or(DEFAULT_FLOW);
+        let flow = match tokens.next()?.parse::<u16>().ok()? {
+            0 => DEFAULT_FLOW,
+            flow => flow,
+        };
         Some(Self { id: tokens.next()?, flow, allows_gaps, sequence, operation })
     }
 }
@@ -146,18 +149,26 @@ impl Batches {
         let Some(control) = Control::parse(&reply) else {
             return reject(cx, Some(reply.clone()), INVALID_PATTERN.into());
         };
-        let opened = || self.open(cx, control, &reply, target);
-        let key = match target.is_some().then(opened).or_else(|| self.key_of(control.id).map(Ok)) {
-            Some(Ok(key)) => key,
-            Some(Err(code)) => return reject(cx, Some(reply.clone()), code.into()),
-            None => return reject(cx, Some(reply.clone()), UNKNOWN_ID.into()),
+
+        let key = match target {
+            Some(target) => self.open(cx, control, &reply, target),
+            None => self.key_of(control.id).ok_or(UNKNOWN_ID),
         };
-        let is_stored =
-            self.open.get_mut(&key).is_some_and(|batch| batch.receive(cx, control, &reply));
+        let key = match key {
+            Ok(key) => key,
+            Err(code) => return reject(cx, Some(reply.clone()), code.into()),
+        };
+
+        let Some(batch) = self.open.get_mut(&key) else {
+            debug_assert!(false, "the batch has just been opened or found");
+            return Next::Done;
+        };
+        let must_store = batch.receive(cx, control, &reply);
         self.report(cx, key);
-        if !is_stored {
+        if !must_store {
             return Next::Done;
         }
+
         self.in_flight += 1;
         message.remove_reply_address();
         message.publish.ack_level = AckLevel::Captured;
@@ -165,25 +176,30 @@ impl Batches {
         Next::Request(Request::Publish(message.publish), super::Step::Fast(step))
     }
 
+    /// Removes the idle batches, opens a new one, and returns its key.
     fn open(
         &mut self,
         cx: &mut Connection<'_>,
         control: Control<'_>,
         reply: &Bytes,
-        target: Option<&TargetPartition>,
+        target: &TargetPartition,
     ) -> Result<u64, ErrorCode> {
         let unix_ms = cx.now.unix_ms;
         self.open.retain(|_, batch| {
             !batch.in_flight.is_empty() || unix_ms.saturating_sub(batch.active_ms) < IDLE_MS
         });
-        let is_first = matches!(control.operation, Operation::Start | Operation::AddAndEnd);
+
         if control.id.is_empty() || control.id.len() > ID_BYTES_MAX {
             return Err(INVALID_ID);
         }
-        let target = target.filter(|_| is_first && control.sequence == 1).ok_or(UNKNOWN_ID)?;
+        let can_start = matches!(control.operation, Operation::Start | Operation::AddAndEnd);
+        if !can_start || control.sequence != 1 {
+            return Err(UNKNOWN_ID);
+        }
         if exceeds("open batches per connection", self.open.len() + 1, BATCHES_MAX) {
             return Err(TOO_MANY);
         }
+
         let mut batch = Batch {
             id: control.id.to_owned(),
             stream: name_of(target),
@@ -201,6 +217,7 @@ impl Batches {
         if control.operation == Operation::Start {
             batch.acknowledge(cx, reply.clone());
         }
+
         self.last_key += 1;
         self.open.insert(self.last_key, batch);
         Ok(self.last_key)
@@ -211,6 +228,7 @@ impl Batches {
         self.in_flight -= 1;
         let Some(batch) = self.open.get_mut(&step.batch) else { return };
         batch.in_flight.remove(&step.sequence);
+
         #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is a failure")]
         let error = match reply {
             Reply::Stored(stored) if stored.stream == batch.stream.stream => {
@@ -220,6 +238,7 @@ impl Batches {
             Reply::Stored(_) => Some(ErrorCode::WRONG_STREAM.into()),
             _ => Some(failure(reply, step.invalid)),
         };
+
         if let Some(error) = error {
             let report = json!({ "type": "err", "seq": step.sequence, "error": error });
             respond(cx, Some(batch.reply.clone()), report.to_string());
@@ -238,7 +257,8 @@ impl Batches {
             batch.acknowledge(cx, batch.reply.clone());
         } else if batch.is_ending && batch.in_flight.is_empty() {
             let mut ack = acknowledgement(cx, &batch.stream, batch.offset);
-            (ack["batch"], ack["count"]) = (batch.id.as_str().into(), batch.received.into());
+            ack["batch"] = batch.id.as_str().into();
+            ack["count"] = batch.received.into();
             if let Some(error) = &batch.error {
                 ack["error"] = json!(error);
             }
@@ -263,6 +283,7 @@ impl Batch {
     /// Applies the reply subject of a message. Returns `true` if the message must be stored.
     fn receive(&mut self, cx: &mut Connection<'_>, control: Control<'_>, reply: &Bytes) -> bool {
         self.active_ms = cx.now.unix_ms;
+
         // A ping repeats the sequence of the last message, and is answered on its own reply subject.
         let is_ping = control.operation == Operation::Ping;
         if is_ping && (self.is_ending || control.sequence <= self.received) {
@@ -271,7 +292,9 @@ impl Batch {
         } else if self.is_ending {
             return false;
         }
-        let previous = control.sequence - u64::from(!is_ping);
+
+        // The client has sent `previous` before this message. Any difference is reported as a gap.
+        let previous = if is_ping { control.sequence } else { control.sequence - 1 };
         if previous != self.received {
             let expected = self.received.saturating_add(1);
             let next = previous.saturating_add(1);
@@ -283,8 +306,10 @@ impl Batch {
             }
             self.received = previous;
         }
+
         if matches!(control.operation, Operation::AddAndEnd | Operation::End) {
-            (self.is_ending, self.reply) = (true, Bytes::copy_from_slice(reply));
+            self.is_ending = true;
+            self.reply = Bytes::copy_from_slice(reply);
         }
         match control.operation {
             Operation::Start | Operation::Add | Operation::AddAndEnd => {

@@ -40,10 +40,14 @@ impl CronTimes {
             }
             _ => pattern,
         };
+
         let parser = CronParser::builder().seconds(Seconds::Required).year(Year::Disallowed);
         let cron = parser.sloppy_ranges(true).build().parse(pattern);
         let cron = cron.map_err(|_| &PATTERN_INVALID)?;
-        let zone = zone.map_or(Some(TimeZone::UTC), find_zone).ok_or(&ZONE_INVALID)?;
+        let zone = match zone {
+            Some(name) => find_zone(name).ok_or(&ZONE_INVALID)?,
+            None => TimeZone::UTC,
+        };
         Ok(Self { cron, zone })
     }
 
@@ -52,8 +56,13 @@ impl CronTimes {
         let after = jiff::Timestamp::from_second(after_ms.div_euclid(1_000)).ok()?;
         let time = after.to_zoned_datetime(self.zone.clone());
         let start = Candidate { time, budget: &Cell::new(CANDIDATES_MAX) };
-        let next = self.matches_any_date().then(|| self.cron.find_next_occurrence(&start, false));
-        Some(next?.ok()?.time.timestamp().as_millisecond())
+        if !self.matches_any_date() {
+            return None;
+        }
+
+        let includes_start = false;
+        let next = self.cron.find_next_occurrence(&start, includes_start).ok()?;
+        Some(next.time.timestamp().as_millisecond())
     }
 
     /// Returns `false` for a date such as 30 February, which the library seeks until the year 5000.

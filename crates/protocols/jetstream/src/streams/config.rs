@@ -171,8 +171,9 @@ fn reject_any(conditions: &[(bool, &str)]) -> Result<(), ApiError> {
     conditions.iter().find(|(is_met, _)| *is_met).map_or(Ok(()), |(_, why)| Err(invalid(why)))
 }
 
+/// Converts a limit of the API, in which 0 and negative values mean none.
 fn limit<T: TryFrom<i64>>(value: i64) -> Option<T> {
-    T::try_from(value).ok().filter(|_| value > 0)
+    if value > 0 { T::try_from(value).ok() } else { None }
 }
 
 fn from_limit(limit: Option<impl TryInto<i64>>) -> i64 {
@@ -217,48 +218,16 @@ impl StreamConfig {
         self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
         self.check_values()?;
         self.origins().check(!self.subjects.is_empty(), self.first_seq)?;
-        let is_pedantic = std::mem::take(&mut self.pedantic);
-        if is_pedantic
-            && self.duplicate_window == 0
-            && (1..DEFAULT_DUPLICATE_WINDOW).contains(&self.max_age)
-        {
-            return Err(ErrorCode::PEDANTIC
-                .with("pedantic mode: duplicate window limits are higher than current max age"));
+
+        if self.pedantic {
+            self.check_pedantic()?;
+            self.pedantic = false;
         }
-        if self.subject_delete_marker_ttl > 0 {
-            if is_pedantic && !(self.allow_msg_ttl && self.allow_rollup_hdrs) {
-                return Err(ErrorCode::PEDANTIC
-                    .with("pedantic mode: subject delete markers need message TTLs and roll-ups"));
-            }
-            self.allow_msg_ttl = true;
-            self.allow_rollup_hdrs = true;
-            self.deny_purge = false;
-        }
-        if self.allow_msg_schedules {
-            if is_pedantic && !self.allow_rollup_hdrs {
-                return Err(ErrorCode::PEDANTIC.with("pedantic mode: schedules need roll-ups"));
-            }
-            self.allow_rollup_hdrs = true;
-            self.deny_purge = false;
-        }
-        if self.duplicate_window == 0 && self.origins().is_empty() {
-            self.duplicate_window =
-                limit(self.max_age).unwrap_or(i64::MAX).min(DEFAULT_DUPLICATE_WINDOW);
-        }
-        let limits = [
-            &mut self.max_consumers,
-            &mut self.max_msgs,
-            &mut self.max_bytes,
-            &mut self.max_msgs_per_subject,
-        ];
-        limits.into_iter().filter(|limit| **limit <= 0).for_each(|limit| *limit = -1);
-        self.max_msg_size = if self.max_msg_size > 0 { self.max_msg_size } else { -1 };
-        // The shard decides the number of replicas, so two requests never differ by it.
-        self.num_replicas = 1;
-        if self.subjects.is_empty() && self.origins().is_empty() {
-            self.subjects.push(self.name.replace('~', "."));
-        }
+        self.enable_prerequisites();
+        self.fill_defaults();
         self.check_processing()?;
+
+        // No message may leave a sealed stream.
         if self.sealed {
             self.max_age = 0;
             self.discard = Discard::New;
@@ -269,14 +238,77 @@ impl StreamConfig {
         Ok(self)
     }
 
+    /// Rejects the settings that would otherwise be adjusted silently.
+    fn check_pedantic(&self) -> Result<(), ApiError> {
+        if self.duplicate_window == 0 && (1..DEFAULT_DUPLICATE_WINDOW).contains(&self.max_age) {
+            return Err(ErrorCode::PEDANTIC
+                .with("pedantic mode: duplicate window limits are higher than current max age"));
+        }
+
+        let has_markers = self.subject_delete_marker_ttl > 0;
+        if has_markers && !(self.allow_msg_ttl && self.allow_rollup_hdrs) {
+            return Err(ErrorCode::PEDANTIC
+                .with("pedantic mode: subject delete markers need message TTLs and roll-ups"));
+        }
+        if self.allow_msg_schedules && !self.allow_rollup_hdrs {
+            return Err(ErrorCode::PEDANTIC.with("pedantic mode: schedules need roll-ups"));
+        }
+        Ok(())
+    }
+
+    /// Enables the settings that delete markers and schedules need.
+    fn enable_prerequisites(&mut self) {
+        let has_markers = self.subject_delete_marker_ttl > 0;
+        if has_markers {
+            self.allow_msg_ttl = true;
+        }
+        if has_markers || self.allow_msg_schedules {
+            self.allow_rollup_hdrs = true;
+            self.deny_purge = false;
+        }
+    }
+
+    /// Gives the unset fields their defaults, and each absent limit the value -1.
+    fn fill_defaults(&mut self) {
+        if self.duplicate_window == 0 && self.origins().is_empty() {
+            self.duplicate_window =
+                limit(self.max_age).unwrap_or(i64::MAX).min(DEFAULT_DUPLICATE_WINDOW);
+        }
+
+        let limits = [
+            &mut self.max_consumers,
+            &mut self.max_msgs,
+            &mut self.max_bytes,
+            &mut self.max_msgs_per_subject,
+        ];
+        for value in limits {
+            if *value <= 0 {
+                *value = -1;
+            }
+        }
+        if self.max_msg_size <= 0 {
+            self.max_msg_size = -1;
+        }
+
+        // The shard decides the number of replicas, so two requests never differ by it.
+        self.num_replicas = 1;
+        if self.subjects.is_empty() && self.origins().is_empty() {
+            // The default subject is the name, in which `~` stands for a dot.
+            self.subjects.push(self.name.replace('~', "."));
+        }
+    }
+
     /// Checks the settings that transform, republish and count messages.
     fn check_processing(&mut self) -> Result<(), ApiError> {
-        let transform =
-            self.subject_transform.as_ref().map_or(Ok(None), TransformConfig::to_broker)?;
+        let transform = match &self.subject_transform {
+            Some(rule) => rule.to_broker()?,
+            None => None,
+        };
         let filters = if self.republish.is_some() { self.filters()? } else { Vec::new() };
         if let Some(republish) = &mut self.republish {
             republish.normalize(&filters, transform.as_ref())?;
         }
+
         let is_counter = self.allow_msg_counter;
         reject_any(&[
             (
@@ -323,6 +355,7 @@ impl StreamConfig {
         let age = self.max_age;
         let window = self.duplicate_window;
         let per_subject = self.discard_new_per_subject;
+
         reject_any(&[
             (self.description.len() > DESCRIPTION_BYTES_MAX, "stream description exceeds 4 KiB"),
             (metadata > METADATA_BYTES_MAX, "stream metadata exceeds maximum size of 128KB"),
@@ -388,6 +421,7 @@ impl StreamConfig {
             (old.allow_msg_ttl && !self.allow_msg_ttl, "disable message TTLs"),
             (old.allow_msg_schedules && !self.allow_msg_schedules, "disable message schedules"),
         ];
+
         if let Some((_, change)) = conditions.iter().find(|(is_met, _)| *is_met) {
             return Err(invalid(format_args!("stream configuration update can not {change}")));
         }
@@ -403,6 +437,7 @@ impl StreamConfig {
     pub(crate) fn filters(&self) -> Result<Vec<Filter>, ApiError> {
         let has_too_many = exceeds("subjects per stream", self.subjects.len(), SUBJECTS_MAX);
         reject_any(&[(has_too_many, "a stream has at most 1,024 subjects")])?;
+
         let reserved: Vec<_> =
             RESERVED.iter().filter_map(|name| Filter::nats(name.as_bytes()).ok()).collect();
         let mut filters: Vec<Filter> = Vec::new();
@@ -425,6 +460,7 @@ impl StreamConfig {
                     "reply inboxes cannot be captured",
                 ),
             ])?;
+
             if let Some(index) = filters.iter().position(|other| other.overlaps(&filter)) {
                 let other = &self.subjects[index];
                 return Err(invalid(format_args!("subject {other:?} overlaps with {subject:?}")));
@@ -451,8 +487,10 @@ impl StreamConfig {
 
     /// Returns the broker's options. `private` is the exchange for subjects that start with `$`.
     pub(crate) fn options(&self, private: &Exchange) -> StreamOptions {
+        // The metadata omits these fields, because `of` does not read them from it.
         let stored =
             Self { name: String::new(), subjects: Vec::new(), num_replicas: 0, ..self.clone() };
+
         StreamOptions {
             consumption: match self.retention {
                 RetentionPolicy::Limits => Consumption::Limits,
@@ -506,28 +544,41 @@ impl StreamConfig {
         })
     }
 
-    /// Returns the configuration of an existing stream, whichever protocol has created it.
-    pub(crate) fn of(details: &StreamDetails) -> Self {
-        let StreamDeclaration { name, filters, retention, durability, options, .. } =
-            &details.declaration;
+    /// Reads the configuration in the metadata of a stream, and updates the sources, the transform
+    /// and the first sequence, which other APIs can set without that metadata.
+    fn from_metadata(options: &StreamOptions) -> Self {
         let mut stored: Self = serde_json::from_slice(&options.metadata).unwrap_or_default();
-        if let Some(sources) = options.sources.as_ref().filter(|_| stored.mirror.is_none())
+        if stored.mirror.is_none()
+            && let Some(sources) = &options.sources
             && stored.sources.len() != sources.sources.len()
         {
             stored.sources = derived_configs(sources);
         }
-        // A transform without a destination exists only in the metadata.
-        stored.subject_transform.take_if(|rule| matches!(rule.to_broker(), Ok(Some(_))));
+
         if let Some(rule) = &options.transform {
             stored.subject_transform = Some(TransformConfig::of(rule));
+        } else {
+            // A transform without a destination exists only in the metadata, so it is kept.
+            stored.subject_transform.take_if(|rule| matches!(rule.to_broker(), Ok(Some(_))));
         }
+
         if options.metadata.is_empty() && options.first_offset > 0 {
             stored.first_seq = options.first_offset + 1;
         }
+        stored
+    }
+
+    /// Returns the configuration of an existing stream, whichever protocol has created it.
+    pub(crate) fn of(details: &StreamDetails) -> Self {
+        let StreamDeclaration { name, filters, retention, durability, options, .. } =
+            &details.declaration;
+        let stored = Self::from_metadata(options);
+
         // The limits of a stream that is only compacted have no effect.
-        let active = |limit: Option<u64>| limit.filter(|_| retention.cleanup.expires());
+        let active = |limit: Option<u64>| if retention.cleanup.expires() { limit } else { None };
         let is_bounded = retention.max_bytes.or(retention.max_records).is_some();
         let window_ms = options.effective_dedup_window_ms(name, retention);
+
         Self {
             name: StreamName::of(details).to_string(),
             subjects: filters.iter().flat_map(subjects_of).collect(),
@@ -543,6 +594,7 @@ impl StreamConfig {
             duplicate_window: from_ms(Some(window_ms), stored.duplicate_window),
             max_msgs_per_subject: from_limit(retention.max_per_subject),
             max_msg_size: from_limit(retention.max_message_bytes).try_into().unwrap_or(i32::MAX),
+            // The broker records the policy only for a stream with a limit on its size.
             discard: match (is_bounded, retention.discard_new) {
                 (false, _) if options.discard_new_per_subject => Discard::New,
                 (false, _) => stored.discard,
@@ -577,13 +629,14 @@ impl StreamConfig {
 
     /// Adds the metadata with which nats-server reports its version (NATS ADR-44).
     pub(crate) fn with_server_metadata(mut self) -> Self {
-        let needs_two = self.allow_msg_counter
+        let needs_level_two = self.allow_msg_counter
             || self.allow_atomic
             || self.allow_msg_schedules
             || self.persist_mode == PersistMode::Async;
-        let levels = [(self.allow_batched, 4), (needs_two, 2), (self.allow_msg_ttl, 1)];
+        let levels = [(self.allow_batched, 4), (needs_level_two, 2), (self.allow_msg_ttl, 1)];
         let required =
             levels.into_iter().find(|(is_used, _)| *is_used).map_or(0, |(_, level)| level);
+
         let values = [
             ("level", crate::API_LEVEL.to_string()),
             ("req.level", required.to_string()),

@@ -20,14 +20,16 @@ pub(super) fn list(name: &StreamName, skip: usize) -> Call<ConsumerPage> {
         partition: name.partition(),
         name: Bytes::new(),
     };
-    Call::list_consumers(consumer, skip, PAGE, false)
+    let exact = false;
+    Call::list_consumers(consumer, skip, PAGE, exact)
 }
 
 /// Returns an error that names the consumers which exceed the limits, if there are any.
 pub(super) fn check(limits: ConsumerLimits, consumers: &[ConsumerStatus]) -> Result<(), ApiError> {
     let max_pending = u64::try_from(limits.max_ack_pending).ok().filter(|limit| *limit > 0);
     let inactive_ms = nanos_to_ms(limits.inactive_threshold);
-    let exceeds = |own: Option<u64>, limit: Option<u64>| limit.is_some() && own > limit;
+    let exceeds = |value: Option<u64>, limit: Option<u64>| limit.is_some() && value > limit;
+
     let names: Vec<_> = consumers
         .iter()
         .filter(|status| {

@@ -30,20 +30,21 @@ fn state(contents: &PartitionContents) -> Value {
         "last_ts": time(contents.last_timestamp_ms),
         "consumer_count": contents.consumers,
     });
+
     let deleted = contents.end.saturating_sub(contents.first).saturating_sub(contents.records);
     for (key, count) in [("num_subjects", contents.subject_count), ("num_deleted", deleted)] {
         if count > 0 {
             state[key] = count.into();
         }
     }
+
     if !contents.subjects.is_empty() {
-        let entry = |(subject, count): &(_, u64)| {
-            (
-                String::from_utf8_lossy(&render::nats::to_bytes(subject)).into_owned(),
-                (*count).into(),
-            )
-        };
-        state["subjects"] = contents.subjects.iter().map(entry).collect::<Map<_, _>>().into();
+        let mut subjects = Map::new();
+        for (subject, count) in &contents.subjects {
+            let name = String::from_utf8_lossy(&render::nats::to_bytes(subject)).into_owned();
+            subjects.insert(name, (*count).into());
+        }
+        state["subjects"] = subjects.into();
     }
     if !contents.deleted.is_empty() {
         let offsets = contents.deleted.iter().cloned().flatten().take(LISTED_MAX);

@@ -46,9 +46,10 @@ impl TransformConfig {
 
     /// Returns the transform. An empty destination changes no subject.
     pub(super) fn to_broker(&self) -> Result<Option<SubjectTransform>, ApiError> {
-        let parsed =
-            (!self.dest.is_empty()).then(|| SubjectTransform::parse(&self.src, &self.dest));
-        parsed.transpose().map_err(|error| match error {
+        if self.dest.is_empty() {
+            return Ok(None);
+        }
+        SubjectTransform::parse(&self.src, &self.dest).map(Some).map_err(|error| match error {
             TransformError::Source(_) => INVALID_SOURCE.with(error),
             TransformError::Destination(_) => INVALID_DESTINATION.with(error),
         })
@@ -70,11 +71,12 @@ impl RepublishConfig {
         if self.src.is_empty() {
             ">".clone_into(&mut self.src);
         }
+
         let rule = self.to_broker()?.transform;
         let mut stored = subjects.iter().chain(transform.map(SubjectTransform::destination));
-        let problem = if subjects.iter().any(|own| own.overlaps(rule.destination())) {
+        let problem = if subjects.iter().any(|filter| filter.overlaps(rule.destination())) {
             "destination forms a cycle"
-        } else if !subjects.is_empty() && !stored.any(|own| own.overlaps(rule.source())) {
+        } else if !subjects.is_empty() && !stored.any(|filter| filter.overlaps(rule.source())) {
             "source is not valid subset of subjects"
         } else if self.dest.split('.').next().is_some_and(|first| RESERVED.contains(&first)) {
             "destination is reserved for the server"
@@ -110,22 +112,26 @@ pub fn republished(origin: &RecordOrigin<'_>, stored: &Record) -> Record {
     if origin.headers_only {
         added.push(("Nats-Msg-Size", stored.payload().len().to_string().into()));
     }
-    let is_added = |name: &[u8]| added.iter().any(|(own, _)| own.as_bytes() == name);
+    let is_added = |name: &[u8]| added.iter().any(|(added_name, _)| added_name.as_bytes() == name);
+
+    // A record from NATS has its headers twice: as the original block, and as a list.
     let mut record = stored.clone();
     let raw = record.properties.as_mut().and_then(|properties| properties.raw.as_mut());
     if let Some(raw) = raw.filter(|raw| raw.protocol == SourceProtocol::Nats) {
         let mut block = without_headers(&raw.block, is_added);
         for (name, value) in &added {
-            [name.as_bytes(), b": ", &value[..], b"\r\n"]
-                .iter()
-                .for_each(|part| block.put_slice(part));
+            block.put_slice(name.as_bytes());
+            block.put_slice(b": ");
+            block.put_slice(value);
+            block.put_slice(b"\r\n");
         }
         block.put_slice(b"\r\n");
         raw.block = block.freeze();
     }
+
     record.headers.retain(|header| !is_added(&header.name));
-    let header =
-        |(name, value): (&'static str, Bytes)| Header { name: name.into(), value: Some(value) };
-    record.headers.extend(added.into_iter().map(header));
+    for (name, value) in added {
+        record.headers.push(Header { name: name.into(), value: Some(value) });
+    }
     record
 }

@@ -123,15 +123,21 @@ fn is_name(text: &str) -> bool {
 
 /// Parses a subject without wildcards, which is `None` if it is empty.
 fn optional_subject(text: &str) -> Result<Option<Subject>, ApiError> {
-    let parse = || render::nats::parse(text.as_bytes());
-    (!text.is_empty()).then(parse).transpose().map_err(|error| {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    render::nats::parse(text.as_bytes()).map(Some).map_err(|error| {
         ErrorCode::STREAM_INVALID_CONFIG.with(format_args!("invalid subject {text:?}: {error}"))
     })
 }
 
 impl SourceConfig {
     fn to_source(&self, errors: &Errors) -> Result<StreamSource, ApiError> {
-        let name = is_name(&self.name).then(|| StreamName::parse(&self.name)).ok_or(errors.name)?;
+        if !is_name(&self.name) {
+            return Err(errors.name.into());
+        }
+        let name = StreamName::parse(&self.name);
+
         let invalid = || ErrorCode::INVALID_JSON.with("opt_start_time is not an RFC 3339 time");
         let time =
             self.opt_start_time.as_ref().map(|text| Timestamp::parse(text).ok_or_else(invalid));
@@ -142,12 +148,14 @@ impl SourceConfig {
             (None, _) => ConsumerStart::First,
         };
         let (filters, transforms) = self.selection(errors)?;
+
         let External { api, deliver } = self.external.clone().unwrap_or_default();
         if api == "$JS.API" || api.starts_with("$JS.API.") {
             return Err(API_OVERLAP.into());
         }
         let api_prefix = optional_subject(&api)?;
         let deliver_prefix = optional_subject(&deliver)?;
+
         Ok(StreamSource {
             stream: name.stream,
             partition: name.suffix,
@@ -161,16 +169,20 @@ impl SourceConfig {
         })
     }
 
+    /// Returns the filters that select the origin's messages, and the transforms of their subjects.
     fn selection(&self, errors: &Errors) -> Result<(Vec<Filter>, Vec<SubjectTransform>), ApiError> {
         let single = [TransformConfig { src: self.filter_subject.clone(), dest: String::new() }];
-        let rules = match (self.filter_subject.is_empty(), &self.subject_transforms[..]) {
-            (false, [_, ..]) => return Err(errors.filter_and_transforms.into()),
-            (false, []) => &single[..],
-            (true, rules) if rules.len() > CONSUMER_FILTERS_MAX => {
-                return Err(errors.filter.with("a source has at most 256 subject transforms"));
-            }
-            (true, rules) => rules,
+        let rules = if self.filter_subject.is_empty() {
+            &self.subject_transforms[..]
+        } else if self.subject_transforms.is_empty() {
+            &single[..]
+        } else {
+            return Err(errors.filter_and_transforms.into());
         };
+        if rules.len() > CONSUMER_FILTERS_MAX {
+            return Err(errors.filter.with("a source has at most 256 subject transforms"));
+        }
+
         let mut filters = Vec::<Filter>::new();
         let mut transforms = Vec::new();
         for TransformConfig { src, dest } in rules {
@@ -180,15 +192,20 @@ impl SourceConfig {
                 return Err(errors.overlap.into());
             }
             filters.push(filter);
-            let transform = (!dest.is_empty()).then(|| SubjectTransform::parse(src, dest));
-            transforms.extend(transform.transpose().map_err(|error| match error {
-                TransformError::Source(_) => errors.filter.with(error),
-                TransformError::Destination(_) => errors.destination.with(error),
-            })?);
+
+            if !dest.is_empty() {
+                let transform =
+                    SubjectTransform::parse(src, dest).map_err(|error| match error {
+                        TransformError::Source(_) => errors.filter.with(error),
+                        TransformError::Destination(_) => errors.destination.with(error),
+                    })?;
+                transforms.push(transform);
+            }
         }
         Ok((filters, transforms))
     }
 
+    /// Returns the name and the deliver subject of the existing consumer to use, if there is one.
     fn push_consumer(&self) -> Result<Option<(Bytes, Subject)>, ApiError> {
         let Some(PushConsumer { name, deliver_subject }) = &self.consumer else { return Ok(None) };
         let invalid = |reason| Err(ErrorCode::STREAM_INVALID_CONFIG.with(reason));
@@ -245,6 +262,7 @@ impl Origins<'_> {
         if self.sources.len() > SOURCES_MAX {
             return Err(ErrorCode::STREAM_INVALID_CONFIG.with("a stream has at most 1,024 sources"));
         }
+
         let mirror = self.mirror.map(|mirror| mirror.to_source(&OF_MIRROR));
         let sources = self.sources.iter().map(|source| source.to_source(&OF_SOURCE));
         let sources: Vec<_> = mirror.into_iter().chain(sources).collect::<Result<_, _>>()?;
@@ -252,11 +270,18 @@ impl Origins<'_> {
         if keys.len() < sources.len() {
             return Err(DUPLICATE_SOURCE.into());
         }
+        if sources.is_empty() {
+            return Ok(None);
+        }
+
         let is_mirror = self.mirror.is_some();
-        Ok((!sources.is_empty()).then(|| {
-            let serves_origin = is_mirror && self.mirror_direct;
-            Box::new(StreamSources { sources, is_mirror, serves_origin, ..Default::default() })
-        }))
+        let serves_origin = is_mirror && self.mirror_direct;
+        Ok(Some(Box::new(StreamSources {
+            sources,
+            is_mirror,
+            serves_origin,
+            ..Default::default()
+        })))
     }
 }
 
@@ -314,43 +339,42 @@ pub(super) fn with_progress(mut body: Value, reply: &Result<Record, RequestError
 }
 
 fn add_progress(infos: &mut [Value], reply: &Result<Record, RequestError>) {
-    let streams: Value = if let Ok(record) = reply {
-        serde_json::from_slice(&record.payload()).unwrap_or_default()
-    } else {
-        Value::Null
+    // The reply has an array for each stream with origins, with one entry per origin.
+    let streams: Value = match reply {
+        Ok(record) => serde_json::from_slice(&record.payload()).unwrap_or_default(),
+        Err(_) => Value::Null,
     };
+    let failure = reply.as_ref().err();
+
     let has_origins = |info: &&mut Value| {
         ["mirror", "sources"].iter().any(|field| !info["config"][field].is_null())
     };
     for (index, info) in infos.iter_mut().filter(has_origins).enumerate() {
-        let entry = |(number, config): (usize, &Value), errors: &Errors| {
-            let failure = if let Err(error) = reply {
-                let text = format_args!("the service that copies the messages failed: {error}");
-                Some(errors.failed.with(text))
-            } else {
-                None
-            };
-            source_info(config, &streams[index][number], failure, errors)
-        };
-        match info["config"]["sources"].as_array() {
-            Some(all) => {
-                let sources =
-                    all.iter().enumerate().map(|source| entry(source, &OF_SOURCE)).collect();
-                info["sources"] = sources;
-            }
-            None => info["mirror"] = entry((0, &info["config"]["mirror"]), &OF_MIRROR),
+        let progress = &streams[index];
+        if let Some(configs) = info["config"]["sources"].as_array() {
+            let sources: Value = configs
+                .iter()
+                .enumerate()
+                .map(|(number, config)| source_info(config, &progress[number], failure, &OF_SOURCE))
+                .collect();
+            info["sources"] = sources;
+        } else {
+            let mirror = source_info(&info["config"]["mirror"], &progress[0], failure, &OF_MIRROR);
+            info["mirror"] = mirror;
         }
     }
 }
 
+/// Describes one origin. `failure` is the error of the request for the progress.
 fn source_info(
     config: &Value,
     progress: &Value,
-    failure: Option<ApiError>,
+    failure: Option<&RequestError>,
     errors: &Errors,
 ) -> Value {
     let active = progress["idle_ms"].as_i64().map_or(-1, |ms| ms.saturating_mul(1_000_000));
     let mut info = json!({ "lag": progress["lag"].as_u64().unwrap_or(0), "active": active });
+
     for field in ["name", "external", "filter_subject", "subject_transforms"] {
         if let Some(value) = config.get(field) {
             info[field] = value.clone();
@@ -361,13 +385,14 @@ fn source_info(
             info[field] = count.into();
         }
     }
-    let code = match progress["error"]["not_found"] == true {
-        true => ErrorCode::STREAM_NOT_FOUND,
-        false => errors.failed,
-    };
-    if let Some(error) = failure.or(progress["error"]["text"].as_str().map(|text| code.with(text)))
-    {
-        info["error"] = json!(error);
+
+    if let Some(error) = failure {
+        let text = format!("the service that copies the messages failed: {error}");
+        info["error"] = json!(errors.failed.with(text));
+    } else if let Some(text) = progress["error"]["text"].as_str() {
+        let is_missing = progress["error"]["not_found"] == true;
+        let code = if is_missing { ErrorCode::STREAM_NOT_FOUND } else { errors.failed };
+        info["error"] = json!(code.with(text));
     }
     info
 }

@@ -70,9 +70,12 @@ struct ArchivedSubjects {
 impl ArchivedSubjects {
     fn new(StreamDeclaration { name, filters, options, .. }: &StreamDeclaration) -> Self {
         let mut configured = filters.clone();
-        configured
-            .extend(render::stream_name::parse(name).ok().map(|subject| Filter::literal(&subject)));
-        configured.extend(options.transform.iter().map(|rule| rule.destination().clone()));
+        if let Ok(subject) = render::stream_name::parse(name) {
+            configured.push(Filter::literal(&subject));
+        }
+        if let Some(rule) = &options.transform {
+            configured.push(rule.destination().clone());
+        }
         for source in options.sources.iter().flat_map(|sources| &sources.sources) {
             configured.extend(source.filters.iter().cloned());
             configured.extend(source.transforms.iter().map(|rule| rule.destination().clone()));
@@ -96,6 +99,7 @@ impl ArchivedSubjects {
         {
             return;
         }
+
         let name = render::nats::to_bytes(subject);
         let filter = match name.iter().position(|byte| *byte == b'.') {
             Some(dot) => Filter::nats(&[&name[..dot], &b".>"[..]].concat()).ok(),
@@ -148,7 +152,9 @@ impl Restore {
         )?;
         let (max_bytes, is_memory) = config.size_limit();
         account::check_stream(&cx.connection.peer.node, max_bytes, is_memory)?;
+
         let declaration = config.declaration(&stream, cx.connection.private)?;
+        // The stream is created without its subjects, so a dry run checks the full declaration.
         let check = StreamDeclaration { dry_run: true, ..declaration.clone() };
         let restore = Self {
             stream,
@@ -182,13 +188,13 @@ impl Restore {
 
     fn request(&mut self, request: Request, stage: Stage) -> Progress {
         self.stage = stage;
-        (Ok(Next::Request(request, ())), true)
+        Progress::Continue(Next::Request(request, ()))
     }
 
     fn abort(&mut self, error: ApiError) -> Progress {
         match self.cleanup() {
             Some(delete) => self.request(delete, Stage::Abort(error)),
-            None => (Err(error), false),
+            None => Progress::End(Err(error)),
         }
     }
 
@@ -198,9 +204,13 @@ impl Restore {
             self.reader.push(chunk);
             return self.store(cx);
         }
-        let Some(id) = self.id.filter(|_| self.has_trailer && self.reader.buffered() == 0) else {
-            return self.abort(failed("the archive is incomplete"));
+
+        let is_complete = self.has_trailer && self.reader.buffered() == 0;
+        let id = match self.id {
+            Some(id) if is_complete => id,
+            _ => return self.abort(failed("the archive is incomplete")),
         };
+
         let StreamDeclaration { filters, retention, mut options, .. } = self.declaration.clone();
         options.copied_filters.append(&mut self.subjects.added);
         let filters = Some(filters);
@@ -220,43 +230,47 @@ impl Restore {
             }
             (Stage::Create, Reply::Declared(Declared::Stream(status))) => {
                 self.id = Some(status.id);
-                (Ok(Next::Json(json!({ "deliver_subject": self.subject }))), true)
+                Progress::Continue(Next::Json(json!({ "deliver_subject": self.subject })))
             }
             (Stage::Validate | Stage::Create, Reply::Error(RequestError::Exists)) => {
-                (Err(NAME_IN_USE.into()), false)
+                Progress::End(Err(NAME_IN_USE.into()))
             }
+
             // A consumer can expire during the restore.
             (Stage::Store, Reply::Written(_) | Reply::Consumers(_) | Reply::Done)
             | (Stage::Store, Reply::Error(RequestError::Consumer(ConsumerError::NotFound))) => {
                 self.store(cx)
             }
-            (Stage::Activate, Reply::Declared(_)) => {
-                self.id = None;
-                let Connection { peer, private, now, out, .. } = &mut *cx.connection;
-                let advisory =
-                    stream_action(peer, private, now.unix_ms, &self.stream, StreamAction::Create);
-                advisory.into_iter().for_each(|request| out.send_oneway(request));
-                if self.declaration.options.sources.is_some() {
-                    let start = streams::sources::refresh([&self.stream.stream]);
-                    cx.connection.out.send_oneway(start);
-                }
-                self.request(
-                    streams::inspect(&self.stream, streams::CONTENTS).into(),
-                    Stage::Describe,
-                )
-            }
+
+            (Stage::Activate, Reply::Declared(_)) => self.on_activated(cx),
             (Stage::Describe, reply) => {
                 let unix_ms = cx.connection.now.unix_ms;
                 let described = streams::described_in(&self.stream, reply);
-                (
-                    described
-                        .map(|(_, details)| Next::Json(streams::stream_info(&details, unix_ms))),
-                    false,
-                )
+                let info = described.map(|(_, details)| streams::stream_info(&details, unix_ms));
+                Progress::End(info.map(Next::Json))
             }
-            (Stage::Abort(error), _) => (Err(error), false),
+
+            (Stage::Abort(error), _) => Progress::End(Err(error)),
             (_, reply) => self.abort(streams::failure(&self.stream, reply.error(), FAILED)),
         }
+    }
+
+    /// Announces the complete stream, starts its sources, and asks for its description.
+    fn on_activated(&mut self, cx: &mut Context<'_, '_>) -> Progress {
+        // A later failure must not delete the stream.
+        self.id = None;
+
+        let Connection { peer, private, now, out, .. } = &mut *cx.connection;
+        let advisory =
+            stream_action(peer, private, now.unix_ms, &self.stream, StreamAction::Create);
+        if let Some(advisory) = advisory {
+            out.send_oneway(advisory);
+        }
+        if self.declaration.options.sources.is_some() {
+            out.send_oneway(streams::sources::refresh([&self.stream.stream]));
+        }
+
+        self.request(streams::inspect(&self.stream, streams::CONTENTS).into(), Stage::Describe)
     }
 
     /// Returns the declaration of the stream for the time of the restore.
@@ -279,38 +293,53 @@ impl Restore {
             Ok(Some(request)) => self.request(request, Stage::Store),
             Ok(None) => {
                 cx.respond(Bytes::new(), Bytes::new());
-                (Ok(Next::Done), true)
+                Progress::Continue(Next::Done)
             }
             Err(error) => self.abort(error),
         }
     }
 
+    /// Checks a record of the archive against the limits, counts it, and converts it for the write.
+    fn accept_record(
+        &mut self,
+        connection: &Connection<'_>,
+        mut archived: FoundRecord,
+    ) -> Result<NewRecord, ApiError> {
+        if self.reader.is_from_nats_server() {
+            parse_headers(connection, &mut archived.record);
+        }
+
+        // The broker measures the storage only periodically, and a few bytes of an archive can
+        // expand to megabytes.
+        self.record_bytes += archived.record.size() as u64;
+        let (_, is_memory) = self.config.size_limit();
+        account::check_stream(&connection.peer.node, Some(self.record_bytes), is_memory)?;
+
+        self.request_bytes += archived.record.memory();
+        self.subjects.add(&archived.subject);
+        Ok(new_record(archived, connection.private))
+    }
+
+    /// Returns the request that stores a page of records or one other entry, or `None` if the
+    /// received chunks have no more entries.
     fn next_request(&mut self, cx: &Context<'_, '_>) -> Result<Option<Request>, ApiError> {
         let limits = EntryLimits::from(&cx.connection.peer.node.limits);
         let mut records = Vec::new();
         self.request_bytes = 0;
+
         while self.request_bytes < PAGE_BYTES && records.len() < self.subjects.page_records() {
             let entry = match self.deferred.take() {
                 Some(entry) => Some(entry),
                 None => self.reader.next_entry(limits).map_err(failed)?,
             };
+
             match entry {
                 None => break,
                 Some(_) if self.has_trailer => return Err(failed("data follows the archive")),
-                Some(ArchiveEntry::Record(mut found)) => {
-                    if self.reader.is_from_nats_server() {
-                        parse_headers(cx.connection, &mut found.record);
-                    }
-                    // The broker measures the storage only periodically, and a few bytes of an
-                    // archive can expand to megabytes.
-                    self.record_bytes += found.record.size() as u64;
-                    let node = &cx.connection.peer.node;
-                    let (_, is_memory) = self.config.size_limit();
-                    account::check_stream(node, Some(self.record_bytes), is_memory)?;
-                    self.request_bytes += found.record.memory();
-                    self.subjects.add(&found.subject);
-                    records.push(new_record(found, cx.connection.private));
+                Some(ArchiveEntry::Record(archived)) => {
+                    records.push(self.accept_record(cx.connection, archived)?);
                 }
+                // The records before this entry are stored first.
                 Some(other) if !records.is_empty() => {
                     self.deferred = Some(other);
                     break;

@@ -84,6 +84,7 @@ impl Snapshot {
     ) -> Result<(Box<Self>, Request), ApiError> {
         let request: SnapshotRequest = parse(body)?;
         render::nats::parse(request.deliver_subject.as_bytes()).map_err(|_| INVALID_SUBJECT)?;
+
         let bounded = |bytes: usize, default: usize| match bytes {
             0 => default,
             _ => bytes.clamp(CHUNK_BYTES_MIN, PAGE_BYTES),
@@ -99,6 +100,8 @@ impl Snapshot {
             end: 0,
             consumers: Vec::new(),
         };
+
+        // No record has this offset, so the read only checks the permission.
         let first = snapshot.get(RecordSelector::Offset(u64::MAX));
         Ok((Box::new(snapshot), first))
     }
@@ -127,7 +130,7 @@ impl Snapshot {
     /// Reads the next page, or ends the archive.
     pub(super) fn next_page(&mut self, cx: &mut Context<'_, '_>) -> Progress {
         let request = match (self.stage, self.consumers.last()) {
-            (Stage::Describe | Stage::Authorize, _) => return (Ok(Next::Done), true),
+            (Stage::Describe | Stage::Authorize, _) => return Progress::Continue(Next::Done),
             (Stage::Unsubscribed, _) => {
                 self.stage =
                     if self.has_consumers { Stage::Consumers(0) } else { Stage::Records(0) };
@@ -150,7 +153,20 @@ impl Snapshot {
                 return self.finish(cx, 204, "");
             }
         };
-        (Ok(Next::Request(request, ())), true)
+        Progress::Continue(Next::Request(request, ()))
+    }
+
+    /// Fixes the end of the snapshot, and answers the client's request.
+    fn on_described(&mut self, reply: Reply, unix_ms: i64) -> Progress {
+        let details = match streams::described_in(&self.stream, reply) {
+            Ok((_, details)) => details,
+            Err(error) => return Progress::End(Err(error)),
+        };
+        self.stage = Stage::Unsubscribed;
+        self.end = details.contents.end;
+
+        let info = streams::stream_info(&details, unix_ms);
+        Progress::Continue(Next::Json(json!({ "config": info["config"], "state": info["state"] })))
     }
 
     /// Continues with the broker's reply.
@@ -158,27 +174,17 @@ impl Snapshot {
         let entries = match (self.stage, reply) {
             (Stage::Authorize, Reply::Records(_)) => {
                 self.stage = Stage::Describe;
-                return (
-                    Ok(Next::Request(streams::inspect(&self.stream, streams::CONTENTS).into(), ())),
-                    true,
-                );
+                let describe = streams::inspect(&self.stream, streams::CONTENTS);
+                return Progress::Continue(Next::Request(describe.into(), ()));
             }
             (Stage::Authorize, reply) => {
-                return (Err(streams::failure(&self.stream, reply.error(), FAILED)), false);
+                return Progress::End(Err(streams::failure(&self.stream, reply.error(), FAILED)));
             }
-            (Stage::Describe, reply) => {
-                let response = streams::described_in(&self.stream, reply).map(|(_, details)| {
-                    self.stage = Stage::Unsubscribed;
-                    self.end = details.contents.end;
-                    let info = streams::stream_info(&details, cx.connection.now.unix_ms);
-                    Next::Json(json!({ "config": info["config"], "state": info["state"] }))
-                });
-                let continues = response.is_ok();
-                return (response, continues);
-            }
+            (Stage::Describe, reply) => return self.on_described(reply, cx.connection.now.unix_ms),
+
             (Stage::Consumers(skip), Reply::Consumers(page)) => {
                 let listed = skip + page.consumers.len();
-                let has_more = listed < page.total && listed > skip;
+                let has_more = listed < page.total && !page.consumers.is_empty();
                 self.stage = if has_more { Stage::Consumers(listed) } else { Stage::Records(0) };
                 let stored = page.consumers.iter().filter(|status| status.config.is_stored);
                 self.consumers.extend(stored.clone().map(|status| status.consumer.name.clone()));
@@ -186,33 +192,39 @@ impl Snapshot {
                     .map(|status| ArchiveEntry::Consumer(consumers::config_json(status)))
                     .collect()
             }
-            (Stage::Records(_), Reply::Records(mut found)) => {
-                found.records.retain(|record| record.offset < self.end);
-                let next = found.records.last().map(|last| last.offset + 1);
-                self.stage = next.map_or(Stage::States, Stage::Records);
-                let end = next.is_none().then_some(ArchiveEntry::EndOffset(self.end));
-                found.records.into_iter().map(ArchiveEntry::Record).chain(end).collect()
+            (Stage::Records(_), Reply::Records(mut page)) => {
+                page.records.retain(|record| record.offset < self.end);
+                if let Some(last) = page.records.last() {
+                    self.stage = Stage::Records(last.offset + 1);
+                    page.records.into_iter().map(ArchiveEntry::Record).collect()
+                } else {
+                    self.stage = Stage::States;
+                    vec![ArchiveEntry::EndOffset(self.end)]
+                }
             }
             (Stage::States, Reply::ConsumerState(state)) => {
                 let name = self.consumers.pop().unwrap_or_default();
                 vec![ArchiveEntry::ConsumerState(name, *state)]
             }
+            // The consumer has been deleted since it was listed.
             (Stage::States, Reply::Error(RequestError::Consumer(ConsumerError::NotFound))) => {
                 self.consumers.pop();
                 Vec::new()
             }
+
             (_, reply) => {
                 let error = streams::failure(&self.stream, reply.error(), FAILED);
                 return self.finish(cx, 500, &error.description);
             }
         };
+
         if entries.is_empty() { self.next_page(cx) } else { self.send(cx, entries) }
     }
 
     /// Sends a page. Its last chunk asks for an acknowledgement.
     fn send(&self, cx: &mut Context<'_, '_>, entries: Vec<ArchiveEntry>) -> Progress {
         self.send_chunks(cx, &ArchiveEntry::encode_all(entries), Some(&self.ack_subject));
-        (Ok(Next::Done), true)
+        Progress::Continue(Next::Done)
     }
 
     fn send_chunks(&self, cx: &mut Context<'_, '_>, page: &Bytes, ack: Option<&Bytes>) {
@@ -221,7 +233,7 @@ impl Snapshot {
             let end = page.len().min(start + size);
             cx.connection.responses.push(Response {
                 to: self.deliver_subject.clone(),
-                reply: ack.filter(|_| end == page.len()).cloned(),
+                reply: if end == page.len() { ack.cloned() } else { None },
                 headers: Bytes::new(),
                 payload: page.slice(start..end),
             });
@@ -233,6 +245,6 @@ impl Snapshot {
         let headers = HeaderBuilder::with_status(status, description).finish();
         let to = self.deliver_subject.clone();
         cx.connection.responses.push(Response { to, headers, ..Response::default() });
-        (Ok(Next::Done), false)
+        Progress::End(Ok(Next::Done))
     }
 }

@@ -184,12 +184,14 @@ impl Reader {
         if !self.flexible {
             return Ok(());
         }
+
         for _ in 0..self.unsigned_varint()? {
             let tag = self.unsigned_varint()?;
             let size = self.unsigned_varint()? as usize;
             if size > self.bytes.len() {
                 return Err(DecodeError::Truncated);
             }
+
             let rest = self.bytes.split_off(size);
             each(tag, self)?;
             self.bytes = rest;

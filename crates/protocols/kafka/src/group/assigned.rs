@@ -94,6 +94,14 @@ pub(super) struct ConsumedTopic {
     pub(super) initial_partitions: i32,
 }
 
+/// The partitions of one topic in an assignment.
+#[derive(Debug, Default)]
+pub(super) struct AssignedTopic {
+    pub(super) id: Uuid,
+    pub(super) name: Text,
+    pub(super) partitions: Vec<i32>,
+}
+
 impl AssignedGroup {
     pub(super) fn memory_bytes(&self) -> usize {
         self.bytes + self.consumed.keys().map(|name| 3 * (NAME_BYTES + name.len())).sum::<usize>()
@@ -148,27 +156,33 @@ impl AssignedGroup {
     pub(super) fn advance(&mut self) {
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         let assignor = self.assignor();
+
         // Static members keep their order, and so their ranges, when their member IDs change.
         let mut members: Vec<_> = self.members.iter_mut().collect();
-        members.sort_by(|(one, a), (other, b)| {
-            a.instance.as_ref().unwrap_or(one).cmp(b.instance.as_ref().unwrap_or(other))
+        members.sort_by(|(a_id, a), (b_id, b)| {
+            a.instance.as_ref().unwrap_or(a_id).cmp(b.instance.as_ref().unwrap_or(b_id))
         });
+
+        // The assignors identify each member by its index in `members`.
         let mut subscribers: BTreeMap<Text, Vec<usize>> = BTreeMap::new();
-        for (at, (_, member)) in members.iter().enumerate() {
+        for (index, (_, member)) in members.iter().enumerate() {
             for name in member.names.iter().chain(&member.matches) {
-                let list = subscribers.entry(name.clone()).or_default();
-                list.extend((list.last() != Some(&at)).then_some(at));
+                let indexes = subscribers.entry(name.clone()).or_default();
+                // The regular expression can match a topic that the member also names.
+                if indexes.last() != Some(&index) {
+                    indexes.push(index);
+                }
             }
         }
+
         self.topics.retain(|name, _| subscribers.contains_key(name));
-        let subscribed = |topic: &Topic| {
-            Some(Subscribed {
-                id: topic.id,
-                partitions: topic.partitions,
-                members: subscribers.remove(&topic.name)?,
-            })
-        };
-        let topics: Vec<_> = self.topics.values().filter_map(subscribed).collect();
+        let mut topics = Vec::new();
+        for topic in self.topics.values() {
+            if let Some(members) = subscribers.remove(&topic.name) {
+                topics.push(Subscribed { id: topic.id, partitions: topic.partitions, members });
+            }
+        }
+
         let current: Vec<_> =
             members.iter_mut().map(|(_, member)| std::mem::take(&mut member.target)).collect();
         let targets = match assignor {
@@ -176,6 +190,7 @@ impl AssignedGroup {
             assignor::RANGE => assignor::range(&topics, members.len()),
             _ => assignor::uniform(&topics, &current),
         };
+
         for (((id, member), target), old) in members.into_iter().zip(targets).zip(current) {
             if target != old {
                 self.changed.push(id.clone());
@@ -203,14 +218,19 @@ impl AssignedGroup {
         reported: Option<&Partitions>,
         cx: &mut Context<'_>,
     ) -> bool {
+        // The timer gets the stored ID, because the argument can refer to the buffer of a request.
         let Some((id, _)) = self.members.get_key_value(id) else { return false };
         let timer = TimerKind::Revocation(id.clone());
         let Some(member) = self.members.get_mut(&id.clone()) else { return false };
+
+        // The first pass completes an earlier revocation, and starts that of the new epoch. The
+        // second pass completes the new one at once if the member owns none of its partitions.
         let mut has_changed = false;
-        for is_first in [true, false] {
+        for is_first_pass in [true, false] {
             let is_revoked = self.is_share
-                || reported
-                    .is_some_and(|owned| member.revoking.keys().all(|at| !owned.contains(at)));
+                || reported.is_some_and(|owned| {
+                    member.revoking.keys().all(|partition| !owned.contains(partition))
+                });
             if !member.revoking.is_empty() && !is_revoked {
                 return has_changed;
             }
@@ -218,9 +238,12 @@ impl AssignedGroup {
                 self.owned.remove(partition);
             }
             cx.timers.clear(&mut member.revocation, group, &timer);
-            if is_first && member.epoch != self.epoch {
-                member.revoking =
-                    member.assigned.extract_if(.., |at, _| !member.target.contains(at)).collect();
+
+            if is_first_pass && member.epoch != self.epoch {
+                member.revoking = member
+                    .assigned
+                    .extract_if(.., |partition, _| !member.target.contains(partition))
+                    .collect();
                 has_changed = !member.revoking.is_empty();
                 cx.timers.set(
                     &mut member.revocation,
@@ -230,14 +253,19 @@ impl AssignedGroup {
                 );
             }
         }
+
         if member.epoch != self.epoch {
             member.previous_epoch = std::mem::replace(&mut member.epoch, self.epoch);
         }
+
         if member.assigned.len() < member.target.len() {
             for partition in &member.target {
-                if !member.assigned.contains_key(partition)
-                    && (self.is_share || self.owned.insert(*partition))
-                {
+                if member.assigned.contains_key(partition) {
+                    continue;
+                }
+                // In a consumer group, the claim fails until the previous owner has revoked it.
+                let is_claimed = self.is_share || self.owned.insert(*partition);
+                if is_claimed {
                     member.assigned.insert(*partition, self.epoch);
                     has_changed = true;
                 }
@@ -272,7 +300,8 @@ impl AssignedGroup {
         self.members.insert(id.detached(), member);
     }
 
-    /// Restarts the session timer of a member.
+    /// Restarts the session timer of a member. A classic member has its own timeout, and ignores
+    /// `timeout`.
     pub(super) fn touch(
         &mut self,
         group: &Text,
@@ -313,13 +342,16 @@ impl AssignedGroup {
         if self.is_share {
             return Err(ErrorCode::GroupIdNotFound);
         } else if epoch < 0 && self.members.is_empty() {
+            // A client that is not a member can commit for an empty group.
             return Ok(());
         }
+
         let member = self.members.get(id).ok_or(ErrorCode::UnknownMemberId)?;
         if member.classic.is_some() {
             return if epoch == generation { Ok(()) } else { Err(ErrorCode::IllegalGeneration) };
         }
-        let has_had = |(topic, partition): (&Text, i32)| {
+
+        let is_owned_since_epoch = |(topic, partition): (&Text, i32)| {
             let key = (self.topics.get(topic).map_or(Uuid::ZERO, |known| known.id), partition);
             member
                 .assigned
@@ -327,23 +359,29 @@ impl AssignedGroup {
                 .or(member.revoking.get(&key))
                 .is_some_and(|since| *since <= epoch)
         };
-        match epoch == member.epoch || (epoch < member.epoch && partitions.all(has_had)) {
-            true => Ok(()),
-            false => Err(ErrorCode::StaleMemberEpoch),
-        }
+        let is_accepted =
+            epoch == member.epoch || (epoch < member.epoch && partitions.all(is_owned_since_epoch));
+        if is_accepted { Ok(()) } else { Err(ErrorCode::StaleMemberEpoch) }
     }
 
     /// Groups ascending partitions by topic. A topic that no longer exists has an empty name.
     pub(super) fn by_topic<'a>(
         &self,
         partitions: impl IntoIterator<Item = &'a Partition>,
-    ) -> Vec<(Uuid, Text, Vec<i32>)> {
-        let mut topics: BTreeMap<Uuid, (Text, Vec<i32>)> = BTreeMap::new();
-        partitions.into_iter().for_each(|(id, at)| topics.entry(*id).or_default().1.push(*at));
-        for topic in self.topics.values() {
-            topics.entry(topic.id).and_modify(|(name, _)| *name = topic.name.clone());
+    ) -> Vec<AssignedTopic> {
+        let mut topics: BTreeMap<Uuid, AssignedTopic> = BTreeMap::new();
+        for &(id, partition) in partitions {
+            let topic =
+                topics.entry(id).or_insert_with(|| AssignedTopic { id, ..Default::default() });
+            topic.partitions.push(partition);
         }
-        topics.into_iter().map(|(id, (name, partitions))| (id, name, partitions)).collect()
+
+        for known in self.topics.values() {
+            if let Some(topic) = topics.get_mut(&known.id) {
+                topic.name = known.name.clone();
+            }
+        }
+        topics.into_values().collect()
     }
 }
 

@@ -54,14 +54,24 @@ impl AssignedGroup {
         &self,
         partitions: impl IntoIterator<Item = &'a Partition>,
     ) -> consumer::Assignment {
-        let topic = |(topic_id, topic_name, partitions)| consumer::TopicPartitions {
-            topic_id,
-            topic_name,
-            partitions,
-        };
-        consumer::Assignment {
-            topic_partitions: self.by_topic(partitions).into_iter().map(topic).collect(),
-        }
+        let topics = self.by_topic(partitions).into_iter().map(|topic| consumer::TopicPartitions {
+            topic_id: topic.id,
+            topic_name: topic.name,
+            partitions: topic.partitions,
+        });
+        consumer::Assignment { topic_partitions: topics.collect() }
+    }
+
+    fn share_assignment<'a>(
+        &self,
+        partitions: impl IntoIterator<Item = &'a Partition>,
+    ) -> share::Assignment {
+        let topics = self.by_topic(partitions).into_iter().map(|topic| share::TopicPartitions {
+            topic_id: topic.id,
+            topic_name: topic.name,
+            partitions: topic.partitions,
+        });
+        share::Assignment { topic_partitions: topics.collect() }
     }
 }
 
@@ -76,9 +86,13 @@ impl Group {
         let Some(assigned) = self.assigned.as_mut().filter(|assigned| assigned.is_share) else {
             return;
         };
-        let mut has_changed =
-            removed.iter().filter_map(|name| assigned.consumed.remove(name)).count() > 0;
+
+        let mut has_changed = false;
+        for name in removed {
+            has_changed |= assigned.consumed.remove(name).is_some();
+        }
         for topic in added {
+            // A topic that was deleted and created again has another ID, and counts as new.
             let old = assigned.consumed.get(&topic.name).filter(|old| old.topic.id == topic.id);
             if old.is_none_or(|old| old.topic.partitions < topic.partitions) {
                 let initial_partitions = old.map_or(topic.partitions, |old| old.initial_partitions);
@@ -89,9 +103,11 @@ impl Group {
                 has_changed = true;
             }
         }
+
         if has_changed {
             let topics = self.consumed();
             let initial = self.initial_partitions();
+            // A group without topics has no row.
             let value = (!topics.is_empty())
                 .then(|| [internal::encode(&topics), internal::encode(&initial)].concat().into());
             cx.out.rows.push(([ROW_PREFIX, self.id.as_bytes()].concat().into(), value));
@@ -124,28 +140,36 @@ impl Group {
         self.generation = 1;
     }
 
+    /// Applies a command. Returns the previous topics and their initial numbers of partitions.
     fn execute_share(
         &mut self,
         command: &ShareCommand,
         cx: &mut Context<'_>,
     ) -> Result<(Vec<Topic>, Vec<i32>), ErrorCode> {
         if !command.added.is_empty() {
-            self.convert(true, &Resolution::default(), cx)?;
+            let is_share = true;
+            self.convert(is_share, &Resolution::default(), cx)?;
         }
         let assigned = self
             .assigned
             .as_ref()
             .filter(|assigned| assigned.is_share)
             .ok_or(ErrorCode::GroupIdNotFound)?;
-        let new = command.added.iter().filter(|topic| !assigned.consumed.contains_key(&topic.name));
-        let bytes: usize = new.clone().map(|topic| 3 * (NAME_BYTES + topic.name.len())).sum();
         if command.must_be_empty && !assigned.members.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
-        } else if bytes > cx.available_bytes
-            || exceeds("topics per share group", assigned.consumed.len() + new.count(), TOPICS_MAX)
+        }
+
+        let new_topics =
+            command.added.iter().filter(|topic| !assigned.consumed.contains_key(&topic.name));
+        // This is the estimate of `AssignedGroup::memory_bytes`.
+        let bytes: usize =
+            new_topics.clone().map(|topic| 3 * (NAME_BYTES + topic.name.len())).sum();
+        let topic_count = assigned.consumed.len() + new_topics.count();
+        if bytes > cx.available_bytes || exceeds("topics per share group", topic_count, TOPICS_MAX)
         {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
+
         let before = (self.consumed(), self.initial_partitions());
         self.change_consumed(&command.removed, &command.added, cx);
         Ok(before)
@@ -153,6 +177,7 @@ impl Group {
 }
 
 impl GroupCoordinator {
+    /// Executes a command about a share group. A command that adds topics creates the group.
     pub(super) fn share_command(
         &mut self,
         id: &Text,
@@ -170,6 +195,7 @@ impl GroupCoordinator {
             self.with_group(id, now, out, |group, cx| group.execute_share(command, cx))
                 .unwrap_or(Err(ErrorCode::GroupIdNotFound))
         };
+
         match result {
             Ok((topics, initial_partitions)) => {
                 ShareState { topics, initial_partitions, ..self.share_settings(id, now) }
@@ -178,18 +204,19 @@ impl GroupCoordinator {
         }
     }
 
-    fn assigned(&self, id: &Text, is_share: bool) -> Result<&AssignedGroup, Option<Text>> {
-        let kind = if is_share { "share" } else { "consumer" };
+    /// Returns a group with the type name `kind`, or the error message for the response.
+    fn assigned(&self, id: &Text, kind: &str) -> Result<&AssignedGroup, Option<Text>> {
         let group =
             self.groups.get(id).ok_or_else(|| Some(format!("Group {id} not found.").into()))?;
-        let assigned = group.assigned.as_deref().filter(|assigned| assigned.is_share == is_share);
+        let assigned =
+            group.assigned.as_deref().filter(|assigned| assigned.type_name().as_str() == kind);
         assigned.ok_or_else(|| Some(format!("Group {id} is not a {kind} group.").into()))
     }
 
     pub(super) fn describe_consumer_groups(&self, ids: &[Text]) -> ConsumerGroupDescribeResponse {
         let groups = ids.iter().map(|id| {
             let base = consumer::DescribedGroup { group_id: id.clone(), ..Default::default() };
-            let group = match self.assigned(id, false) {
+            let group = match self.assigned(id, "consumer") {
                 Ok(group) => group,
                 Err(error_message) => {
                     return consumer::DescribedGroup {
@@ -199,6 +226,7 @@ impl GroupCoordinator {
                     };
                 }
             };
+
             let members = group.members.iter().map(|(id, member)| consumer::Member {
                 member_id: id.clone(),
                 instance_id: member.instance.clone(),
@@ -211,8 +239,10 @@ impl GroupCoordinator {
                     .filter(|regex| !regex.is_empty()),
                 assignment: group.consumer_assignment(member.assigned.keys()),
                 target_assignment: group.consumer_assignment(&member.target),
+                // The type is 0 for the classic protocol and 1 for the consumer protocol.
                 member_type: member.classic.is_none().into(),
             });
+
             consumer::DescribedGroup {
                 group_state: group.state_name(),
                 group_epoch: group.epoch,
@@ -228,7 +258,7 @@ impl GroupCoordinator {
     pub(super) fn describe_share_groups(&self, ids: &[Text]) -> ShareGroupDescribeResponse {
         let groups = ids.iter().map(|id| {
             let base = share::DescribedGroup { group_id: id.clone(), ..Default::default() };
-            let group = match self.assigned(id, true) {
+            let group = match self.assigned(id, "share") {
                 Ok(group) => group,
                 Err(error_message) => {
                     return share::DescribedGroup {
@@ -238,11 +268,7 @@ impl GroupCoordinator {
                     };
                 }
             };
-            let topic = |(topic_id, topic_name, partitions)| share::TopicPartitions {
-                topic_id,
-                topic_name,
-                partitions,
-            };
+
             let members = group.members.iter().map(|(id, member)| share::Member {
                 member_id: id.clone(),
                 rack_id: member.rack.clone(),
@@ -250,14 +276,9 @@ impl GroupCoordinator {
                 client_id: member.client.id.clone(),
                 client_host: member.client.host.clone(),
                 subscribed_topic_names: member.names.clone(),
-                assignment: share::Assignment {
-                    topic_partitions: group
-                        .by_topic(member.assigned.keys())
-                        .into_iter()
-                        .map(topic)
-                        .collect(),
-                },
+                assignment: group.share_assignment(member.assigned.keys()),
             });
+
             share::DescribedGroup {
                 group_state: group.state_name(),
                 group_epoch: group.epoch,

@@ -17,7 +17,7 @@ pub(super) const SIMPLE: &str = "simple";
 /// Maximum number of passes that move partitions between members.
 const PASSES_MAX: usize = 8;
 
-/// A topic with the ascending indexes of the members that subscribe to it, of which there is one.
+/// A topic with the ascending indexes of its subscribers, of which there is at least one.
 #[derive(Debug)]
 pub(super) struct Subscribed {
     pub(super) id: Uuid,
@@ -27,16 +27,24 @@ pub(super) struct Subscribed {
 
 /// Balances the numbers of partitions, and moves as few of the `current` ones as it can.
 pub(super) fn uniform(topics: &[Subscribed], current: &[Partitions]) -> Vec<Partitions> {
+    // Each member keeps the partitions that still exist in the topics that it subscribes to.
     let mut assigned = vec![Partitions::new(); current.len()];
     let mut free = Vec::with_capacity(topics.len());
     for topic in topics {
         let mut unowned: BTreeSet<i32> = (0..topic.partitions).collect();
         for &member in &topic.members {
-            let own = current[member].range((topic.id, 0)..(topic.id, topic.partitions));
-            assigned[member].extend(own.filter(|(_, partition)| unowned.remove(partition)));
+            for &(id, partition) in
+                current[member].range((topic.id, 0)..(topic.id, topic.partitions))
+            {
+                if unowned.remove(&partition) {
+                    assigned[member].insert((id, partition));
+                }
+            }
         }
         free.push(unowned);
     }
+
+    // Each other partition goes to the subscriber that has the fewest.
     for (topic, unowned) in topics.iter().zip(free).filter(|(_, unowned)| !unowned.is_empty()) {
         let mut loads: BTreeSet<_> =
             topic.members.iter().map(|member| (assigned[*member].len(), *member)).collect();
@@ -46,8 +54,11 @@ pub(super) fn uniform(topics: &[Subscribed], current: &[Partitions]) -> Vec<Part
             loads.insert((load + 1, member));
         }
     }
+
+    // Loads count all topics, so a move in one topic can allow another move in an earlier one.
     for _ in 0..PASSES_MAX {
-        if topics.iter().map(|topic| balance(topic, &mut assigned)).sum::<usize>() == 0 {
+        let moved: usize = topics.iter().map(|topic| balance(topic, &mut assigned)).sum();
+        if moved == 0 {
             break;
         }
     }
@@ -63,8 +74,10 @@ fn balance(topic: &Subscribed, assigned: &mut [Partitions]) -> usize {
     while let Some((high, from)) = loads.pop_last()
         && let Some(&(low, to)) = loads.first().filter(|(low, _)| low + 1 < high)
     {
-        let own = assigned[from].range((topic.id, 0)..(topic.id, topic.partitions));
-        let Some(&partition) = own.into_iter().next_back() else { continue };
+        // A member whose load comes only from other topics has nothing to give.
+        let mut movable = assigned[from].range((topic.id, 0)..(topic.id, topic.partitions));
+        let Some(&partition) = movable.next_back() else { continue };
+
         assigned[from].remove(&partition);
         assigned[to].insert(partition);
         loads.pop_first();
@@ -80,8 +93,11 @@ pub(super) fn range(topics: &[Subscribed], members: usize) -> Vec<Partitions> {
     for topic in topics {
         let count = topic.partitions.unsigned_abs() as usize;
         let mut partitions = 0..topic.partitions;
-        for (at, member) in topic.members.iter().enumerate() {
-            let share = count / topic.members.len() + usize::from(at < count % topic.members.len());
+        for (index, member) in topic.members.iter().enumerate() {
+            let mut share = count / topic.members.len();
+            if index < count % topic.members.len() {
+                share += 1;
+            }
             assigned[*member]
                 .extend(partitions.by_ref().take(share).map(|partition| (topic.id, partition)));
         }
@@ -94,6 +110,7 @@ pub(super) fn shared(topics: &[Subscribed], members: usize) -> Vec<Partitions> {
     let mut assigned = vec![Partitions::new(); members];
     for (turn, topic) in topics.iter().enumerate() {
         let pairs = topic.members.len().max(topic.partitions.unsigned_abs() as usize);
+        // Each topic starts at another member, which spreads the surplus partitions.
         let members = topic.members.iter().cycle().skip(turn % topic.members.len());
         for (member, partition) in members.zip((0..topic.partitions).cycle()).take(pairs) {
             assigned[*member].insert((topic.id, partition));

@@ -32,6 +32,7 @@ impl Random {
     pub(super) fn uuid(&mut self) -> String {
         let high = self.0.next_u64();
         let low = self.0.next_u64();
+        // Sets the bits of the version and of the variant (RFC 9562 §5.4).
         let high = high & !0xf000 | 0x4000;
         let low = low & !(0b11 << 62) | 0b10 << 62;
         format!(

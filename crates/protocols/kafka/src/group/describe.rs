@@ -51,6 +51,7 @@ impl Group {
                 group_type,
             };
         }
+
         ListedGroup {
             group_id: self.id.clone(),
             protocol_type: self.protocol_type.clone().unwrap_or_default(),
@@ -65,8 +66,9 @@ impl Group {
         if let Some(assigned) = &self.assigned {
             return assigned.to_classic(&self.id);
         }
+
         let stable = self.state == GroupState::Stable;
-        let protocol = self.protocol.as_ref().filter(|_| stable);
+        let protocol = if stable { self.protocol.as_ref() } else { None };
         let members = self.members.iter().map(|(id, member)| DescribedGroupMember {
             member_id: id.clone(),
             group_instance_id: member.instance.clone(),
@@ -75,6 +77,7 @@ impl Group {
             member_metadata: member.metadata(protocol),
             member_assignment: if stable { member.assignment.clone() } else { Default::default() },
         });
+
         DescribedGroup {
             group_id: self.id.clone(),
             group_state: self.state.name(),

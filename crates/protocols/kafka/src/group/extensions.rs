@@ -30,6 +30,7 @@ impl GroupCoordinator {
     ) -> Option<Bytes> {
         let (api, rest) = internal::decode::<i16>(command)?;
         let key = text(key);
+
         Some(match api {
             SHARE_COMMAND => {
                 let (command, _) = internal::decode(rest)?;
@@ -72,20 +73,24 @@ impl GroupCoordinator {
 
     /// Restores the row of a transaction, a share group or a group's membership. Other rows are ignored.
     pub(super) fn restore_other(&mut self, key: &[u8], value: &[u8]) {
-        let name = |prefix| Text::try_from(Bytes::copy_from_slice(key.strip_prefix(prefix)?)).ok();
-        if let Some((id, restored)) =
-            name(transaction::ROW_PREFIX).and_then(|id| Some((id, Transaction::from_row(value)?)))
+        let id_after =
+            |prefix| Text::try_from(Bytes::copy_from_slice(key.strip_prefix(prefix)?)).ok();
+
+        if let Some(id) = id_after(transaction::ROW_PREFIX)
+            && let Some(restored) = Transaction::from_row(value)
         {
             self.transactions.restore(id, restored);
-        } else if let Some(id) = name(assigned_admin::ROW_PREFIX) {
+        } else if let Some(id) = id_after(assigned_admin::ROW_PREFIX) {
             let group = self.groups.entry(id).or_insert_with_key(|id| Group::new(id, 0));
             group.restore_share(value);
             self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
             group.accounted_bytes = group.memory_bytes();
             self.restored = true;
         } else if let Some((id, row)) = RowId::parse(key) {
+            // A membership has several rows, so it is rebuilt after all of them have been read.
             let rows = self.restored_rows.entry(id.clone()).or_default();
             rows.insert(row, Bytes::copy_from_slice(value));
+
             let group = self.groups.entry(id).or_insert_with_key(|id| Group::new(id, 0));
             self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
             group.accounted_bytes = group.memory_bytes();
@@ -96,12 +101,13 @@ impl GroupCoordinator {
     /// Removes a deleted topic from the transactions and the share groups.
     pub(super) fn forget_topic(&mut self, topic: &Text, now: Now, out: &mut Effects) {
         self.transactions.remove_topic(topic, out);
+
         let has_topic = |group: &&Group| {
             group.assigned.as_ref().is_some_and(|assigned| assigned.consumed.contains_key(topic))
         };
-        for id in
-            self.groups.values().filter(has_topic).map(|group| group.id.clone()).collect::<Vec<_>>()
-        {
+        let ids: Vec<_> =
+            self.groups.values().filter(has_topic).map(|group| group.id.clone()).collect();
+        for id in ids {
             self.with_group(&id, now, out, |group, cx| {
                 group.change_consumed(std::slice::from_ref(topic), &[], cx)
             });

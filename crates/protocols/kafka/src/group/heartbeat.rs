@@ -61,33 +61,38 @@ impl Heartbeat {
     /// Validates the fields that do not depend on the group's state.
     fn check(&self, version: i16) -> Result<(), ErrorCode> {
         let request = &self.request;
-        let (group_max, epoch_min) = if self.is_share {
-            (NAME_BYTES_MAX, LEAVE_EPOCH)
-        } else {
-            (GROUP_ID_BYTES_MAX, ABSENT_EPOCH)
-        };
-        let has_subscription =
-            request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
-        let is_valid = (1..=group_max).contains(&request.group_id.len())
+        let group_max = if self.is_share { NAME_BYTES_MAX } else { GROUP_ID_BYTES_MAX };
+        let has_valid_lengths = (1..=group_max).contains(&request.group_id.len())
             && request.member_id.len() <= NAME_BYTES_MAX
-            && (!request.member_id.is_empty()
-                || (version == 0 && request.member_epoch == JOIN_EPOCH))
             && request
                 .instance_id
                 .as_ref()
                 .is_none_or(|id| (1..=INSTANCE_ID_BYTES_MAX).contains(&id.len()))
-            && request.rack_id.as_ref().is_none_or(|id| id.len() <= PROTOCOL_BYTES_MAX)
-            && request.member_epoch >= epoch_min
-            && (request.member_epoch != ABSENT_EPOCH || request.instance_id.is_some())
-            && (request.member_epoch != JOIN_EPOCH
-                || (has_subscription && (self.is_share || request.rebalance_timeout_ms >= 0)));
+            && request.rack_id.as_ref().is_none_or(|id| id.len() <= PROTOCOL_BYTES_MAX);
+        // After version 0, a client generates its own member ID (KIP-1082).
+        let may_omit_id = version == 0 && request.member_epoch == JOIN_EPOCH;
+        if !has_valid_lengths || (request.member_id.is_empty() && !may_omit_id) {
+            return Err(ErrorCode::InvalidRequest);
+        }
+
+        let has_subscription =
+            request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+        let is_valid_for_epoch = match request.member_epoch {
+            JOIN_EPOCH => has_subscription && (self.is_share || request.rebalance_timeout_ms >= 0),
+            ABSENT_EPOCH => !self.is_share && request.instance_id.is_some(),
+            epoch => epoch >= LEAVE_EPOCH,
+        };
+        if !is_valid_for_epoch {
+            return Err(ErrorCode::InvalidRequest);
+        }
+
         match request.server_assignor.as_deref() {
-            _ if !is_valid => Err(ErrorCode::InvalidRequest),
             None | Some(assignor::UNIFORM | assignor::RANGE) => Ok(()),
             Some(_) => Err(ErrorCode::UnsupportedAssignor),
         }
     }
 
+    /// Returns the partitions that the member says it owns, if the request has that field.
     fn reported(&self) -> Option<Partitions> {
         let topics = self.request.topic_partitions.as_ref()?.iter();
         Some(
@@ -104,28 +109,60 @@ impl Heartbeat {
         resolution: &Resolution,
         cx: &Context<'_>,
     ) -> bool {
-        fn replace<T: PartialEq>(field: &mut T, new: Option<T>) -> bool {
-            new.filter(|new| new != field).map(|new| *field = new).is_some()
-        }
         let request = &self.request;
-        replace(&mut member.rack, request.rack_id.as_ref().map(|rack| Some(rack.detached())));
-        replace(
-            &mut member.rebalance_timeout,
-            u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
-        );
-        let mut has_changed =
-            replace(&mut member.names, request.subscribed_topic_names.as_deref().map(sorted_names));
-        has_changed |= replace(
-            &mut member.assignor,
-            request.server_assignor.as_ref().map(|name| Some(name.detached())),
-        );
-        has_changed |=
-            replace(&mut member.regex, request.subscribed_topic_regex.as_ref().map(Text::detached));
+        if let Some(rack) = &request.rack_id {
+            member.rack = Some(rack.detached());
+        }
+        if let Ok(timeout_ms) = u64::try_from(request.rebalance_timeout_ms) {
+            member.rebalance_timeout = Duration::from_millis(timeout_ms);
+        }
+
+        let mut has_changed = false;
+        if let Some(names) = &request.subscribed_topic_names {
+            has_changed |= update_field(&mut member.names, sorted_names(names));
+        }
+        if let Some(assignor) = &request.server_assignor {
+            has_changed |= update_field(&mut member.assignor, Some(assignor.detached()));
+        }
+        if let Some(regex) = &request.subscribed_topic_regex {
+            has_changed |= update_field(&mut member.regex, regex.detached());
+        }
+
+        // A member that has dropped its regular expression loses the earlier matches.
         if resolution.has_matches || member.regex.is_empty() {
-            has_changed |= replace(&mut member.matches, Some(sorted_names(&resolution.matches)));
+            has_changed |= update_field(&mut member.matches, sorted_names(&resolution.matches));
             member.matched_at = Some(cx.now.instant);
         }
         has_changed
+    }
+}
+
+/// Sets a field, and returns `true` if its value has changed.
+fn update_field<T: PartialEq>(field: &mut T, new: T) -> bool {
+    let has_changed = *field != new;
+    if has_changed {
+        *field = new;
+    }
+    has_changed
+}
+
+fn to_share_response(response: ConsumerGroupHeartbeatResponse) -> ShareGroupHeartbeatResponse {
+    use share_group_heartbeat_response::{Assignment, TopicPartitions};
+
+    let assignment = response.assignment.map(|assignment| {
+        let topics = assignment.topic_partitions.into_iter().map(|topic| TopicPartitions {
+            topic_id: topic.topic_id,
+            partitions: topic.partitions,
+        });
+        Assignment { topic_partitions: topics.collect() }
+    });
+    ShareGroupHeartbeatResponse {
+        error_code: response.error_code,
+        member_id: response.member_id,
+        member_epoch: response.member_epoch,
+        heartbeat_interval_ms: response.heartbeat_interval_ms,
+        assignment,
+        ..Default::default()
     }
 }
 
@@ -142,25 +179,26 @@ impl GroupCoordinator {
         if request.member_epoch < JOIN_EPOCH {
             return Lookup::default();
         }
+
         let group = self.groups.get(&request.group_id);
         let member =
             group.and_then(|group| group.assigned.as_ref()?.members.get(&request.member_id));
-        let is_stale = |member: &&AssignedMember| {
+        let is_stale = |member: &AssignedMember| {
             member.matched_at.is_none_or(|at| at + REGEX_INTERVAL <= now.instant)
         };
-        Lookup {
-            names: request
-                .subscribed_topic_names
-                .clone()
-                .or_else(|| Some(member?.names.clone()))
-                .unwrap_or_default(),
-            others: group.map(Group::classic_topics).unwrap_or_default(),
-            regex: request
-                .subscribed_topic_regex
-                .clone()
-                .or_else(|| Some(member.filter(is_stale)?.regex.clone()))
-                .unwrap_or_default(),
-        }
+
+        // A request omits the fields that have not changed.
+        let names = match (&request.subscribed_topic_names, member) {
+            (Some(names), _) => names.clone(),
+            (None, Some(member)) => member.names.clone(),
+            (None, None) => Vec::new(),
+        };
+        let regex = match (&request.subscribed_topic_regex, member) {
+            (Some(regex), _) => regex.clone(),
+            (None, Some(member)) if is_stale(member) => member.regex.clone(),
+            (None, _) => Text::default(),
+        };
+        Lookup { names, others: group.map(Group::classic_topics).unwrap_or_default(), regex }
     }
 
     /// Executes a heartbeat whose topics are looked up, and returns its response.
@@ -176,6 +214,7 @@ impl GroupCoordinator {
         let id = &heartbeat.request.group_id;
         let is_join = heartbeat.request.member_epoch == JOIN_EPOCH;
         let timing = self.timing(id, heartbeat.is_share);
+
         let result = heartbeat.check(version).and_then(|()| {
             if is_join && !heartbeat.is_share && !self.allows_consumer_protocol() {
                 return Err(ErrorCode::UnsupportedVersion);
@@ -189,40 +228,16 @@ impl GroupCoordinator {
             })
             .unwrap_or(Err(ErrorCode::UnknownMemberId))
         });
-        let failed = |code: ErrorCode| ConsumerGroupHeartbeatResponse {
+
+        let response = result.unwrap_or_else(|code| ConsumerGroupHeartbeatResponse {
             error_code: code.number(),
             ..Default::default()
-        };
-        let response = result.unwrap_or_else(failed);
-        if !heartbeat.is_share {
-            return response.encode(version);
+        });
+        if heartbeat.is_share {
+            to_share_response(response).encode(version)
+        } else {
+            response.encode(version)
         }
-        let topic = |assigned: consumer_group_heartbeat_response::TopicPartitions| {
-            share_group_heartbeat_response::TopicPartitions {
-                topic_id: assigned.topic_id,
-                partitions: assigned.partitions,
-            }
-        };
-        let assignment =
-            response.assignment.map(|assignment| share_group_heartbeat_response::Assignment {
-                topic_partitions: assignment.topic_partitions.into_iter().map(topic).collect(),
-            });
-        let ConsumerGroupHeartbeatResponse {
-            error_code,
-            member_id,
-            member_epoch,
-            heartbeat_interval_ms,
-            ..
-        } = response;
-        ShareGroupHeartbeatResponse {
-            error_code,
-            member_id,
-            member_epoch,
-            heartbeat_interval_ms,
-            assignment,
-            ..Default::default()
-        }
-        .encode(version)
     }
 }
 
@@ -250,15 +265,18 @@ impl Group {
             }
             None => {}
         }
+
         let mut assigned =
             AssignedGroup { is_share, epoch: self.generation, ..AssignedGroup::default() };
         assigned.update_topics(&resolution.topics);
         self.migrate_members(&mut assigned, cx)?;
+        // A group without a generation would be removed as soon as it is vacant.
         self.generation = self.generation.max(1);
         self.assigned = Some(Box::new(assigned));
         Ok(())
     }
 
+    /// Applies a valid heartbeat. Its epoch says whether the member joins, stays or leaves.
     fn assigned_heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
@@ -279,6 +297,7 @@ impl Group {
             member_epoch: request.member_epoch,
             ..Default::default()
         };
+
         self.check_growth(heartbeat, resolution, cx)?;
         if request.member_epoch == JOIN_EPOCH {
             self.convert(heartbeat.is_share, resolution, cx)?;
@@ -286,15 +305,19 @@ impl Group {
         let assigned =
             self.assigned.as_deref_mut().filter(|assigned| assigned.is_share == heartbeat.is_share);
         let assigned = assigned.ok_or(ErrorCode::UnknownMemberId)?;
+
         let group = &self.id;
-        let mut has_changed = match request.member_epoch {
-            JOIN_EPOCH => assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?,
-            _ => assigned.check_member(request, reported.as_ref()).map(|()| false)?,
+        let is_new_member = if request.member_epoch == JOIN_EPOCH {
+            assigned.admit(group, &id, request.instance_id.as_ref(), client, cx)?
+        } else {
+            assigned.check_member(request, reported.as_ref())?;
+            false
         };
         if request.member_epoch == LEAVE_EPOCH {
             self.remove_assigned(&id, cx);
             return Ok(response);
         }
+
         assigned.touch(group, &id, timing.session_timeout, cx);
         assigned.changed.push(id.clone());
         let member = assigned.members.get_mut(&id).ok_or(ErrorCode::UnknownMemberId)?;
@@ -308,28 +331,24 @@ impl Group {
             cx.timers.clear(&mut member.revocation, group, &TimerKind::Revocation(id.clone()));
             return Ok(response);
         }
+
         let has_missed_response = request.member_epoch != member.epoch;
-        has_changed |= heartbeat.update(member, resolution, cx);
-        if assigned.update_topics(&resolution.topics) || has_changed {
+        let has_new_subscription = heartbeat.update(member, resolution, cx);
+        let has_new_topics = assigned.update_topics(&resolution.topics);
+        if is_new_member || has_new_subscription || has_new_topics {
             assigned.advance();
         }
+        let has_new_assignment = assigned.reconcile(group, &id, reported.as_ref(), cx);
+
         // A client sends all fields again after an error, so it may have missed an assignment.
-        let is_sent = assigned.reconcile(group, &id, reported.as_ref(), cx)
-            || has_missed_response
-            || request.member_epoch == JOIN_EPOCH
+        let is_full_request = request.member_epoch == JOIN_EPOCH
             || request.subscribed_topic_names.is_some()
             || request.rebalance_timeout_ms >= 0;
         let member = assigned.members.get(&id).ok_or(ErrorCode::UnknownMemberId)?;
-        let topic = |(topic_id, _, partitions)| {
-            consumer_group_heartbeat_response::TopicPartitions { topic_id, partitions }
-        };
-        response.assignment = is_sent.then(|| consumer_group_heartbeat_response::Assignment {
-            topic_partitions: assigned
-                .by_topic(member.assigned.keys())
-                .into_iter()
-                .map(topic)
-                .collect(),
-        });
+        if has_new_assignment || has_missed_response || is_full_request {
+            response.assignment = Some(assigned.heartbeat_assignment(member));
+        }
+
         let interval = if assigned.is_stable() {
             timing.heartbeat_interval
         } else {
@@ -350,19 +369,23 @@ impl Group {
         let assigned = self.assigned.as_deref();
         let member = assigned.and_then(|assigned| assigned.members.get(&request.member_id));
         let names = request.subscribed_topic_names.iter().flatten().chain(&resolution.matches);
-        let names: usize = names.map(|name| NAME_BYTES + name.len()).sum();
-        let is_new =
-            |name: &Text| assigned.is_none_or(|assigned| !assigned.topics.contains_key(name));
-        let topics = resolution.topics.iter().filter(|topic| is_new(&topic.name));
-        let partitions: usize = topics.map(|topic| topic.partitions.unsigned_abs() as usize).sum();
-        let grown = (MEMBER_BYTES + names)
-            .saturating_sub(member.map_or(0, AssignedMember::memory_bytes))
-            + partitions * PARTITION_BYTES;
-        let bytes = assigned.map_or(0, AssignedGroup::memory_bytes);
-        match request.member_epoch >= JOIN_EPOCH && !cx.can_grow(bytes, grown) {
-            true => Err(ErrorCode::GroupMaxSizeReached),
-            false => Ok(()),
+        let name_bytes: usize = names.map(|name| NAME_BYTES + name.len()).sum();
+        let old_member_bytes = member.map_or(0, AssignedMember::memory_bytes);
+        let member_growth = (MEMBER_BYTES + name_bytes).saturating_sub(old_member_bytes);
+
+        let new_topics = resolution.topics.iter().filter(|topic| {
+            assigned.is_none_or(|assigned| !assigned.topics.contains_key(&topic.name))
+        });
+        let new_partitions: usize =
+            new_topics.map(|topic| topic.partitions.unsigned_abs() as usize).sum();
+        let growth = member_growth + new_partitions * PARTITION_BYTES;
+
+        let is_leaving = request.member_epoch < JOIN_EPOCH;
+        let group_bytes = assigned.map_or(0, AssignedGroup::memory_bytes);
+        if !is_leaving && !cx.can_grow(group_bytes, growth) {
+            return Err(ErrorCode::GroupMaxSizeReached);
         }
+        Ok(())
     }
 
     /// Removes a member, and turns the group into a classic one if only classic members remain.
@@ -384,6 +407,7 @@ impl Group {
         else {
             return false;
         };
+
         let timer = if matches!(due, TimerKind::Session(_)) {
             &mut member.session
         } else {
@@ -397,6 +421,26 @@ impl Group {
 }
 
 impl AssignedGroup {
+    fn heartbeat_assignment(
+        &self,
+        member: &AssignedMember,
+    ) -> consumer_group_heartbeat_response::Assignment {
+        let topics = self.by_topic(member.assigned.keys()).into_iter().map(|topic| {
+            consumer_group_heartbeat_response::TopicPartitions {
+                topic_id: topic.id,
+                partitions: topic.partitions,
+            }
+        });
+        consumer_group_heartbeat_response::Assignment { topic_partitions: topics.collect() }
+    }
+
+    /// Returns `true` if the limits allow no further member.
+    fn is_full(&self, cx: &Context<'_>) -> bool {
+        let share_max = usize::try_from(cx.settings.number("group.share.max.size")).unwrap_or(0);
+        !cx.can_assign_another(self.members.len())
+            || (self.is_share && self.members.len() >= share_max)
+    }
+
     /// Admits a member that joins. Returns `true` if it is new to the group.
     fn admit(
         &mut self,
@@ -406,41 +450,36 @@ impl AssignedGroup {
         client: &ClientIdentity,
         cx: &mut Context<'_>,
     ) -> Result<bool, ErrorCode> {
-        let previous = self.static_member(instance).unwrap_or_else(|| id.clone());
-        let is_present =
-            |member: &AssignedMember| member.epoch != ABSENT_EPOCH && member.classic.is_none();
-        if previous != *id
-            && (self.members.contains_key(id)
-                || self.members.get(&previous).is_some_and(is_present))
-        {
-            return Err(ErrorCode::UnreleasedInstanceId);
+        // A static member can return under a new ID. It replaces its previous entry if that has
+        // left or uses the classic protocol.
+        let previous_id = self.static_member(instance).unwrap_or_else(|| id.clone());
+        if previous_id != *id {
+            let is_instance_in_use = self
+                .members
+                .get(&previous_id)
+                .is_some_and(|member| member.epoch != ABSENT_EPOCH && member.classic.is_none());
+            if self.members.contains_key(id) || is_instance_in_use {
+                return Err(ErrorCode::UnreleasedInstanceId);
+            }
         }
-        let old = self.remove(group, &previous, cx);
-        let is_full = || {
-            let max = usize::try_from(cx.settings.number("group.share.max.size")).unwrap_or(0);
-            !cx.can_assign_another(self.members.len())
-                || (self.is_share && self.members.len() >= max)
-        };
-        if old.is_none() && is_full() {
+
+        let old = self.remove(group, &previous_id, cx);
+        let is_new = old.is_none();
+        if is_new && self.is_full(cx) {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
-        let is_new = old.is_none();
-        let client = client.detached();
-        let instance = instance.map(Text::detached);
+
         // A member that joins again has given up its partitions, but it keeps its target.
-        let (assigned, revoking) = Default::default();
-        self.insert(
-            id,
-            AssignedMember {
-                instance,
-                client,
-                epoch: JOIN_EPOCH,
-                assigned,
-                revoking,
-                classic: None,
-                ..old.unwrap_or_default()
-            },
-        );
+        let member = AssignedMember {
+            instance: instance.map(Text::detached),
+            client: client.detached(),
+            epoch: JOIN_EPOCH,
+            assigned: Default::default(),
+            revoking: Default::default(),
+            classic: None,
+            ..old.unwrap_or_default()
+        };
+        self.insert(id, member);
         Ok(is_new)
     }
 
@@ -460,19 +499,23 @@ impl AssignedGroup {
                 ErrorCode::UnknownMemberId
             });
         };
-        // The member may have missed the response that raised its epoch.
-        let owns_no_other = || {
-            self.is_share
-                || reported
-                    .is_some_and(|owned| owned.iter().all(|at| member.assigned.contains_key(at)))
-        };
+
         let epoch = request.member_epoch;
-        match epoch < JOIN_EPOCH
-            || epoch == member.epoch
-            || (epoch == member.previous_epoch && member.epoch > 0 && owns_no_other())
-        {
-            true => Ok(()),
-            false => Err(ErrorCode::FencedMemberEpoch),
+        let is_leaving = epoch < JOIN_EPOCH;
+        if is_leaving || epoch == member.epoch {
+            return Ok(());
+        }
+
+        // The member may have missed the response that raised its epoch.
+        let is_previous_epoch = epoch == member.previous_epoch && member.epoch > 0;
+        let owns_only_assigned = self.is_share
+            || reported.is_some_and(|owned| {
+                owned.iter().all(|partition| member.assigned.contains_key(partition))
+            });
+        if is_previous_epoch && owns_only_assigned {
+            Ok(())
+        } else {
+            Err(ErrorCode::FencedMemberEpoch)
         }
     }
 }

@@ -31,12 +31,14 @@ pub(super) fn check(
     if !allowed.contains(&i64::from(request.session_timeout_ms)) {
         return Err(ErrorCode::InvalidSessionTimeout);
     }
-    let instance_bytes = request.group_instance_id.as_ref().map_or(1, Text::len);
+
+    let is_valid_instance = request
+        .group_instance_id
+        .as_ref()
+        .is_none_or(|id| (1..=INSTANCE_ID_BYTES_MAX).contains(&id.len()));
     let names = request.protocols.iter().map(|protocol| &protocol.name);
     let longest = names.chain([&request.protocol_type]).map(Text::len).max().unwrap_or(0);
-    if !(1..=INSTANCE_ID_BYTES_MAX).contains(&instance_bytes)
-        || longest > PROTOCOL_BYTES_MAX
-        || request.protocols.len() > PROTOCOLS_MAX
+    if !is_valid_instance || longest > PROTOCOL_BYTES_MAX || request.protocols.len() > PROTOCOLS_MAX
     {
         return Err(ErrorCode::InvalidRequest);
     }
@@ -59,25 +61,31 @@ impl Group {
     fn try_join(&mut self, join: &JoinCommand, cx: &mut Context<'_>) -> Result<(), ErrorCode> {
         let request = &join.request;
         if self.is_share() || self.has_assigned_members() {
-            return self.join_assigned(join, cx).map(|response| cx.respond(join.waiter, &response));
+            let response = self.join_assigned(join, cx)?;
+            cx.respond(join.waiter, &response);
+            return Ok(());
         }
+
         // An empty consumer group becomes a classic one.
         self.assigned = None;
         if !self.supports(request) {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
+
         let instance = request.group_instance_id.as_ref();
         if !request.member_id.is_empty() {
             if instance.is_none() && self.pending.contains_key(&request.member_id) {
-                return self.join_as(&request.member_id.detached(), true, join, cx);
+                return self.join_as(&request.member_id.detached(), join, cx);
             }
             self.check_member(&request.member_id, instance)?;
             return self.rejoin(join, cx);
         }
+
         let current = instance.and_then(|instance| self.statics.get(instance)).cloned();
         if let Some(current) = current {
             return self.replace_static_member(&current, join, cx);
         }
+
         if self.members.len() + self.pending.len() >= cx.limits().max_group_members {
             model::reached_limits::report("members per consumer group");
             return Err(ErrorCode::GroupMaxSizeReached);
@@ -86,7 +94,7 @@ impl Group {
         if instance.is_none() && join.waiter.version >= FIRST_WITH_REQUIRED_ID {
             return self.require_member_id(id, join, cx);
         }
-        self.join_as(&id, false, join, cx)
+        self.join_as(&id, join, cx)
     }
 
     /// Returns `true` if the request's protocols are compatible with the group. The first member
@@ -104,6 +112,7 @@ impl Group {
                 .any(|protocol| self.support_count(&protocol.name) == members)
     }
 
+    /// Sends a new member its ID, with which it must join again within its session timeout.
     fn require_member_id(
         &mut self,
         id: Text,
@@ -123,24 +132,26 @@ impl Group {
     fn join_as(
         &mut self,
         id: &Text,
-        knows_id: bool,
         join: &JoinCommand,
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
         let mut member = Member::new(join);
-        member.knows_id = knows_id;
+        member.knows_id = !join.request.member_id.is_empty();
         self.check_capacity(member.memory_bytes(), 0, cx)?;
+
         self.drop_pending(id, cx);
         if self.members.is_empty() {
             self.protocol_type = Some(join.request.protocol_type.detached());
         }
         self.insert(id, member);
+
         self.park(id, ParkedRequest::Join(join.waiter), cx);
         self.touch(id, Some(NEW_MEMBER_JOIN_MAX), cx);
         self.rebalance(cx);
         Ok(())
     }
 
+    /// Checks that the memory of a member can change from `old` to `new` bytes.
     fn check_capacity(&self, new: usize, old: usize, cx: &Context<'_>) -> Result<(), ErrorCode> {
         let grown = new.saturating_sub(old);
         if !cx.can_grow(self.member_bytes(), grown) {
@@ -153,21 +164,23 @@ impl Group {
     fn rejoin(&mut self, join: &JoinCommand, cx: &mut Context<'_>) -> Result<(), ErrorCode> {
         let id = join.request.member_id.clone();
         let Some(member) = self.members.get(&id) else { return Err(ErrorCode::UnknownMemberId) };
-        let matches = member.matches(&join.request.protocols);
+        let has_same_protocols = member.matches(&join.request.protocols);
         let rebalances = match self.state {
             GroupState::Empty => return Err(ErrorCode::UnknownMemberId),
             GroupState::Preparing => true,
             // The member may have missed the response to its previous join.
-            GroupState::Completing => !matches,
+            GroupState::Completing => !has_same_protocols,
             // A rejoining leader requests a new assignment. A follower only needs the current
             // generation.
-            GroupState::Stable => !matches || self.leader.as_ref() == Some(&id),
+            GroupState::Stable => !has_same_protocols || self.leader.as_ref() == Some(&id),
         };
         if !rebalances {
             self.touch(&id, None, cx);
             cx.respond(join.waiter, &self.join_response(&id, self.member_list(&id)));
             return Ok(());
         }
+
+        // The copy only measures the memory, so that a rejected request changes nothing.
         let mut updated = Member::new(join);
         updated.assignment = member.assignment.clone();
         self.check_capacity(updated.memory_bytes(), member.memory_bytes(), cx)?;
@@ -177,6 +190,7 @@ impl Group {
             member.is_new = false;
             member.knows_id = true;
         });
+
         self.park(&id, ParkedRequest::Join(join.waiter), cx);
         self.touch(&id, None, cx);
         self.rebalance(cx);
@@ -197,6 +211,7 @@ impl Group {
         member.is_new = before.is_new;
         member.synced = before.synced;
         self.check_capacity(member.memory_bytes(), before.memory_bytes(), cx)?;
+
         let id = new_member_id(join, cx);
         self.take(old, ErrorCode::FencedInstanceId, cx);
         let leader_before = self.leader.clone();
@@ -204,6 +219,8 @@ impl Group {
             self.leader = Some(id.clone());
         }
         self.insert(&id, member);
+
+        // The assignments stay valid unless the new member changes the selected protocol.
         if self.state == GroupState::Stable && self.select_protocol() == self.protocol {
             self.touch(&id, None, cx);
             if let Some(member) = self.members.get_mut(&id) {
@@ -213,10 +230,10 @@ impl Group {
             cx.respond(join.waiter, &self.replacement_response(&id, leader_before, join.waiter));
             return Ok(());
         }
+
         self.park(&id, ParkedRequest::Join(join.waiter), cx);
-        let wait = self.members.get(&id).filter(|member| member.is_new);
-        let wait = wait.map(|_| NEW_MEMBER_JOIN_MAX);
-        self.touch(&id, wait, cx);
+        let is_new = self.members.get(&id).is_some_and(|member| member.is_new);
+        self.touch(&id, is_new.then_some(NEW_MEMBER_JOIN_MAX), cx);
         self.rebalance(cx);
         Ok(())
     }
@@ -227,7 +244,7 @@ impl Group {
     fn replacement_response(
         &self,
         id: &Text,
-        before: Option<Text>,
+        leader_before: Option<Text>,
         waiter: ReplyTo,
     ) -> JoinGroupResponse {
         if waiter.version >= FIRST_WITH_SKIPPED_ASSIGNMENT {
@@ -238,7 +255,7 @@ impl Group {
             };
         }
         JoinGroupResponse {
-            leader: before.unwrap_or_default(),
+            leader: leader_before.unwrap_or_default(),
             ..self.join_response(id, Vec::new())
         }
     }

@@ -13,6 +13,8 @@ use super::timers::Timer;
 
 /// The estimated memory use of a member, excluding its variable-length fields.
 const OVERHEAD_BYTES: usize = 1280;
+/// The estimated memory use of a protocol, excluding its name and metadata.
+const PROTOCOL_BYTES: usize = 192;
 /// The first JoinGroup version with a rebalance timeout. Earlier versions use the session timeout.
 const FIRST_WITH_REBALANCE_TIMEOUT: i16 = 1;
 
@@ -71,9 +73,11 @@ impl Member {
         let request = &join.request;
         self.client.conn = join.client.conn;
         self.session_timeout = milliseconds(request.session_timeout_ms).unwrap_or_default();
-        self.rebalance_timeout = milliseconds(request.rebalance_timeout_ms)
-            .filter(|_| join.waiter.version >= FIRST_WITH_REBALANCE_TIMEOUT)
-            .unwrap_or(self.session_timeout);
+        self.rebalance_timeout = if join.waiter.version >= FIRST_WITH_REBALANCE_TIMEOUT {
+            milliseconds(request.rebalance_timeout_ms).unwrap_or(self.session_timeout)
+        } else {
+            self.session_timeout
+        };
         self.protocols = unique(&request.protocols)
             .into_iter()
             .map(|protocol| (protocol.name.detached(), Bytes::copy_from_slice(&protocol.metadata)))
@@ -99,8 +103,11 @@ impl Member {
 
     /// Returns the estimated memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let protocols: usize =
-            self.protocols.iter().map(|(name, metadata)| 192 + name.len() + metadata.len()).sum();
+        let protocols: usize = self
+            .protocols
+            .iter()
+            .map(|(name, metadata)| PROTOCOL_BYTES + name.len() + metadata.len())
+            .sum();
         OVERHEAD_BYTES
             + self.instance.as_ref().map_or(0, Text::len)
             + self.client.host.len()

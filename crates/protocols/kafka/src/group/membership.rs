@@ -44,6 +44,7 @@ pub(super) fn leave_response(
         let error_code = code(&request.member_id, None);
         return LeaveGroupResponse { error_code, ..Default::default() };
     }
+
     let members = request.members.iter().map(|member| MemberResponse {
         member_id: member.member_id.clone(),
         group_instance_id: member.group_instance_id.clone(),
@@ -73,8 +74,11 @@ impl Group {
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
         if self.assigned.is_some() {
-            return self.sync_assigned(request, cx).map(|response| cx.respond(waiter, &response));
+            let response = self.sync_assigned(request, cx)?;
+            cx.respond(waiter, &response);
+            return Ok(());
         }
+
         let id = &request.member_id;
         self.check_member(id, request.group_instance_id.as_ref())?;
         if request.generation_id != self.generation {
@@ -88,6 +92,7 @@ impl Group {
         {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
+
         match self.state {
             GroupState::Empty => Err(ErrorCode::UnknownMemberId),
             GroupState::Preparing => Err(ErrorCode::RebalanceInProgress),
@@ -126,17 +131,20 @@ impl Group {
         cx: &Context<'_>,
     ) -> Result<(), ErrorCode> {
         let assignments: BTreeMap<&Text, &Bytes> =
-            request.assignments.iter().map(|it| (&it.member_id, &it.assignment)).collect();
+            request.assignments.iter().map(|entry| (&entry.member_id, &entry.assignment)).collect();
         let known = assignments.iter().filter(|(id, _)| self.members.contains_key(**id));
-        let new: usize = known.map(|(_, assignment)| assignment.len()).sum();
-        let old: usize = self.members.values().map(|member| member.assignment.len()).sum();
-        let grown = new.saturating_sub(old);
+        let new_bytes: usize = known.map(|(_, assignment)| assignment.len()).sum();
+        let old_bytes: usize = self.members.values().map(|member| member.assignment.len()).sum();
+        let grown = new_bytes.saturating_sub(old_bytes);
+
         // Members that were admitted must be able to get assignments of the usual size. The stored rows
         // have a second copy of them.
-        let is_over = 2 * grown > cx.available_bytes && new > ASSIGNMENT_BYTES * self.members.len();
-        if is_over || (grown > 0 && cx.is_too_large(self.member_bytes() + grown)) {
+        let lacks_memory =
+            2 * grown > cx.available_bytes && new_bytes > ASSIGNMENT_BYTES * self.members.len();
+        if lacks_memory || (grown > 0 && cx.is_too_large(self.member_bytes() + grown)) {
             return Err(ErrorCode::InvalidRequest);
         }
+
         self.assign(|id| {
             assignments.get(id).map(|bytes| Bytes::copy_from_slice(bytes)).unwrap_or_default()
         });
@@ -175,11 +183,13 @@ impl Group {
         if self.assigned.is_some() {
             return self.heartbeat_assigned(request, cx);
         }
+
         let id = &request.member_id;
         self.check_member(id, request.group_instance_id.as_ref())?;
         if request.generation_id != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
+
         match self.state {
             GroupState::Empty => Err(ErrorCode::UnknownMemberId),
             GroupState::Preparing => {
@@ -213,6 +223,7 @@ impl Group {
             any_left |= self.leave_one(id, instance, cx)?;
             Ok(())
         });
+
         if any_left {
             self.rebalance(cx);
         } else {
@@ -223,7 +234,8 @@ impl Group {
         response
     }
 
-    /// Removes one member. Returns `false` if the ID belonged to a pending member.
+    /// Removes one member. Returns `true` if a classic rebalance must follow, which is not the case
+    /// for a pending member or in a consumer group.
     fn leave_one(
         &mut self,
         id: &Text,
@@ -233,6 +245,8 @@ impl Group {
         if self.assigned.is_some() {
             return self.leave_assigned(id, instance, cx).map(|()| false);
         }
+
+        // An admin client names a static member by its instance ID alone.
         if let Some(instance) = instance
             && id.is_empty()
         {
@@ -240,6 +254,7 @@ impl Group {
             self.remove(&id, cx);
             return Ok(true);
         }
+
         if instance.is_none() && self.drop_pending(id, cx) {
             return Ok(false);
         }

@@ -195,6 +195,7 @@ impl MemberRow {
         let rows = |owned: &BTreeMap<Partition, i32>| {
             owned.iter().map(|(partition, epoch)| row(partition, *epoch)).collect()
         };
+
         let assigned = AssignedMemberRow {
             rack: member.rack.as_slice().to_vec(),
             epoch: member.epoch,
@@ -207,6 +208,7 @@ impl MemberRow {
             assigned: rows(&member.assigned),
             revoking: rows(&member.revoking),
         };
+
         Self {
             format: FORMAT,
             instance: member.instance.as_slice().to_vec(),
@@ -257,6 +259,7 @@ impl MemberRow {
         let owned = |rows: &[PartitionRow]| {
             rows.iter().map(|row| ((row.topic, row.index), row.epoch)).collect()
         };
+
         Some(AssignedMember {
             instance: optional(&self.instance),
             rack: optional(&row.rack),

@@ -4,6 +4,8 @@
 //! assignments of the classic members too, and tells them to rejoin whenever theirs changes. Their
 //! generation stays the same. When only classic members remain, the group is converted back.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kafka_codec::messages::{
     HeartbeatRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
@@ -22,6 +24,10 @@ use crate::internal::encoded;
 
 /// The protocol type of Kafka's consumers.
 pub(super) const CONSUMER: Text = Text::from_static("consumer");
+/// The estimated memory of a classic member in a consumer group, relative to its classic state.
+const MEMORY_FACTOR: usize = 4;
+/// The timeout argument for the session of a classic member, which uses its own timeout instead.
+const UNUSED_TIMEOUT: Duration = Duration::ZERO;
 
 encoded! {
     /// The partitions of one topic in Kafka's consumer protocol.
@@ -52,6 +58,7 @@ pub(super) fn assignment(member: &Member) -> Result<Vec<NamedPartitions>, Decode
 }
 
 impl AssignedGroup {
+    /// Replaces the names of topics by their IDs, and omits unknown topics.
     fn with_ids(&self, named: &[NamedPartitions]) -> Partitions {
         let known = named
             .iter()
@@ -61,30 +68,70 @@ impl AssignedGroup {
 
     /// Encodes a member's assignment in the classic consumer protocol.
     pub(super) fn classic_assignment(&self, member: &AssignedMember) -> Bytes {
-        let topics = self
+        let topics: Vec<_> = self
             .by_topic(member.assigned.keys())
             .into_iter()
-            .filter(|(_, name, _)| !name.is_empty());
+            .filter(|topic| !topic.name.is_empty())
+            .map(|topic| NamedPartitions { topic: topic.name, partitions: topic.partitions })
+            .collect();
+
+        // An assignment consists of its version, its topics and optional user data.
         let mut writer = Writer::new(0, false);
         writer.put(&0_i16);
-        writer.put(
-            &topics
-                .map(|(_, topic, partitions)| NamedPartitions { topic, partitions })
-                .collect::<Vec<_>>(),
-        );
+        writer.put(&topics);
         writer.put_nullable(None::<&Bytes>);
         writer.into_bytes()
+    }
+
+    /// Returns the first protocol of a joining member that all other classic members support.
+    fn common_protocol(&self, id: &Text, joining: &Member) -> Option<Text> {
+        let others: Vec<&Member> = self
+            .members
+            .iter()
+            .filter(|(other_id, _)| *other_id != id)
+            .filter_map(|(_, member)| member.classic.as_ref())
+            .collect();
+        let is_common = |name: &&Text| {
+            others
+                .iter()
+                .all(|other| other.protocols.iter().any(|(supported, _)| supported == *name))
+        };
+        joining.protocols.iter().map(|(name, _)| name).find(is_common).cloned()
+    }
+
+    /// Returns the ID of a joining classic member, and the ID of the entry that it replaces. The
+    /// latter is empty for a new member.
+    fn identify(
+        &self,
+        join: &JoinCommand,
+        cx: &mut Context<'_>,
+    ) -> Result<(Text, Text), ErrorCode> {
+        let id = &join.request.member_id;
+        let static_id = self.static_member(join.request.group_instance_id.as_ref());
+        if id.is_empty() {
+            return Ok((new_member_id(join, cx), static_id.unwrap_or_default()));
+        }
+
+        if static_id.is_some_and(|current| current != *id) {
+            return Err(ErrorCode::FencedInstanceId);
+        }
+        if self.members.get(id).is_none_or(|member| member.classic.is_none()) {
+            return Err(ErrorCode::UnknownMemberId);
+        }
+        Ok((id.clone(), id.clone()))
     }
 }
 
 impl Group {
     /// Returns the topics of the members that use the classic consumer protocol.
     pub(super) fn classic_topics(&self) -> Vec<Text> {
-        let own = self.members.values().filter(|_| self.protocol_type == Some(CONSUMER));
-        let mut names: Vec<Text> = own
-            .filter_map(|member| subscription(member).ok())
-            .flat_map(|(names, _)| names)
-            .collect();
+        let mut names: Vec<Text> = Vec::new();
+        if self.protocol_type == Some(CONSUMER) {
+            let subscriptions =
+                self.members.values().filter_map(|member| subscription(member).ok());
+            names.extend(subscriptions.flat_map(|(topics, _)| topics));
+        }
+
         let migrated = self.assigned.iter().flat_map(|assigned| assigned.members.values());
         names.extend(
             migrated
@@ -100,20 +147,27 @@ impl Group {
         assigned: &mut AssignedGroup,
         cx: &mut Context<'_>,
     ) -> Result<(), ErrorCode> {
-        let is_known = |member: &Member| subscription(member).is_ok() && assignment(member).is_ok();
-        if !self.members.is_empty()
-            && (self.protocol_type != Some(CONSUMER) || !self.members.values().all(is_known))
-        {
+        let is_convertible = self.protocol_type == Some(CONSUMER)
+            && self
+                .members
+                .values()
+                .all(|member| subscription(member).is_ok() && assignment(member).is_ok());
+        if !self.members.is_empty() && !is_convertible {
             return Err(ErrorCode::GroupIdNotFound);
         }
+
         for id in self.ids() {
             let Some(classic) = self.take(&id, ErrorCode::RebalanceInProgress, cx) else {
                 continue;
             };
+
+            // During a rebalance, a member can still own partitions outside its assignment. If two
+            // members claim a partition, the first one gets it.
             let (names, owned) = subscription(&classic).unwrap_or_default();
             let mut target = assigned.with_ids(&assignment(&classic).unwrap_or_default());
             target.extend(assigned.with_ids(&owned));
             target.retain(|partition| !assigned.owned.contains(partition));
+
             let member = AssignedMember {
                 instance: classic.instance.clone(),
                 client: classic.client.clone(),
@@ -126,8 +180,10 @@ impl Group {
                 ..AssignedMember::default()
             };
             assigned.insert(&id, member);
-            assigned.touch(&self.id, &id, std::time::Duration::ZERO, cx);
+            assigned.touch(&self.id, &id, UNUSED_TIMEOUT, cx);
         }
+
+        // The classic state is unused from now on.
         self.close(cx);
         self.statics.clear();
         self.state = GroupState::Empty;
@@ -148,6 +204,7 @@ impl Group {
             );
             self.touch(&id, None, cx);
         }
+
         assigned.changed.iter().for_each(|id| self.stored.mark(id));
         if !self.members.is_empty() {
             self.protocol_type = Some(CONSUMER);
@@ -170,72 +227,49 @@ impl Group {
         let assigned = assigned.ok_or(ErrorCode::InconsistentGroupProtocol)?;
         let (names, owned) =
             subscription(&classic).map_err(|_| ErrorCode::InconsistentGroupProtocol)?;
+
         // All classic members need a common protocol, because the group can be converted back.
-        let others = assigned.members.iter().filter(|(id, _)| **id != request.member_id);
-        let others: Vec<&Member> =
-            others.filter_map(|(_, member)| member.classic.as_ref()).collect();
-        let is_common = |name: &&Text| {
-            others.iter().all(|classic| classic.protocols.iter().any(|(own, _)| own == *name))
-        };
-        let protocol = classic.protocols.iter().map(|(name, _)| name).find(is_common).cloned();
-        let protocol = protocol.ok_or(ErrorCode::InconsistentGroupProtocol)?;
-        let previous = assigned.static_member(request.group_instance_id.as_ref());
-        let (id, previous) = match previous {
-            previous if request.member_id.is_empty() => {
-                (new_member_id(join, cx), previous.unwrap_or_default())
-            }
-            Some(current) if current != request.member_id => {
-                return Err(ErrorCode::FencedInstanceId);
-            }
-            Some(_) | None
-                if assigned
-                    .members
-                    .get(&request.member_id)
-                    .is_none_or(|member| member.classic.is_none()) =>
-            {
-                return Err(ErrorCode::UnknownMemberId);
-            }
-            Some(_) | None => (request.member_id.clone(), request.member_id.clone()),
-        };
-        let before = assigned
-            .members
-            .get(&previous)
-            .and_then(|member| member.classic.as_ref())
-            .map_or(0, Member::memory_bytes);
-        let grown = 4 * classic.memory_bytes().saturating_sub(before);
+        let protocol = assigned
+            .common_protocol(&request.member_id, &classic)
+            .ok_or(ErrorCode::InconsistentGroupProtocol)?;
+        let (id, previous_id) = assigned.identify(join, cx)?;
+
+        let old_classic =
+            assigned.members.get(&previous_id).and_then(|member| member.classic.as_ref());
+        let old_bytes = old_classic.map_or(0, Member::memory_bytes);
+        let grown = MEMORY_FACTOR * classic.memory_bytes().saturating_sub(old_bytes);
         if !cx.can_grow(assigned.memory_bytes(), grown)
-            || (before == 0 && !cx.can_assign_another(assigned.members.len()))
+            || (old_classic.is_none() && !cx.can_assign_another(assigned.members.len()))
         {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
-        let old = assigned.remove(&self.id, &previous, cx);
+
+        // A member that rejoins keeps its epoch and its partitions.
+        let old = assigned.remove(&self.id, &previous_id, cx);
         let has_changed =
             old.as_ref().is_none_or(|old| old.names != names || old.classic.is_none());
-        let instance = classic.instance.clone();
-        let client = classic.client.clone();
-        let rebalance_timeout = classic.rebalance_timeout;
-        let (regex, matches) = Default::default();
-        let classic = Some(classic);
-        assigned.insert(
-            &id,
-            AssignedMember {
-                instance,
-                client,
-                rebalance_timeout,
-                names,
-                regex,
-                matches,
-                classic,
-                ..old.unwrap_or_default()
-            },
-        );
+        let member = AssignedMember {
+            instance: classic.instance.clone(),
+            client: classic.client.clone(),
+            rebalance_timeout: classic.rebalance_timeout,
+            names,
+            regex: Text::default(),
+            matches: Vec::new(),
+            classic: Some(classic),
+            ..old.unwrap_or_default()
+        };
+        assigned.insert(&id, member);
+
         if has_changed {
             assigned.advance();
         }
         let reported = assigned.with_ids(&owned);
         assigned.reconcile(&self.id, &id, Some(&reported), cx);
-        assigned.touch(&self.id, &id, std::time::Duration::ZERO, cx);
-        assigned.await_rejoin(&self.id, &id, false, cx);
+        assigned.touch(&self.id, &id, UNUSED_TIMEOUT, cx);
+        if assigned.members.get(&id).is_some_and(|member| !member.revoking.is_empty()) {
+            assigned.await_rejoin(&self.id, &id, cx);
+        }
+
         // The member has no leader, so it only fetches its assignment.
         Ok(JoinGroupResponse {
             generation_id: self.generation,
@@ -259,7 +293,7 @@ impl Group {
         } else if generation != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
-        assigned.touch(&self.id, id, std::time::Duration::ZERO, cx);
+        assigned.touch(&self.id, id, UNUSED_TIMEOUT, cx);
         Ok((assigned, assigned.members.get(id).ok_or(ErrorCode::UnknownMemberId)?))
     }
 
@@ -286,13 +320,16 @@ impl Group {
     ) -> Result<(), ErrorCode> {
         let (assigned, member) =
             self.classic_member(&request.member_id, request.generation_id, cx)?;
-        let loses = !member.revoking.is_empty()
-            || member.assigned.keys().any(|at| !member.target.contains(at));
-        if !loses && member.target.iter().all(|at| assigned.owned.contains(at)) {
+        let must_revoke = !member.revoking.is_empty()
+            || member.assigned.keys().any(|partition| !member.target.contains(partition));
+        let has_free_target =
+            member.target.iter().any(|partition| !assigned.owned.contains(partition));
+        if !must_revoke && !has_free_target {
             return Ok(());
         }
+
         if let Some(assigned) = &mut self.assigned {
-            assigned.await_rejoin(&self.id, &request.member_id, true, cx);
+            assigned.await_rejoin(&self.id, &request.member_id, cx);
         }
         Err(ErrorCode::RebalanceInProgress)
     }
@@ -309,6 +346,7 @@ impl Group {
             .as_ref()
             .filter(|assigned| !assigned.is_share)
             .ok_or(ErrorCode::UnknownMemberId)?;
+
         let id = match assigned.static_member(instance) {
             Some(current) if !id.is_empty() && current != *id => {
                 return Err(ErrorCode::FencedInstanceId);
@@ -323,11 +361,9 @@ impl Group {
 }
 
 impl AssignedGroup {
-    /// Limits the time in which a classic member must rejoin, if it must or has to revoke partitions.
-    fn await_rejoin(&mut self, group: &Text, id: &Text, must_rejoin: bool, cx: &mut Context<'_>) {
-        if let Some(member) =
-            self.members.get_mut(id).filter(|member| must_rejoin || !member.revoking.is_empty())
-        {
+    /// Limits the time in which a classic member must rejoin.
+    fn await_rejoin(&mut self, group: &Text, id: &Text, cx: &mut Context<'_>) {
+        if let Some(member) = self.members.get_mut(id) {
             let at = cx.now.instant + member.rebalance_timeout;
             cx.timers.set_no_later_than(
                 &mut member.revocation,

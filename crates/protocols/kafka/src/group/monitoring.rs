@@ -24,7 +24,10 @@ impl Group {
         GroupInfo {
             kind: if self.is_share() { SHARE_GROUP } else { GROUP },
             name: self.id.as_bytes(),
-            members: self.assigned.as_ref().map_or(self.members.len(), |it| it.members.len()),
+            members: self
+                .assigned
+                .as_ref()
+                .map_or(self.members.len(), |assigned| assigned.members.len()),
         }
     }
 
@@ -42,38 +45,52 @@ impl Group {
     /// Describes all members, or those on one connection.
     pub(super) fn describe_members(&self, only: Option<ConnId>) -> Vec<(GroupInfo<'_>, Member)> {
         let is_selected = |client: &ClientIdentity| only.is_none() || client.conn == only;
-        let mut all = Vec::new();
-        let mut add = |id: &Text, client: &ClientIdentity, topics: Vec<(Text, Vec<i32>)>| {
-            let partitions = topics.iter().flat_map(|(topic, partitions)| {
-                partitions.iter().map(move |at| (topic.bytes().clone(), at.cast_unsigned()))
-            });
-            let member = Member {
-                conn: client.conn,
-                id: id.as_str().to_owned(),
-                client: client.id.as_str().to_owned(),
-                host: client.host.as_str().trim_start_matches('/').to_owned(),
-                token: if self.is_share() { member_token(id.as_bytes()) } else { 0 },
-                assignment: partitions.collect(),
-                ..Member::default()
-            };
-            all.push((self.info(), member));
-        };
+        let mut described = Vec::new();
+
         for (id, member) in self.members.iter().filter(|(_, member)| is_selected(&member.client)) {
-            // The assignments of other protocols, such as that of Kafka Connect, are not partitions.
-            let is_known = self.protocol_type == Some(CONSUMER);
-            let topics = is_known.then(|| migration::assignment(member).ok()).flatten();
-            let topics = topics.into_iter().flatten().map(|it| (it.topic, it.partitions));
-            add(id, &member.client, topics.collect());
+            // Other protocols, such as that of Kafka Connect, do not assign partitions.
+            let topics = if self.protocol_type == Some(CONSUMER) {
+                migration::assignment(member).unwrap_or_default()
+            } else {
+                Vec::new()
+            };
+            let topics = topics.into_iter().map(|named| (named.topic, named.partitions));
+            described.push((self.info(), self.describe_member(id, &member.client, topics)));
         }
+
         if let Some(assigned) = &self.assigned {
-            for (id, member) in assigned.members.iter().filter(|(_, it)| is_selected(&it.client)) {
+            for (id, member) in
+                assigned.members.iter().filter(|(_, member)| is_selected(&member.client))
+            {
                 // A member that is stuck keeps the partitions that it should revoke.
-                let topics =
-                    assigned.by_topic(member.assigned.keys().chain(member.revoking.keys()));
-                let topics = topics.into_iter().filter(|(_, name, _)| !name.is_empty());
-                add(id, &member.client, topics.map(|(_, name, at)| (name, at)).collect());
+                let topics = assigned
+                    .by_topic(member.assigned.keys().chain(member.revoking.keys()))
+                    .into_iter()
+                    .filter(|topic| !topic.name.is_empty())
+                    .map(|topic| (topic.name, topic.partitions));
+                described.push((self.info(), self.describe_member(id, &member.client, topics)));
             }
         }
-        all
+        described
+    }
+
+    fn describe_member(
+        &self,
+        id: &Text,
+        client: &ClientIdentity,
+        topics: impl Iterator<Item = (Text, Vec<i32>)>,
+    ) -> Member {
+        let partitions = topics.flat_map(|(topic, indexes)| {
+            indexes.into_iter().map(move |index| (topic.bytes().clone(), index.cast_unsigned()))
+        });
+        Member {
+            conn: client.conn,
+            id: id.as_str().to_owned(),
+            client: client.id.as_str().to_owned(),
+            host: client.host.as_str().trim_start_matches('/').to_owned(),
+            token: if self.is_share() { member_token(id.as_bytes()) } else { 0 },
+            assignment: partitions.collect(),
+            ..Member::default()
+        }
     }
 }

@@ -25,8 +25,11 @@ impl Group {
         for member in self.assigned.iter().flat_map(|assigned| assigned.members.values()) {
             topics.extend(member.names.iter().chain(&member.matches).cloned());
         }
+
         for (_, metadata) in self.members.values().flat_map(|member| &member.protocols) {
-            self.protocol_type.as_ref().filter(|kind| **kind == "consumer")?;
+            if self.protocol_type.as_deref() != Some("consumer") {
+                return None;
+            }
             // A subscription starts with its version and its topics.
             let mut reader = Reader::new(metadata.clone(), 0, false, &Limits::default());
             reader.read::<i16>().ok()?;
@@ -47,15 +50,16 @@ impl Group {
         let Some(subscribed) = self.subscribed_topics() else {
             return error_response(ErrorCode::NonEmptyGroup);
         };
+
         let mut response = OffsetDeleteResponse::default();
         for topic in &request.topics {
             let is_subscribed = subscribed.contains(&topic.name);
             let code =
                 if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
+
             let mut partitions = Vec::with_capacity(topic.partitions.len());
-            for partition_index in
-                topic.partitions.iter().map(|partition| partition.partition_index)
-            {
+            for partition in &topic.partitions {
+                let partition_index = partition.partition_index;
                 if !is_subscribed && self.offsets.remove_one(&topic.name, partition_index) {
                     cx.out.rows.push((row_key(&self.id, &topic.name, partition_index), None));
                 }

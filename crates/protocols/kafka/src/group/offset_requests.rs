@@ -68,37 +68,38 @@ pub(super) fn fetch_response(
     group: Option<&Group>,
     request: &OffsetFetchRequestGroup,
 ) -> OffsetFetchResponseGroup {
-    // An offset can have long metadata, so it is reported once however often it is requested.
-    let mut seen = hashbrown::HashSet::new();
-    let topics = match &request.topics {
-        Some(topics) => topics
-            .iter()
-            .map(|topic| {
-                let one = |partition: &i32| {
-                    let found = group.and_then(|it| it.offsets.get(&topic.name, *partition));
-                    let is_new = found.is_none() || seen.insert((&topic.name, *partition));
-                    is_new.then(|| partition_offset(*partition, found))
-                };
-                OffsetFetchResponseTopics {
-                    name: topic.name.clone(),
-                    topic_id: topic.topic_id,
-                    partitions: topic.partition_indexes.iter().filter_map(one).collect(),
+    let mut topics = Vec::new();
+    if let Some(requested) = &request.topics {
+        // An offset can have long metadata, so it is reported once however often it is requested.
+        let mut seen = hashbrown::HashSet::new();
+        topics.reserve(requested.len());
+        for topic in requested {
+            let mut partitions = Vec::new();
+            for &index in &topic.partition_indexes {
+                let committed = group.and_then(|group| group.offsets.get(&topic.name, index));
+                if committed.is_none() || seen.insert((&topic.name, index)) {
+                    partitions.push(partition_offset(index, committed));
                 }
-            })
-            .collect(),
-        None => group
-            .into_iter()
-            .flat_map(|group| group.offsets.topics())
-            .map(|(name, partitions)| OffsetFetchResponseTopics {
+            }
+            topics.push(OffsetFetchResponseTopics {
+                name: topic.name.clone(),
+                topic_id: topic.topic_id,
+                partitions,
+            });
+        }
+    } else if let Some(group) = group {
+        // A request without a list of topics asks for all offsets.
+        for (name, offsets) in group.offsets.topics() {
+            let partitions =
+                offsets.iter().map(|(index, committed)| partition_offset(*index, Some(committed)));
+            topics.push(OffsetFetchResponseTopics {
                 name: name.clone(),
-                partitions: partitions
-                    .iter()
-                    .map(|(at, it)| partition_offset(*at, Some(it)))
-                    .collect(),
+                partitions: partitions.collect(),
                 ..Default::default()
-            })
-            .collect(),
-    };
+            });
+        }
+    }
+
     OffsetFetchResponseGroup { group_id: request.group_id.clone(), topics, error_code: 0 }
 }
 
@@ -108,9 +109,9 @@ fn partition_offset(
 ) -> OffsetFetchResponsePartitions {
     OffsetFetchResponsePartitions {
         partition_index: partition,
-        committed_offset: committed.map_or(-1, |it| it.offset),
-        committed_leader_epoch: committed.map_or(-1, |it| it.leader_epoch),
-        metadata: Some(committed.map(|it| it.metadata.clone()).unwrap_or_default()),
+        committed_offset: committed.map_or(-1, |committed| committed.offset),
+        committed_leader_epoch: committed.map_or(-1, |committed| committed.leader_epoch),
+        metadata: Some(committed.map(|committed| committed.metadata.clone()).unwrap_or_default()),
         error_code: 0,
     }
 }
@@ -131,6 +132,7 @@ impl Group {
                 partitions,
             );
         }
+
         if generation < 0 && self.state == GroupState::Empty {
             // The sender is a consumer without group management or a tool that resets an empty
             // group.
@@ -139,6 +141,7 @@ impl Group {
         if generation < 0 && request.member_id.is_empty() && instance.is_none() {
             return Err(ErrorCode::UnknownMemberId);
         }
+
         self.check_member(&request.member_id, instance)?;
         if generation != self.generation {
             return Err(ErrorCode::IllegalGeneration);
@@ -160,6 +163,7 @@ impl Group {
             return commit_response(request, |_, _| code);
         }
         self.keep_alive(&request.member_id, cx);
+
         let now_ms = cx.now.unix_ms;
         let expires_at_ms = (request.retention_time_ms >= 0)
             .then(|| now_ms.saturating_add(request.retention_time_ms));
@@ -178,6 +182,7 @@ impl Group {
         })
     }
 
+    /// Checks the limits, and stores `entry` with the metadata of `partition`.
     fn commit_one(
         &mut self,
         topic: &Text,
@@ -190,24 +195,27 @@ impl Group {
         if metadata_bytes > OFFSET_METADATA_BYTES_MAX {
             return Err(ErrorCode::OffsetMetadataTooLarge);
         }
-        let at = partition.partition_index;
-        if topic.is_empty() || topic.len() > TOPIC_BYTES_MAX || at < 0 {
+        let index = partition.partition_index;
+        if topic.is_empty() || topic.len() > TOPIC_BYTES_MAX || index < 0 {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
+
         // Each row repeats both names, so the rows can be far larger than the request.
-        let is_new = self.offsets.get(topic, at).is_none();
+        let is_new = self.offsets.get(topic, index).is_none();
         let row_bytes = if is_new { row_memory(&self.id, topic, metadata_bytes) } else { 0 };
         let available_bytes = cx.available_bytes.saturating_sub(row_bytes);
         let max_offsets = cx.limits().max_group_offsets;
-        if !self.offsets.has_capacity(topic, at, metadata_bytes, available_bytes, max_offsets) {
+        if !self.offsets.has_capacity(topic, index, metadata_bytes, available_bytes, max_offsets) {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
+
         let entry =
             CommittedOffset { metadata: metadata.map(Text::detached).unwrap_or_default(), ..entry };
-        let before = self.offsets.bytes();
-        cx.out.rows.push((row_key(&self.id, topic, at), Some(entry.to_row())));
-        self.offsets.put(topic, at, entry);
-        cx.available_bytes = (available_bytes + before).saturating_sub(self.offsets.bytes());
+        let old_bytes = self.offsets.bytes();
+        cx.out.rows.push((row_key(&self.id, topic, index), Some(entry.to_row())));
+        self.offsets.put(topic, index, entry);
+        // The other partitions of the request share the remaining budget.
+        cx.available_bytes = (available_bytes + old_bytes).saturating_sub(self.offsets.bytes());
         Ok(())
     }
 
@@ -216,7 +224,7 @@ impl Group {
         let is_empty = self.state == GroupState::Empty && !self.has_assigned_members();
         let empty_since_ms = is_empty.then_some(self.empty_since_ms);
         let now_ms = cx.now.unix_ms;
-        let removed = self.offsets.remove(|it| it.expired(now_ms, empty_since_ms));
+        let removed = self.offsets.remove(|committed| committed.expired(now_ms, empty_since_ms));
         self.delete_rows(removed, cx);
     }
 
@@ -246,8 +254,9 @@ const AUDITED_MAX: usize = 128;
 pub(super) fn reset_change(request: &OffsetCommitRequest) -> AuditedChange {
     let offsets = request.topics.iter().flat_map(|topic| {
         let partitions = topic.partitions.iter();
-        partitions
-            .map(|it| format!("{}/{}: {}", topic.name, it.partition_index, it.committed_offset))
+        partitions.map(|entry| {
+            format!("{}/{}: {}", topic.name, entry.partition_index, entry.committed_offset)
+        })
     });
     let details = offsets.take(AUDITED_MAX).collect::<Vec<_>>().join("; ");
     AuditedChange { action: format!("reset group {}", request.group_id), details }

@@ -54,6 +54,7 @@ impl CommittedOffset {
         if row.len() < FIXED_BYTES || row.get_u8() != FORMAT {
             return None;
         }
+
         let flags = row.get_u8();
         let offset = row.get_i64();
         let leader_epoch = row.get_i32();
@@ -99,11 +100,19 @@ pub(super) fn row_memory(group: &Text, topic: &Text, metadata: usize) -> usize {
     ROW_BYTES + group.len() + topic.len() + metadata
 }
 
-/// Parses a storage key into group, topic and partition.
-pub(super) fn parse_row_key(mut key: &[u8]) -> Option<(Text, Text, i32)> {
+/// Identifies a committed offset.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct OffsetKey {
+    pub(super) group: Text,
+    pub(super) topic: Text,
+    pub(super) partition: i32,
+}
+
+/// Parses a storage key. Returns `None` if it is not the key of an offset.
+pub(super) fn parse_row_key(mut key: &[u8]) -> Option<OffsetKey> {
     let group = take_name(&mut key)?;
     let topic = take_name(&mut key)?;
-    Some((group, topic, i32::from_be_bytes(key.try_into().ok()?)))
+    Some(OffsetKey { group, topic, partition: i32::from_be_bytes(key.try_into().ok()?) })
 }
 
 /// Converts the row of an offset to a record of `__consumer_offsets`, with Kafka's key version 1 and
@@ -112,6 +121,7 @@ pub(super) fn changelog_record(key: &[u8], row: Option<&[u8]>) -> Option<(Bytes,
     parse_row_key(key)?;
     let key = [&1_i16.to_be_bytes(), key].concat().into();
     let Some(row) = row else { return Some((key, None)) };
+
     let committed = CommittedOffset::from_row(row)?;
     let mut value = BytesMut::with_capacity(FIXED_BYTES + committed.metadata.len());
     value.put_i16(3);
@@ -176,12 +186,14 @@ impl CommittedOffsets {
         if let Some(old) = self.get(topic, partition) {
             return metadata.saturating_sub(old.metadata.len()) <= available_bytes;
         }
-        let named = if self.topics.contains_key(topic) { 0 } else { TOPIC_BYTES + topic.len() };
+
         if self.count >= max_offsets {
             model::reached_limits::report("committed offsets per group");
             return false;
         }
-        OFFSET_BYTES + named + metadata <= available_bytes
+        let topic_bytes =
+            if self.topics.contains_key(topic) { 0 } else { TOPIC_BYTES + topic.len() };
+        OFFSET_BYTES + topic_bytes + metadata <= available_bytes
     }
 
     pub(super) fn put(&mut self, topic: &Text, partition: i32, committed: CommittedOffset) {
@@ -189,7 +201,11 @@ impl CommittedOffsets {
             self.bytes += TOPIC_BYTES + topic.len();
             self.topics.insert(topic.detached(), BTreeMap::new());
         }
-        let Some(partitions) = self.topics.get_mut(topic) else { return };
+        let Some(partitions) = self.topics.get_mut(topic) else {
+            debug_assert!(false, "the topic has an entry");
+            return;
+        };
+
         self.bytes += OFFSET_BYTES + committed.metadata.len();
         self.count += 1;
         if let Some(old) = partitions.insert(partition, committed) {
@@ -213,7 +229,7 @@ impl CommittedOffsets {
     /// Removes the offsets of a topic and returns their topic and partition.
     pub(super) fn remove_topic(&mut self, topic: &Text) -> Vec<(Text, i32)> {
         let Some(partitions) = self.topics.remove(topic) else { return Vec::new() };
-        let metadata: usize = partitions.values().map(|it| it.metadata.len()).sum();
+        let metadata: usize = partitions.values().map(|committed| committed.metadata.len()).sum();
         self.bytes -= TOPIC_BYTES + topic.len() + partitions.len() * OFFSET_BYTES + metadata;
         self.count -= partitions.len();
         partitions.into_keys().map(|partition| (topic.clone(), partition)).collect()
@@ -228,13 +244,13 @@ impl CommittedOffsets {
         let mut removed = Vec::new();
         self.topics.retain(|topic, partitions| {
             partitions.retain(|partition, committed| {
-                let over = should_remove(committed);
-                if over {
+                let is_removed = should_remove(committed);
+                if is_removed {
                     self.bytes -= OFFSET_BYTES + committed.metadata.len();
                     self.count -= 1;
                     removed.push((topic.clone(), *partition));
                 }
-                !over
+                !is_removed
             });
             if partitions.is_empty() {
                 self.bytes -= TOPIC_BYTES + topic.len();
@@ -268,7 +284,7 @@ mod tests {
         let group = Text::from("g");
         let topic = Text::from("");
         let key = row_key(&group, &topic, -7);
-        assert_eq!(parse_row_key(&key), Some((group, topic, -7)));
+        assert_eq!(parse_row_key(&key), Some(OffsetKey { group, topic, partition: -7 }));
     }
 
     #[test]
@@ -308,7 +324,7 @@ mod tests {
             }
         }
         assert_eq!(offsets.count, 20);
-        assert_eq!(offsets.remove(|it| it.metadata.is_empty()).len(), 0);
+        assert_eq!(offsets.remove(|committed| committed.metadata.is_empty()).len(), 0);
         assert_eq!(offsets.remove_topic(&Text::from("a")).len(), 10);
         assert_eq!(offsets.remove(|_| true).len(), 10);
         assert_eq!((offsets.count, offsets.bytes, offsets.is_empty()), (0, 0, true));

@@ -28,16 +28,19 @@ impl Group {
         if self.state == GroupState::Empty && !cx.settings.duration(INITIAL_DELAY).is_zero() {
             self.initial_delay_end = Some(cx.now.instant + self.rebalance_timeout());
         }
+
         if self.state == GroupState::Completing {
             for id in self.ids() {
                 // Fail only parked SyncGroup requests. A parked JoinGroup request belongs to the
                 // new rebalance.
-                if let Some(ParkedRequest::Sync(_)) = self.members.get(&id).and_then(|it| it.parked)
+                if let Some(ParkedRequest::Sync(_)) =
+                    self.members.get(&id).and_then(|member| member.parked)
                 {
                     self.fail_parked(&id, ErrorCode::RebalanceInProgress, cx);
                 }
             }
         }
+
         cx.timers.clear(&mut self.sync_timer, &self.id, &TimerKind::Sync);
         self.state = GroupState::Preparing;
         self.await_joins(cx);
@@ -66,10 +69,10 @@ impl Group {
 
     /// Completes the join phase if all members have joined.
     pub(super) fn try_complete(&mut self, cx: &mut Context<'_>) {
-        let all = self.joining == self.members.len()
+        let have_all_joined = self.joining == self.members.len()
             && self.pending.is_empty()
             && self.initial_delay_end.is_none();
-        if self.state == GroupState::Preparing && (all || self.members.is_empty()) {
+        if self.state == GroupState::Preparing && (have_all_joined || self.members.is_empty()) {
             self.complete(cx);
         }
     }
@@ -81,11 +84,18 @@ impl Group {
     pub(super) fn complete(&mut self, cx: &mut Context<'_>) {
         cx.timers.clear(&mut self.join_timer, &self.id, &TimerKind::Join);
         self.initial_delay_end = None;
-        let missing = self.members.iter().filter(|(_, member)| member.parked.is_none());
-        let missing = missing.filter(|(_, member)| member.instance.is_none());
-        for id in missing.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+
+        // A member that has rejoined has a parked request.
+        let missing: Vec<Text> = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.parked.is_none() && member.instance.is_none())
+            .map(|(id, _)| id.clone())
+            .collect();
+        for id in missing {
             self.remove(&id, cx);
         }
+
         if self.members.is_empty() {
             self.generation = self.generation.checked_add(1).unwrap_or(1);
             self.state = GroupState::Empty;
@@ -99,6 +109,7 @@ impl Group {
             self.await_joins(cx);
             return;
         }
+
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.protocol = self.select_protocol();
         self.state = GroupState::Completing;
@@ -119,12 +130,9 @@ impl Group {
             return true;
         }
         let joined = self.members.iter().find(|(_, member)| member.parked.is_some());
-        let joined = joined.map(|(id, _)| id.clone());
-        let found = joined.is_some();
-        if found {
-            self.leader = joined;
-        }
-        found
+        let Some((id, _)) = joined else { return false };
+        self.leader = Some(id.clone());
+        true
     }
 
     fn respond_to_joins(&mut self, cx: &mut Context<'_>) {
@@ -135,6 +143,7 @@ impl Group {
                 self.set_synced(&id, true);
                 continue;
             };
+
             cx.respond(waiter, &self.join_response(&id, self.member_list(&id)));
             if let Some(member) = self.members.get_mut(&id) {
                 member.is_new = false;
@@ -161,6 +170,8 @@ impl Group {
             .filter(|name| self.support_count(name) == members)
             .map(|name| (name, 0))
             .collect();
+
+        // Each member votes for the first candidate in its own list.
         for member in self.members.values() {
             let preferred = member
                 .protocols
@@ -170,6 +181,7 @@ impl Group {
                 *count += 1;
             }
         }
+
         // `max_by_key` would select the last maximum, but the first one must win.
         let most = votes.iter().map(|(_, count)| *count).max()?;
         votes.iter().find(|(_, count)| *count == most).map(|(name, _)| (*name).clone())

@@ -40,16 +40,25 @@ impl Group {
             self.stored.set_stored(row.clone(), Some(&value));
             match row {
                 RowId::Group => group = GroupRow::decode(value),
-                RowId::Member(id) => members.extend(MemberRow::decode(value).map(|row| (id, row))),
+                RowId::Member(id) => {
+                    if let Some(member) = MemberRow::decode(value) {
+                        members.push((id, member));
+                    }
+                }
             }
         }
-        let Some(group) = group.filter(|_| !members.is_empty()) else { return };
+        let Some(group) = group else { return };
+        if members.is_empty() {
+            return;
+        }
+
         let is_share = group.assigned.first().is_some_and(|assigned| assigned.is_share);
         // A version that stores no members can have changed the type of the group.
         let has_other_type = if is_share { !self.offsets.is_empty() } else { self.is_share() };
         if has_other_type {
             return;
         }
+
         self.generation = group.generation;
         self.protocol_type = optional(&group.protocol_type);
         self.protocol = optional(&group.protocol);
@@ -77,9 +86,11 @@ impl Group {
         if self.members.is_empty() {
             return;
         }
+
         if let Some(leader) = leader.filter(|leader| self.members.contains_key(leader)) {
             self.leader = Some(leader);
         }
+
         self.state = state;
         match state {
             GroupState::Preparing => self.await_joins(cx),
@@ -110,16 +121,18 @@ impl AssignedGroup {
         self.is_share = row.is_share;
         self.epoch = row.epoch;
         self.update_topics(&row.topics);
-        for (id, row) in members {
-            let Some(mut member) = row.to_assigned() else { continue };
-            if member
+
+        for (id, member_row) in members {
+            let Some(mut member) = member_row.to_assigned() else { continue };
+            let has_conflict = member
                 .assigned
                 .keys()
                 .chain(member.revoking.keys())
-                .any(|at| self.owned.contains(at))
-            {
+                .any(|partition| self.owned.contains(partition));
+            if has_conflict {
                 continue;
             }
+
             if !member.revoking.is_empty() {
                 let at = cx.now.instant + member.rebalance_timeout;
                 cx.timers.set(
@@ -133,6 +146,7 @@ impl AssignedGroup {
             self.insert(id, member);
             self.touch(group, id, session_timeout, cx);
         }
+
         if self.epoch == row.epoch && self.has_complete_targets() {
             self.measure();
         } else {

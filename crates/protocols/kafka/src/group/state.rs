@@ -138,6 +138,7 @@ impl Group {
                 .assigned
                 .as_ref()
                 .is_none_or(|assigned| assigned.members.is_empty() && assigned.consumed.is_empty());
+
         let now = cx.now.instant;
         let wait = if vacant {
             let since = *self.vacant_since.get_or_insert(now);
@@ -177,7 +178,9 @@ impl Group {
         if self.on_assigned_timer(due, cx) {
             return;
         }
+
         match due {
+            // Only `on_assigned_timer` has members with this timer.
             TimerKind::Revocation(_) => {}
             TimerKind::Session(id) => {
                 let Some(member) = self.members.get_mut(id) else { return };
@@ -294,6 +297,7 @@ impl Group {
         Some(member)
     }
 
+    /// Adds a member to the group's totals.
     fn count(&mut self, member: &Member) {
         self.member_bytes += member.memory_bytes();
         self.unsynced += usize::from(!member.synced);
@@ -302,6 +306,7 @@ impl Group {
         }
     }
 
+    /// Subtracts a member from the group's totals.
     fn uncount(&mut self, member: &Member) {
         self.member_bytes -= member.memory_bytes();
         self.unsynced -= usize::from(!member.synced);
@@ -414,17 +419,19 @@ impl Group {
             self.drop_pending(id, cx);
             return;
         }
+
         let Some(member) = self.members.get(id) else { return };
-        let lost = !member.knows_id && member.instance.is_none();
-        let waits = member.parked.is_some_and(|parked| match parked {
+        let is_parked_on_conn = member.parked.is_some_and(|parked| match parked {
             ParkedRequest::Join(waiter) | ParkedRequest::Sync(waiter) => waiter.from.conn == conn,
         });
-        if !waits {
+        let can_rejoin = member.knows_id || member.instance.is_some();
+        if !is_parked_on_conn {
             return;
         }
+
         match self.unpark(id, cx) {
             None => {}
-            Some(ParkedRequest::Join(_)) if lost => self.remove(id, cx),
+            Some(ParkedRequest::Join(_)) if !can_rejoin => self.remove(id, cx),
             Some(ParkedRequest::Join(_)) => self.touch(id, None, cx),
             Some(ParkedRequest::Sync(_)) => {
                 self.set_synced(id, false);

@@ -92,18 +92,22 @@ impl Group {
         if self.stored.retry_timer.is_set() {
             return;
         }
+
         let version = Some(GroupVersion {
             state: self.state,
             generation: self.generation,
             assigned_epoch: self.assigned.as_ref().map(|assigned| assigned.epoch),
         });
+        let old_version = std::mem::replace(&mut self.stored.version, version);
         // The members of a classic group determine its leader and its protocol type.
-        let mut has_changed = std::mem::replace(&mut self.stored.version, version) != version
-            || (self.assigned.is_none() && !self.stored.changed.is_empty());
+        let has_classic_changes = self.assigned.is_none() && !self.stored.changed.is_empty();
+        let mut has_changed = old_version != version || has_classic_changes;
+
         for row in std::mem::take(&mut self.stored.changed).into_iter().map(RowId::Member) {
             let value = self.membership_row(&row);
             has_changed |= self.store_row(row, value, cx);
         }
+        // The group's row comes last, because it exists only while a member has a row.
         if has_changed {
             self.store_row(RowId::Group, self.group_row(), cx);
         }
@@ -111,7 +115,7 @@ impl Group {
     }
 
     fn group_row(&self) -> Option<Bytes> {
-        self.stored.has_member_rows().then(|| self.membership_row(&RowId::Group)).flatten()
+        if self.stored.has_member_rows() { self.membership_row(&RowId::Group) } else { None }
     }
 
     /// Writes a row if it differs from the stored one, and returns whether it did.

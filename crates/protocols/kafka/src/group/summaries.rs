@@ -33,6 +33,7 @@ impl GroupCoordinator {
                 all.iter().map(|(id, transaction)| summarize(id, transaction)).collect();
             return TransactionSummaries { error_code: 0, transactions };
         }
+
         let Some(transaction) = all.get(id) else {
             return failure(ErrorCode::TransactionalIdNotFound);
         };
@@ -54,9 +55,11 @@ impl GroupCoordinator {
         if let Err(code) = self.transactions.abort(id, now, out) {
             return Some(internal::encode(&failure(code)));
         }
+
+        // The reply is sent after the markers, so it has the state of that time.
         let mut reply = self.summarize_transactions(id);
         for summary in &mut reply.transactions {
-            summary.state = Text::from_static(TransactionState::Ended(false).name());
+            summary.state = Text::from_static(TransactionState::Ended { is_commit: false }.name());
         }
         self.transactions.reply_after_abort(id, (from, internal::encode(&reply)));
         None
@@ -73,8 +76,8 @@ fn summarize(id: &Text, transaction: &Transaction) -> TransactionSummary {
         id: id.clone(),
         state: Text::from_static(state.name()),
         is_open: state == TransactionState::Ongoing,
-        producer_id: transaction.producer.0,
-        producer_epoch: transaction.producer.1,
+        producer_id: transaction.producer.id,
+        producer_epoch: transaction.producer.epoch,
         timeout_ms: transaction.timeout_ms,
         started_ms: if state == TransactionState::Empty { -1 } else { transaction.started_ms },
         partitions: Vec::new(),

@@ -16,7 +16,7 @@ use kafka_codec::Text;
 
 use super::context::ReplyTo;
 use super::limits::TRANSACTIONAL_ID_IDLE_TIME;
-use super::offsets::CommittedOffset;
+use super::offsets::{CommittedOffset, OffsetKey};
 use crate::internal::{self, TopicPartition, encoded};
 
 /// The start of the key of a transaction's row. No key of an offset starts with it.
@@ -26,38 +26,53 @@ pub(super) const TRANSACTION_BYTES: usize = 768;
 pub(super) const ENTRY_BYTES: usize = 256;
 
 /// A producer ID and an epoch.
-pub(super) type ProducerEpoch = (i64, i16);
-/// A group, a topic and a partition.
-pub(super) type OffsetKey = (Text, Text, i32);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ProducerEpoch {
+    pub(super) id: i64,
+    pub(super) epoch: i16,
+}
+
+impl ProducerEpoch {
+    /// The value that stands for no producer in a row or a response.
+    pub(super) const NONE: Self = Self::new(-1, -1);
+
+    pub(super) const fn new(id: i64, epoch: i16) -> Self {
+        Self { id, epoch }
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TransactionState {
     #[default]
     Empty,
     Ongoing,
-    /// The transaction is decided, with `true` for a commit, and its markers are being written.
-    Ending(bool),
-    Ended(bool),
+    /// The transaction is decided, and its markers are being written.
+    Ending {
+        is_commit: bool,
+    },
+    Ended {
+        is_commit: bool,
+    },
 }
 
 impl TransactionState {
     pub(super) const ALL: [Self; 6] = [
         Self::Empty,
         Self::Ongoing,
-        Self::Ending(true),
-        Self::Ending(false),
-        Self::Ended(true),
-        Self::Ended(false),
+        Self::Ending { is_commit: true },
+        Self::Ending { is_commit: false },
+        Self::Ended { is_commit: true },
+        Self::Ended { is_commit: false },
     ];
 
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
             Self::Ongoing => "Ongoing",
-            Self::Ending(true) => "PrepareCommit",
-            Self::Ending(false) => "PrepareAbort",
-            Self::Ended(true) => "CompleteCommit",
-            Self::Ended(false) => "CompleteAbort",
+            Self::Ending { is_commit: true } => "PrepareCommit",
+            Self::Ending { is_commit: false } => "PrepareAbort",
+            Self::Ended { is_commit: true } => "CompleteCommit",
+            Self::Ended { is_commit: false } => "CompleteAbort",
         }
     }
 }
@@ -91,8 +106,6 @@ pub(super) struct Transaction {
 }
 
 encoded! {
-
-
     struct OffsetRow {
         group: Text,
         topic: Text,
@@ -126,15 +139,20 @@ pub(super) const FENCED_EPOCH: i16 = i16::MAX;
 ///
 /// This applies to an idle id too, because the start of its transaction can have been lost.
 pub fn fence_transaction_row(key: &[u8], value: &[u8]) -> Option<Bytes> {
-    let mut row = key.starts_with(ROW_PREFIX).then(|| Transaction::from_row(value))??;
-    if row.producer.1 == FENCED_EPOCH {
+    if !key.starts_with(ROW_PREFIX) {
         return None;
     }
+    let mut row = Transaction::from_row(value)?;
+    if row.producer.epoch == FENCED_EPOCH {
+        return None;
+    }
+
     // The markers of a commit can still be missing, so the row keeps the epoch of its records.
-    let is_commit = row.state == TransactionState::Ended(true);
+    let is_commit = row.state == TransactionState::Ended { is_commit: true };
     let decided = if row.reuses_epoch { Some(row.producer) } else { row.previous };
-    (row.state, row.previous) = (TransactionState::Ended(is_commit), decided.filter(|_| is_commit));
-    row.producer.1 = FENCED_EPOCH;
+    row.state = TransactionState::Ended { is_commit };
+    row.previous = if is_commit { decided } else { None };
+    row.producer.epoch = FENCED_EPOCH;
     row.reuses_epoch = true;
     Some(row.encode())
 }
@@ -146,7 +164,7 @@ pub(super) fn row_key(id: &Text) -> Bytes {
 impl Transaction {
     /// Returns `true` if the row contains the whole state, and no request is about to use it.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        matches!(self.state, TransactionState::Empty | TransactionState::Ended(_))
+        matches!(self.state, TransactionState::Empty | TransactionState::Ended { .. })
             && self.used_at.is_none_or(|at| at + TRANSACTIONAL_ID_IDLE_TIME <= now)
     }
 
@@ -159,7 +177,7 @@ impl Transaction {
 
     /// Adds a pending offset. Returns `true` if the transaction had none for its key.
     pub(super) fn add_offset(&mut self, key: OffsetKey, offset: CommittedOffset) -> bool {
-        let names = key.0.len() + key.1.len();
+        let names = key.group.len() + key.topic.len();
         self.entry_bytes += 2 * (ENTRY_BYTES + names) + offset.metadata.len();
         let old = self.offsets.insert(key, offset);
         self.entry_bytes -=
@@ -173,18 +191,20 @@ impl Transaction {
 
     /// Returns the value of the row.
     pub(super) fn encode(&self) -> Bytes {
-        let (previous_id, previous_epoch) = self.previous.unwrap_or((-1, -1));
+        let previous = self.previous.unwrap_or(ProducerEpoch::NONE);
         let mut row = TransactionRow {
             format: FORMAT,
-            producer_id: self.producer.0,
-            epoch: self.producer.1,
-            previous_id,
-            previous_epoch,
+            producer_id: self.producer.id,
+            epoch: self.producer.epoch,
+            previous_id: previous.id,
+            previous_epoch: previous.epoch,
             state: match self.state {
                 TransactionState::Empty => 0,
                 TransactionState::Ongoing => 1,
-                TransactionState::Ending(true) | TransactionState::Ended(true) => 2,
-                TransactionState::Ending(false) | TransactionState::Ended(false) => 3,
+                TransactionState::Ending { is_commit: true }
+                | TransactionState::Ended { is_commit: true } => 2,
+                TransactionState::Ending { is_commit: false }
+                | TransactionState::Ended { is_commit: false } => 3,
             },
             reuses_epoch: self.reuses_epoch,
             timeout_ms: self.timeout_ms,
@@ -192,12 +212,13 @@ impl Transaction {
             updated_ms: self.updated_ms,
             ..TransactionRow::default()
         };
+
         if self.state == TransactionState::Ongoing {
             let partitions = self.partitions.iter().cloned();
             row.partitions
                 .extend(partitions.map(|(topic, partition)| TopicPartition { topic, partition }));
             row.offsets.extend(self.offsets.iter().map(|(key, offset)| {
-                let (group, topic, partition) = key.clone();
+                let OffsetKey { group, topic, partition } = key.clone();
                 OffsetRow { group, topic, partition, value: offset.to_row() }
             }));
         }
@@ -207,29 +228,35 @@ impl Transaction {
     /// Decodes a row. Returns `None` if its format is unknown.
     pub(super) fn from_row(value: &[u8]) -> Option<Self> {
         let (row, _) = internal::decode::<TransactionRow>(Bytes::copy_from_slice(value))?;
-        let states = [
-            TransactionState::Empty,
-            TransactionState::Ongoing,
-            TransactionState::Ended(true),
-            TransactionState::Ended(false),
-        ];
+        if row.format != FORMAT {
+            return None;
+        }
+
+        let state = match row.state {
+            0 => TransactionState::Empty,
+            1 => TransactionState::Ongoing,
+            2 => TransactionState::Ended { is_commit: true },
+            3 => TransactionState::Ended { is_commit: false },
+            _ => return None,
+        };
+        let previous = ProducerEpoch::new(row.previous_id, row.previous_epoch);
         let mut transaction = Self {
-            producer: (row.producer_id, row.epoch),
-            previous: (row.previous_id >= 0).then_some((row.previous_id, row.previous_epoch)),
-            state: *states
-                .get(usize::try_from(row.state).ok()?)
-                .filter(|_| row.format == FORMAT)?,
+            producer: ProducerEpoch::new(row.producer_id, row.epoch),
+            previous: (previous.id >= 0).then_some(previous),
+            state,
             reuses_epoch: row.reuses_epoch,
             timeout_ms: row.timeout_ms,
             started_ms: row.started_ms,
             updated_ms: row.updated_ms,
             ..Self::default()
         };
-        row.partitions
-            .iter()
-            .for_each(|partition| transaction.add_partition(&partition.topic, partition.partition));
+
+        for TopicPartition { topic, partition } in &row.partitions {
+            transaction.add_partition(topic, *partition);
+        }
         for OffsetRow { group, topic, partition, value } in row.offsets {
-            transaction.add_offset((group, topic, partition), CommittedOffset::from_row(&value)?);
+            let key = OffsetKey { group, topic, partition };
+            transaction.add_offset(key, CommittedOffset::from_row(&value)?);
         }
         Some(transaction)
     }
@@ -262,16 +289,16 @@ mod tests {
     #[test]
     fn fence_completes_only_a_decided_commit() {
         let row = |state, previous, reuses_epoch| Transaction {
-            producer: (7, 3),
+            producer: ProducerEpoch::new(7, 3),
             state,
             previous,
             reuses_epoch,
             ..Transaction::default()
         };
-        let committed = TransactionState::Ended(true);
+        let committed = TransactionState::Ended { is_commit: true };
         assert!(commits_after_fence(&row(committed, None, true), 3));
-        assert!(commits_after_fence(&row(committed, Some((7, 2)), false), 2));
-        assert!(!commits_after_fence(&row(committed, Some((7, 2)), false), 3));
+        assert!(commits_after_fence(&row(committed, Some(ProducerEpoch::new(7, 2)), false), 2));
+        assert!(!commits_after_fence(&row(committed, Some(ProducerEpoch::new(7, 2)), false), 3));
         assert!(!commits_after_fence(&row(TransactionState::Ongoing, None, true), 3));
         assert!(!commits_after_fence(&row(TransactionState::Empty, None, false), 3));
     }

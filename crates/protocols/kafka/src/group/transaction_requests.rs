@@ -8,16 +8,17 @@ use kafka_codec::messages::write_txn_markers_request::WritableTxnMarker;
 use kafka_codec::messages::{
     AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeTransactionsResponse,
     EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse, ListTransactionsRequest,
-    ListTransactionsResponse, TxnOffsetCommitRequest, list_transactions_response,
+    ListTransactionsResponse, TxnOffsetCommitRequest, WriteTxnMarkersRequest,
+    list_transactions_response,
 };
 use kafka_codec::{AnyRequest, ErrorCode, Message, Text};
 
 use super::GroupCoordinator;
 use super::context::ReplyTo;
 use super::limits::{GROUP_ID_BYTES_MAX, OFFSET_METADATA_BYTES_MAX};
-use super::offsets::CommittedOffset;
+use super::offsets::{CommittedOffset, OffsetKey};
 use super::state::Group;
-use super::transaction::{ENTRY_BYTES, TransactionState};
+use super::transaction::{ENTRY_BYTES, ProducerEpoch, TransactionState};
 
 use crate::transaction::{add_partitions_response, commit_response};
 use crate::transaction_admin::markers_response;
@@ -37,6 +38,45 @@ pub(super) fn code_of<T>(result: Result<T, ErrorCode>, knows_fenced: bool) -> Er
     }
 }
 
+/// Returns the code of a result for an API that never reports `PRODUCER_FENCED`.
+fn legacy_code_of<T>(result: Result<T, ErrorCode>) -> ErrorCode {
+    code_of(result, false)
+}
+
+/// Copies the offsets of a request, without references to it.
+fn pending_offsets(
+    request: &TxnOffsetCommitRequest,
+    now: Now,
+) -> Result<Vec<(OffsetKey, CommittedOffset)>, ErrorCode> {
+    let group = request.group_id.detached();
+    let mut offsets = Vec::new();
+    for topic in &request.topics {
+        let name = topic.name.detached();
+        for partition in &topic.partitions {
+            let metadata =
+                partition.committed_metadata.as_ref().map(Text::detached).unwrap_or_default();
+            if metadata.len() > OFFSET_METADATA_BYTES_MAX {
+                return Err(ErrorCode::OffsetMetadataTooLarge);
+            }
+
+            let key = OffsetKey {
+                group: group.clone(),
+                topic: name.clone(),
+                partition: partition.partition_index,
+            };
+            let offset = CommittedOffset {
+                offset: partition.committed_offset,
+                leader_epoch: partition.committed_leader_epoch,
+                committed_ms: now.unix_ms,
+                expires_at_ms: None,
+                metadata,
+            };
+            offsets.push((key, offset));
+        }
+    }
+    Ok(offsets)
+}
+
 impl GroupCoordinator {
     /// Executes a request of the transaction APIs. Returns `None` if the response follows later.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other modules handle the other APIs")]
@@ -49,6 +89,7 @@ impl GroupCoordinator {
     ) -> Option<Bytes> {
         let version = waiter.version;
         let knows_fenced = waiter.version >= FIRST_WITH_FENCED;
+
         Some(match request {
             AnyRequest::InitProducerId(request) => {
                 self.init_producer(request, version, now, out).encode(version)
@@ -59,39 +100,31 @@ impl GroupCoordinator {
             }
             AnyRequest::AddOffsetsToTxn(request) => {
                 let id = &request.transactional_id;
-                let producer = (request.producer_id, request.producer_epoch);
-                let added = self.transactions.extend(id, producer, 0, now, |_, _| {});
-                let error_code = code_of(
-                    added.map(|transaction| out.rows.push(transaction.to_row(id))),
-                    knows_fenced,
-                )
-                .number();
+                let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
+                // This only begins the transaction. The offsets follow with TxnOffsetCommit.
+                let begun = self.transactions.extend(id, producer, 0, now, |_, _| {});
+                if let Ok(transaction) = begun {
+                    out.rows.push(transaction.to_row(id));
+                }
+                let error_code = code_of(begun, knows_fenced).number();
                 AddOffsetsToTxnResponse { error_code, ..Default::default() }.encode(version)
             }
             AnyRequest::TxnOffsetCommit(request) => {
-                let code = code_of(self.commit_in_transaction(request, version, now, out), false);
+                let code = legacy_code_of(self.commit_in_transaction(request, version, now, out));
                 commit_response(request, |_, _| code.number()).encode(version)
             }
             AnyRequest::EndTxn(request) => {
-                let producer = (request.producer_id, request.producer_epoch);
-                let code = self
-                    .transactions
-                    .end(waiter, &request.transactional_id, producer, request.committed, now, out)
-                    .err()?;
-                let error_code = code_of::<()>(Err(code), knows_fenced).number();
+                let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
+                let id = &request.transactional_id;
+                let ended =
+                    self.transactions.end(waiter, id, producer, request.committed, now, out);
+                if ended.is_ok() {
+                    return None;
+                }
+                let error_code = code_of(ended, knows_fenced).number();
                 EndTxnResponse { error_code, ..Default::default() }.encode(version)
             }
-            AnyRequest::WriteTxnMarkers(request) => {
-                let mut last = None;
-                let abort = |marker: &WritableTxnMarker| {
-                    code_of(self.abort(marker, now, out).map(|id| last = Some(id)), false)
-                };
-                let response = markers_response(request, abort).encode(version);
-                let Some(id) = last else { return Some(response) };
-                // The decisions are stored in order.
-                self.transactions.reply_after_abort(&id, (waiter.from, response));
-                return None;
-            }
+            AnyRequest::WriteTxnMarkers(request) => self.abort_all(waiter, request, now, out)?,
             AnyRequest::DescribeTransactions(request) => {
                 let transaction_states = request
                     .transactional_ids
@@ -108,6 +141,30 @@ impl GroupCoordinator {
         })
     }
 
+    /// Executes WriteTxnMarkers. Returns `None` if the response waits for the markers of an abort.
+    fn abort_all(
+        &mut self,
+        waiter: ReplyTo,
+        request: &WriteTxnMarkersRequest,
+        now: Now,
+        out: &mut Effects,
+    ) -> Option<Bytes> {
+        let mut last_aborted = None;
+        let abort = |marker: &WritableTxnMarker| match self.abort(marker, now, out) {
+            Ok(id) => {
+                last_aborted = Some(id);
+                ErrorCode::None
+            }
+            failed @ Err(_) => legacy_code_of(failed),
+        };
+        let response = markers_response(request, abort).encode(waiter.version);
+
+        // The decisions are stored in order, so it suffices to wait for the last one.
+        let Some(id) = last_aborted else { return Some(response) };
+        self.transactions.reply_after_abort(&id, (waiter.from, response));
+        None
+    }
+
     fn init_producer(
         &mut self,
         request: &InitProducerIdRequest,
@@ -116,18 +173,20 @@ impl GroupCoordinator {
         out: &mut Effects,
     ) -> InitProducerIdResponse {
         let id = request.transactional_id.clone().unwrap_or_default();
-        let expected =
-            (request.producer_id >= 0).then_some((request.producer_id, request.producer_epoch));
-        let result = if !(1..=self.transaction_timeout_max_ms())
-            .contains(&request.transaction_timeout_ms.into())
-        {
+        let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
+        let allowed_timeouts = 1..=self.transaction_timeout_max_ms();
+        let result = if !allowed_timeouts.contains(&i64::from(request.transaction_timeout_ms)) {
             Err(ErrorCode::InvalidTransactionTimeout)
-        } else if (request.producer_id >= 0) != (request.producer_epoch >= 0) {
+        } else if (producer.id >= 0) != (producer.epoch >= 0) {
+            // A client sends both its previous ID and its epoch, or neither.
             Err(ErrorCode::InvalidRequest)
         } else {
+            let expected = (producer.id >= 0).then_some(producer);
             self.transactions.init(&id, request.transaction_timeout_ms, expected, now, out)
         };
-        let (producer_id, producer_epoch) = result.unwrap_or((-1, -1));
+
+        let ProducerEpoch { id: producer_id, epoch: producer_epoch } =
+            result.unwrap_or(ProducerEpoch::NONE);
         let error_code = code_of(result, version >= FIRST_INIT_WITH_FENCED).number();
         InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() }
     }
@@ -140,18 +199,21 @@ impl GroupCoordinator {
     ) -> Result<(), ErrorCode> {
         let id = &request.v3_and_below_transactional_id;
         let topics = &request.v3_and_below_topics;
-        let producer = (request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
+        let producer = ProducerEpoch::new(
+            request.v3_and_below_producer_id,
+            request.v3_and_below_producer_epoch,
+        );
         let bytes = topics
             .iter()
             .map(|topic| topic.partitions.len() * (ENTRY_BYTES + topic.name.len()))
             .sum();
+
         let transaction =
             self.transactions.extend(id, producer, bytes, now, |transaction, _| {
                 for topic in topics {
-                    topic
-                        .partitions
-                        .iter()
-                        .for_each(|at| transaction.add_partition(&topic.name, *at));
+                    for &partition in &topic.partitions {
+                        transaction.add_partition(&topic.name, partition);
+                    }
                 }
             })?;
         out.rows.push(transaction.to_row(id));
@@ -167,7 +229,7 @@ impl GroupCoordinator {
         out: &mut Effects,
     ) -> Result<(), ErrorCode> {
         let id = &request.transactional_id;
-        let producer = (request.producer_id, request.producer_epoch);
+        let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
         self.transactions.check_ongoing(id, producer, version >= FIRST_COMMIT_THAT_BEGINS)?;
         if request.group_id.len() > GROUP_ID_BYTES_MAX {
             return Err(ErrorCode::InvalidGroupId);
@@ -177,37 +239,21 @@ impl GroupCoordinator {
             None if request.generation_id >= 0 => return Err(ErrorCode::IllegalGeneration),
             None => {}
         }
-        let group = request.group_id.detached();
-        let mut offsets = Vec::new();
+
+        // The estimate is that of `Transaction::add_offset`.
+        let offsets = pending_offsets(request, now)?;
         let mut bytes = 0;
-        for topic in &request.topics {
-            let name = topic.name.detached();
-            for partition in &topic.partitions {
-                let metadata =
-                    partition.committed_metadata.as_ref().map(Text::detached).unwrap_or_default();
-                if metadata.len() > OFFSET_METADATA_BYTES_MAX {
-                    return Err(ErrorCode::OffsetMetadataTooLarge);
-                }
-                bytes += 2 * (ENTRY_BYTES + group.len() + name.len()) + metadata.len();
-                let offset = partition.committed_offset;
-                let leader_epoch = partition.committed_leader_epoch;
-                let offset = CommittedOffset {
-                    offset,
-                    leader_epoch,
-                    committed_ms: now.unix_ms,
-                    expires_at_ms: None,
-                    metadata,
-                };
-                offsets.push(((group.clone(), name.clone(), partition.partition_index), offset));
-            }
+        for (key, offset) in &offsets {
+            bytes += 2 * (ENTRY_BYTES + key.group.len() + key.topic.len()) + offset.metadata.len();
         }
+
         // The commit cannot fail, so the limits of groups apply now.
         let max_offsets = self.settings.read().node.get().limits.max_group_offsets;
-        let has_room = match self.groups.get(&group) {
-            Some(group) => offsets.iter().all(|((_, topic, at), offset)| {
+        let has_room = match self.groups.get(&request.group_id) {
+            Some(group) => offsets.iter().all(|(key, offset)| {
                 group.offsets.has_capacity(
-                    topic,
-                    *at,
+                    &key.topic,
+                    key.partition,
                     offset.metadata.len(),
                     self.memory_limit.saturating_sub(self.memory_bytes),
                     max_offsets,
@@ -218,6 +264,7 @@ impl GroupCoordinator {
         if !has_room {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
+
         let transaction =
             self.transactions.extend(id, producer, bytes, now, |transaction, unstable| {
                 for (key, offset) in offsets {
@@ -232,7 +279,8 @@ impl GroupCoordinator {
 
     /// Completes a transaction. The rows of its offsets were stored with its decision.
     pub(super) fn complete_transaction(&mut self, producer_id: i64, now: Now, out: &mut Effects) {
-        for ((id, topic, partition), offset) in self.transactions.complete(producer_id, now, out) {
+        for (key, offset) in self.transactions.complete(producer_id, now, out) {
+            let OffsetKey { group: id, topic, partition } = key;
             self.groups.entry(id.clone()).or_insert_with(|| Group::new(&id, now.unix_ms));
             self.with_group(&id, now, out, |group, _| group.offsets.put(&topic, partition, offset));
         }
@@ -244,9 +292,17 @@ impl GroupCoordinator {
         mut fetched: OffsetFetchResponseGroup,
         requires_stable: bool,
     ) -> OffsetFetchResponseGroup {
-        for topic in fetched.topics.iter_mut().filter(|_| requires_stable) {
+        if !requires_stable {
+            return fetched;
+        }
+
+        for topic in &mut fetched.topics {
             for partition in &mut topic.partitions {
-                let key = (fetched.group_id.clone(), topic.name.clone(), partition.partition_index);
+                let key = OffsetKey {
+                    group: fetched.group_id.clone(),
+                    topic: topic.name.clone(),
+                    partition: partition.partition_index,
+                };
                 if self.transactions.unstable.contains_key(&key) {
                     partition.committed_offset = -1;
                     partition.committed_leader_epoch = -1;
@@ -265,12 +321,16 @@ impl GroupCoordinator {
         now: Now,
         out: &mut Effects,
     ) -> Result<Text, ErrorCode> {
-        let mut all = self.transactions.by_id.iter();
-        let found = all.find(|(_, transaction)| transaction.producer.0 == marker.producer_id);
-        let (id, transaction) = found.ok_or(ErrorCode::InvalidProducerIdMapping)?;
-        if marker.transaction_result {
+        let (id, transaction) = self
+            .transactions
+            .by_id
+            .iter()
+            .find(|(_, transaction)| transaction.producer.id == marker.producer_id)
+            .ok_or(ErrorCode::InvalidProducerIdMapping)?;
+        let is_commit = marker.transaction_result;
+        if is_commit {
             return Err(ErrorCode::InvalidTxnState);
-        } else if marker.producer_epoch != transaction.producer.1 {
+        } else if marker.producer_epoch != transaction.producer.epoch {
             return Err(ErrorCode::InvalidProducerEpoch);
         }
         let id = id.clone();
@@ -286,11 +346,15 @@ impl GroupCoordinator {
             state.error_code = ErrorCode::TransactionalIdNotFound.number();
             return state;
         };
+
         state.transaction_state = Text::from_static(transaction.state.name());
         state.transaction_timeout_ms = transaction.timeout_ms;
         state.transaction_start_time_ms =
             if transaction.state == TransactionState::Empty { -1 } else { transaction.started_ms };
-        (state.producer_id, state.producer_epoch) = transaction.producer;
+        state.producer_id = transaction.producer.id;
+        state.producer_epoch = transaction.producer.epoch;
+
+        // The partitions are sorted by topic.
         for (topic, partition) in &transaction.partitions {
             match state.topics.last_mut().filter(|last| last.topic == *topic) {
                 Some(last) => last.partitions.push(*partition),
@@ -307,6 +371,7 @@ impl GroupCoordinator {
         request: &ListTransactionsRequest,
         now: Now,
     ) -> ListTransactionsResponse {
+        // An empty list or a negative duration does not filter.
         let is_named = |state: &TransactionState| {
             request.state_filters.iter().any(|name| *name == state.name())
         };
@@ -315,18 +380,20 @@ impl GroupCoordinator {
             .filter(|state| request.state_filters.is_empty() || is_named(state))
             .collect();
         let producers: hashbrown::HashSet<_> = request.producer_id_filters.iter().collect();
+
         let selected = self.transactions.by_id.iter().filter(|(_, transaction)| {
             states.contains(&transaction.state)
-                && (producers.is_empty() || producers.contains(&transaction.producer.0))
+                && (producers.is_empty() || producers.contains(&transaction.producer.id))
                 && (request.duration_filter < 0
                     || now.unix_ms.saturating_sub(transaction.started_ms) > request.duration_filter)
         });
         let listed =
             selected.map(|(id, transaction)| list_transactions_response::TransactionState {
                 transactional_id: id.clone(),
-                producer_id: transaction.producer.0,
+                producer_id: transaction.producer.id,
                 transaction_state: Text::from_static(transaction.state.name()),
             });
+
         let is_unknown =
             |name: &&Text| !TransactionState::ALL.iter().any(|state| **name == state.name());
         ListTransactionsResponse {
@@ -350,10 +417,11 @@ impl Group {
     ) -> Result<(), ErrorCode> {
         let generation = request.generation_id;
         let instance = request.group_instance_id.as_ref();
-        if generation < 0 && request.member_id.is_empty() && instance.is_none() && !self.is_share()
-        {
+        let names_member = generation >= 0 || !request.member_id.is_empty() || instance.is_some();
+        if !names_member && !self.is_share() {
             return Ok(());
         }
+
         if let Some(assigned) = &self.assigned {
             let partitions = request.topics.iter().flat_map(|topic| {
                 topic.partitions.iter().map(|partition| (&topic.name, partition.partition_index))
@@ -368,6 +436,7 @@ impl Group {
                 }
             });
         }
+
         self.check_member(&request.member_id, instance)?;
         if generation == self.generation { Ok(()) } else { Err(ErrorCode::IllegalGeneration) }
     }

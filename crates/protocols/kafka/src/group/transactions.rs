@@ -21,10 +21,10 @@ use super::context::ReplyTo;
 use super::limits::{
     RESIDENT_TRANSACTIONAL_IDS, TIMERS_PER_CALL, TRANSACTION_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX,
 };
-use super::offsets::{self, CommittedOffset};
+use super::offsets::{self, CommittedOffset, OffsetKey};
 use super::transaction::{
-    ENTRY_BYTES, FENCED_EPOCH, OffsetKey, ProducerEpoch, TRANSACTION_BYTES, Transaction,
-    TransactionState, row_key,
+    ENTRY_BYTES, FENCED_EPOCH, ProducerEpoch, TRANSACTION_BYTES, Transaction, TransactionState,
+    row_key,
 };
 use crate::metadata::text;
 use crate::settings::Settings;
@@ -37,8 +37,23 @@ const FIRST_WITH_NEW_EPOCH: i16 = 5;
 /// The config with the lifetime of an unused id.
 const EXPIRATION: &str = "transactional.id.expiration.ms";
 
-/// The producer epoch, the topic and the partition of an open transaction's records.
-type OpenPartition = (i16, Text, i32);
+/// A partition that has records of an open transaction.
+#[derive(Debug)]
+struct OpenPartition {
+    /// The producer epoch of the records.
+    epoch: i16,
+    topic: Text,
+    partition: i32,
+}
+
+fn latest_epoch(parts: &[OpenPartition]) -> i16 {
+    parts.iter().map(|part| part.epoch).max().unwrap_or_default()
+}
+
+/// Estimates the memory of a transactional id, without its partitions and offsets.
+fn id_bytes(id: &Text) -> usize {
+    TRANSACTION_BYTES + 3 * id.len()
+}
 
 /// The transactions of the transactional ids that are in memory.
 #[derive(Debug)]
@@ -87,11 +102,10 @@ impl Transactions {
     }
 
     fn insert(&mut self, id: Text, transaction: Transaction) {
-        self.bytes += TRANSACTION_BYTES + 3 * id.len() + transaction.entry_bytes;
-        transaction
-            .offsets
-            .keys()
-            .for_each(|key| *self.unstable.entry(key.clone()).or_default() += 1);
+        self.bytes += id_bytes(&id) + transaction.entry_bytes;
+        for key in transaction.offsets.keys() {
+            *self.unstable.entry(key.clone()).or_default() += 1;
+        }
         self.by_id.insert(id, transaction);
     }
 
@@ -101,58 +115,32 @@ impl Transactions {
         if let Some(armed) = transaction.armed {
             self.timers.remove(&(armed, id.clone()));
         }
-        self.bytes -= TRANSACTION_BYTES + 3 * id.len();
+        self.bytes -= id_bytes(id);
         out.rows.push((row_key(id), None));
     }
 
     pub(super) fn restore_open(&mut self, part: TransactionPart<'_>) {
         let parts = self.restored.get_or_insert_default().entry(part.producer_id).or_default();
-        parts.push((part.epoch, text(part.stream), part.partition.cast_signed()));
+        parts.push(OpenPartition {
+            epoch: part.epoch,
+            topic: text(part.stream),
+            partition: part.partition.cast_signed(),
+        });
     }
 
     /// Continues the restored transactions, and repeats the markers of those that were decided.
     pub(super) fn start(&mut self, now: Now, out: &mut Effects) {
         let Some(mut open) = self.restored.take() else { return };
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
-            let Some(transaction) = self.by_id.get_mut(&id) else { continue };
-            let ids = [transaction.producer].into_iter().chain(transaction.previous);
-            let found = ids.filter_map(|(producer_id, _)| open.remove_entry(&producer_id)).next();
-            if let Some((producer_id, parts)) = found {
-                let epoch = parts.iter().map(|(epoch, ..)| *epoch).max().unwrap_or_default();
-                let before = transaction.entry_bytes;
-                parts.iter().for_each(|(_, topic, at)| transaction.add_partition(topic, *at));
-                self.bytes += transaction.entry_bytes - before;
-                let is_current = (producer_id, epoch) == transaction.producer;
-                let is_stored = transaction.state == TransactionState::Ongoing;
-                if !is_stored && is_current && !transaction.reuses_epoch {
-                    transaction.state = TransactionState::Ongoing;
-                    transaction.started_ms = now.unix_ms;
-                } else if !is_stored {
-                    // A fenced id can have begun another transaction after its last commit.
-                    let is_decided = transaction.producer.1 != FENCED_EPOCH
-                        || transaction.previous == Some((producer_id, epoch));
-                    let is_commit =
-                        is_decided && transaction.state == TransactionState::Ended(true);
-                    let epoch = if is_current { epoch } else { epoch.saturating_add(1) };
-                    transaction.state = TransactionState::Ending(is_commit);
-                    self.ending.insert(producer_id, id.clone());
-                    out.ends.push(TransactionEnd {
-                        producer_id,
-                        epoch,
-                        is_commit,
-                        timed_out: None,
-                        rows: Vec::new(),
-                    });
-                }
-            }
+            self.resume(&id, &mut open, now, out);
             self.set_deadline(&id, now);
         }
-        // No transactional id owns the others, so nobody could ever end them.
+
+        // No transactional id owns the others, so no request could ever end them.
         for (producer_id, parts) in open {
-            let epoch = parts.iter().map(|(epoch, ..)| *epoch).max().unwrap_or_default();
             out.ends.push(TransactionEnd {
                 producer_id,
-                epoch,
+                epoch: latest_epoch(&parts),
                 is_commit: false,
                 timed_out: None,
                 rows: Vec::new(),
@@ -160,11 +148,66 @@ impl Transactions {
         }
     }
 
+    /// Takes the partitions of one id out of `open`, and continues or ends their transaction.
+    fn resume(
+        &mut self,
+        id: &Text,
+        open: &mut BTreeMap<i64, Vec<OpenPartition>>,
+        now: Now,
+        out: &mut Effects,
+    ) {
+        let Some(transaction) = self.by_id.get_mut(id) else { return };
+        let mut producers = [transaction.producer].into_iter().chain(transaction.previous);
+        let Some((producer_id, parts)) =
+            producers.find_map(|producer| open.remove_entry(&producer.id))
+        else {
+            return;
+        };
+
+        let old_bytes = transaction.entry_bytes;
+        for part in &parts {
+            transaction.add_partition(&part.topic, part.partition);
+        }
+        self.bytes += transaction.entry_bytes - old_bytes;
+        if transaction.state == TransactionState::Ongoing {
+            return;
+        }
+
+        // No transaction has ended in this epoch, so a batch has begun one, which writes no row.
+        let writer = ProducerEpoch::new(producer_id, latest_epoch(&parts));
+        let is_current = writer == transaction.producer;
+        if is_current && !transaction.reuses_epoch {
+            transaction.state = TransactionState::Ongoing;
+            transaction.started_ms = now.unix_ms;
+            return;
+        }
+
+        // The markers are missing. A fenced id can have begun another transaction after its last
+        // commit, and the stored decision does not apply to that one.
+        let is_decided =
+            transaction.producer.epoch != FENCED_EPOCH || transaction.previous == Some(writer);
+        let is_commit =
+            is_decided && transaction.state == TransactionState::Ended { is_commit: true };
+        // As in `decide`, the markers have the next epoch if the producer's epoch was raised.
+        let epoch = if is_current { writer.epoch } else { writer.epoch.saturating_add(1) };
+        transaction.state = TransactionState::Ending { is_commit };
+        self.ending.insert(producer_id, id.clone());
+        out.ends.push(TransactionEnd {
+            producer_id,
+            epoch,
+            is_commit,
+            timed_out: None,
+            rows: Vec::new(),
+        });
+    }
+
     /// Starts the timeout of an ongoing transaction, or the expiry of an unused id.
     fn set_deadline(&mut self, id: &Text, now: Now) {
+        // The timer gets the stored id, because the argument can refer to the buffer of a request.
         let Some((id, _)) = self.by_id.get_key_value(id) else { return };
         let id = id.clone();
         let Some(transaction) = self.by_id.get_mut(&id) else { return };
+
         let (since_ms, limit) = match transaction.state == TransactionState::Ongoing {
             true => (
                 transaction.started_ms,
@@ -176,6 +219,8 @@ impl Transactions {
             Duration::from_millis(now.unix_ms.saturating_sub(since_ms).max(0).unsigned_abs());
         let at = now.instant + limit.saturating_sub(elapsed);
         transaction.deadline = Some(at);
+
+        // A timer that is too early stays in the set, and `on_timeout` moves it.
         if transaction.armed.is_none_or(|armed| armed > at) {
             if let Some(armed) = transaction.armed.replace(at) {
                 self.timers.remove(&(armed, id.clone()));
@@ -187,20 +232,26 @@ impl Transactions {
     /// Aborts the transactions that have timed out, and removes the ids that have expired.
     pub(super) fn on_timeout(&mut self, now: Now, out: &mut Effects) {
         for _ in 0..TIMERS_PER_CALL {
-            let is_due = self.deadline().is_some_and(|at| at <= now.instant);
-            let Some((_, id)) = is_due.then(|| self.timers.pop_first()).flatten() else { return };
+            if self.deadline().is_none_or(|at| at > now.instant) {
+                return;
+            }
+            let Some((_, id)) = self.timers.pop_first() else { return };
             let Some(transaction) = self.by_id.get_mut(&id) else { continue };
+
             transaction.armed = transaction.deadline.filter(|at| *at > now.instant);
-            match (transaction.armed, transaction.state) {
-                (Some(at), _) => drop(self.timers.insert((at, id))),
-                (None, TransactionState::Ongoing) => {
+            if let Some(postponed) = transaction.armed {
+                self.timers.insert((postponed, id));
+                continue;
+            }
+
+            match transaction.state {
+                TransactionState::Ongoing => {
                     let decision = Decision { is_timeout: true, ..Decision::ABORT_AND_FENCE };
                     self.decide(&id, decision, now, out);
                 }
-                (None, TransactionState::Ending(_)) => {}
-                (None, TransactionState::Empty | TransactionState::Ended(_)) => {
-                    self.remove(&id, out)
-                }
+                // `complete` sets the next deadline.
+                TransactionState::Ending { .. } => {}
+                TransactionState::Empty | TransactionState::Ended { .. } => self.remove(&id, out),
             }
         }
     }
@@ -208,9 +259,13 @@ impl Transactions {
     /// Returns the producer that follows another: its next epoch, or a new ID after the last one.
     fn next_producer(random: &mut SecureRandom, producer: Option<ProducerEpoch>) -> ProducerEpoch {
         match producer {
-            Some((id, epoch)) if epoch < i16::MAX - 1 => (id, epoch + 1),
+            Some(ProducerEpoch { id, epoch }) if epoch < FENCED_EPOCH - 1 => {
+                ProducerEpoch::new(id, epoch + 1)
+            }
             // The IDs of idempotent producers count up from 0 and never reach this range.
-            Some(_) | None => ((random.next_u64() >> 3 | 1 << 61).cast_signed(), 0),
+            Some(_) | None => {
+                ProducerEpoch::new((random.next_u64() >> 3 | 1 << 61).cast_signed(), 0)
+            }
         }
     }
 
@@ -223,36 +278,36 @@ impl Transactions {
         now: Now,
         out: &mut Effects,
     ) -> Result<ProducerEpoch, ErrorCode> {
-        if !self.by_id.contains_key(id) {
-            let bytes = TRANSACTION_BYTES + 3 * id.len();
-            if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
-                return Err(ErrorCode::InvalidRequest);
-            } else if bytes > self.available_bytes {
-                model::reached_limits::report("memory for transactions");
-                return Err(ErrorCode::CoordinatorNotAvailable);
-            }
-            let producer = Self::next_producer(&mut self.random, None);
-            self.insert(id.detached(), Transaction { producer, ..Transaction::default() });
-        } else if let Some(transaction) = self.by_id.get_mut(id) {
+        if let Some(transaction) = self.by_id.get_mut(id) {
+            let is_outdated = expected.is_some_and(|producer| producer != transaction.producer);
             let is_retry = expected.is_some() && expected == transaction.previous;
             let is_ongoing = transaction.state == TransactionState::Ongoing;
-            if expected.is_some_and(|producer| producer != transaction.producer)
-                && (!is_retry || is_ongoing)
-            {
+            // The previous producer can retry only until the current one begins a transaction.
+            if is_outdated && (!is_retry || is_ongoing) {
                 return Err(ErrorCode::ProducerFenced);
-            } else if matches!(transaction.state, TransactionState::Ending(_)) {
+            }
+
+            // This error makes the client try again, until the markers are stored.
+            if matches!(transaction.state, TransactionState::Ending { .. }) {
                 return Err(ErrorCode::ConcurrentTransactions);
-            } else if is_ongoing {
+            }
+            if is_ongoing {
                 let decision =
                     Decision { allows_retry: expected.is_some(), ..Decision::ABORT_AND_FENCE };
                 self.decide(id, decision, now, out);
                 return Err(ErrorCode::ConcurrentTransactions);
-            } else if !is_retry || transaction.reuses_epoch {
+            }
+
+            // A retry gets the epoch that was already raised, unless a transaction has ended in it.
+            if !is_retry || transaction.reuses_epoch {
                 transaction.producer =
                     Self::next_producer(&mut self.random, Some(transaction.producer));
                 transaction.previous = expected;
             }
+        } else {
+            self.create(id)?;
         }
+
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::CoordinatorNotAvailable)?;
         transaction.state = TransactionState::Empty;
         transaction.reuses_epoch = false;
@@ -264,6 +319,21 @@ impl Transactions {
         Ok(producer)
     }
 
+    /// Adds a new transactional id with a new producer, if the limits allow it.
+    fn create(&mut self, id: &Text) -> Result<(), ErrorCode> {
+        if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        if id_bytes(id) > self.available_bytes {
+            model::reached_limits::report("memory for transactions");
+            return Err(ErrorCode::CoordinatorNotAvailable);
+        }
+
+        let producer = Self::next_producer(&mut self.random, None);
+        self.insert(id.detached(), Transaction { producer, ..Transaction::default() });
+        Ok(())
+    }
+
     /// Returns the transaction of the current producer, unless it is being ended.
     fn current(
         &mut self,
@@ -271,11 +341,11 @@ impl Transactions {
         producer: ProducerEpoch,
     ) -> Result<&mut Transaction, ErrorCode> {
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
-        if producer.0 != transaction.producer.0 && Some(producer) != transaction.previous {
+        if producer.id != transaction.producer.id && Some(producer) != transaction.previous {
             Err(ErrorCode::InvalidProducerIdMapping)
-        } else if producer != transaction.producer || producer.1 == FENCED_EPOCH {
+        } else if producer != transaction.producer || producer.epoch == FENCED_EPOCH {
             Err(ErrorCode::ProducerFenced)
-        } else if matches!(transaction.state, TransactionState::Ending(_)) {
+        } else if matches!(transaction.state, TransactionState::Ending { .. }) {
             Err(ErrorCode::ConcurrentTransactions)
         } else {
             Ok(transaction)
@@ -300,12 +370,14 @@ impl Transactions {
             model::reached_limits::report("memory for transactions");
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
+
         if transaction.state != TransactionState::Ongoing {
             transaction.state = TransactionState::Ongoing;
             transaction.started_ms = now.unix_ms;
             transaction.updated_ms = now.unix_ms;
             self.set_deadline(id, now);
         }
+
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         let before = transaction.entry_bytes;
         change(transaction, &mut self.unstable);
@@ -342,19 +414,23 @@ impl Transactions {
             // The transactions that were open before the restart are not sorted out yet.
             return Err(ErrorCode::NotEnoughReplicas);
         }
-        let producer = (part.producer_id, part.epoch);
+
+        let producer = ProducerEpoch::new(part.producer_id, part.epoch);
         let key = (text(part.stream), part.partition.cast_signed());
         if self.check_ongoing(id, producer, may_join)?.partitions.contains(&key) {
             return Ok(());
         } else if !may_join {
             return Err(ErrorCode::InvalidTxnState);
         }
+
         // The client would resend a rejected batch after later ones, so only the limit applies.
-        self.available_bytes = self.available_bytes.max(ENTRY_BYTES + key.0.len());
-        self.extend(id, producer, ENTRY_BYTES + key.0.len(), now, |transaction, _| {
-            transaction.add_partition(&key.0, key.1)
-        })
-        .map(|_| ())
+        let (topic, partition) = key;
+        let bytes = ENTRY_BYTES + topic.len();
+        self.available_bytes = self.available_bytes.max(bytes);
+        self.extend(id, producer, bytes, now, |transaction, _| {
+            transaction.add_partition(&topic, partition)
+        })?;
+        Ok(())
     }
 
     /// Executes EndTxn. The response follows the markers.
@@ -369,17 +445,20 @@ impl Transactions {
     ) -> Result<(), ErrorCode> {
         let raises_epoch = waiter.version >= FIRST_WITH_NEW_EPOCH;
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
+
+        // A repeated request has the producer from before the decision.
         let decided = if raises_epoch { transaction.previous } else { Some(transaction.producer) };
         let is_retry = decided == Some(producer);
-        if is_retry && transaction.state == TransactionState::Ended(is_commit) {
+        if is_retry && transaction.state == (TransactionState::Ended { is_commit }) {
             out.replies
                 .push((waiter.from, end_response(transaction.producer).encode(waiter.version)));
             return Ok(());
         }
-        if !(is_retry
-            && transaction.state == TransactionState::Ending(is_commit)
-            && transaction.waiters.len() < WAITERS_MAX)
-        {
+
+        let joins_waiters = is_retry
+            && transaction.state == TransactionState::Ending { is_commit }
+            && transaction.waiters.len() < WAITERS_MAX;
+        if !joins_waiters {
             let is_ongoing = self.current(id, producer)?.state == TransactionState::Ongoing;
             // A producer does not know whether a batch that failed has begun a transaction.
             if !is_ongoing && (is_commit || !raises_epoch) {
@@ -389,6 +468,7 @@ impl Transactions {
                 Decision { is_commit, raises_epoch, allows_retry: true, is_timeout: false };
             self.decide(id, decision, now, out);
         }
+
         self.by_id.entry(id.clone()).and_modify(|transaction| transaction.waiters.push(waiter));
         Ok(())
     }
@@ -421,25 +501,28 @@ impl Transactions {
     fn decide(&mut self, id: &Text, decision: Decision, now: Now, out: &mut Effects) {
         let Some(transaction) = self.by_id.get_mut(id) else { return };
         let Decision { is_commit, raises_epoch, allows_retry, is_timeout } = decision;
-        let (producer_id, epoch) = transaction.producer;
+
+        let ProducerEpoch { id: producer_id, epoch } = transaction.producer;
         if raises_epoch {
             transaction.previous = allows_retry.then_some(transaction.producer);
             transaction.producer =
                 Self::next_producer(&mut self.random, Some(transaction.producer));
         }
-        transaction.state = TransactionState::Ending(is_commit);
+        transaction.state = TransactionState::Ending { is_commit };
         transaction.reuses_epoch = !raises_epoch;
         transaction.updated_ms = now.unix_ms;
+
         let mut rows = vec![transaction.to_row(id)];
-        rows.extend(transaction.offsets.iter().filter(|_| is_commit).map(
-            |((group, topic, at), offset)| {
-                (offsets::row_key(group, topic, *at), Some(offset.to_row()))
-            },
-        ));
+        if is_commit {
+            rows.extend(transaction.offsets.iter().map(|(key, offset)| {
+                (offsets::row_key(&key.group, &key.topic, key.partition), Some(offset.to_row()))
+            }));
+        }
+
         self.ending.insert(producer_id, id.detached());
         out.ends.push(TransactionEnd {
             producer_id,
-            epoch: epoch + i16::from(raises_epoch),
+            epoch: if raises_epoch { epoch + 1 } else { epoch },
             is_commit,
             timed_out: is_timeout.then(|| id.bytes().clone()),
             rows,
@@ -455,17 +538,23 @@ impl Transactions {
     ) -> BTreeMap<OffsetKey, CommittedOffset> {
         let Some(id) = self.ending.remove(&producer_id) else { return BTreeMap::new() };
         let Some(transaction) = self.by_id.get_mut(&id) else { return BTreeMap::new() };
-        let is_commit = transaction.state == TransactionState::Ending(true);
-        transaction.state = TransactionState::Ended(is_commit);
+
+        let is_commit = transaction.state == TransactionState::Ending { is_commit: true };
+        transaction.state = TransactionState::Ended { is_commit };
         transaction.partitions.clear();
         self.bytes -= std::mem::take(&mut transaction.entry_bytes);
+
         let response = end_response(transaction.producer);
         out.replies
             .extend(transaction.waiters.drain(..).map(|to| (to.from, response.encode(to.version))));
         out.replies.extend(transaction.abort_reply.take());
+
         let offsets = std::mem::take(&mut transaction.offsets);
         for key in offsets.keys() {
-            if let Some(count @ 2..) = self.unstable.remove(key) {
+            // The key stays unstable while another transaction has an offset for it.
+            if let Some(count) = self.unstable.remove(key)
+                && count > 1
+            {
                 self.unstable.insert(key.clone(), count - 1);
             }
         }
@@ -475,16 +564,17 @@ impl Transactions {
 
     /// Removes the pending offsets of a deleted topic.
     pub(super) fn remove_topic(&mut self, topic: &Text, out: &mut Effects) {
-        if self.unstable.keys().any(|(_, name, _)| name == topic) {
-            self.unstable.retain(|(_, name, _), _| name != topic);
-            for (id, transaction) in &mut self.by_id {
-                let before = transaction.offsets.len();
-                transaction.offsets.retain(|(_, name, _), _| name != topic);
-                if transaction.offsets.len() < before
-                    && transaction.state == TransactionState::Ongoing
-                {
-                    out.rows.push(transaction.to_row(id));
-                }
+        if !self.unstable.keys().any(|key| key.topic == *topic) {
+            return;
+        }
+
+        self.unstable.retain(|key, _| key.topic != *topic);
+        for (id, transaction) in &mut self.by_id {
+            let before = transaction.offsets.len();
+            transaction.offsets.retain(|key, _| key.topic != *topic);
+            if transaction.offsets.len() < before && transaction.state == TransactionState::Ongoing
+            {
+                out.rows.push(transaction.to_row(id));
             }
         }
     }
@@ -500,20 +590,21 @@ impl TransactionalIds for Transactions {
     fn uncommitted(&self, id: &Bytes) -> Uncommitted {
         let transaction = self.by_id.get(&text(id));
         // A commit that is repeated after its decision changes nothing, and must get its result.
-        let Some(open) = transaction.filter(|it| it.state == TransactionState::Ongoing) else {
+        let Some(open) =
+            transaction.filter(|transaction| transaction.state == TransactionState::Ongoing)
+        else {
             return Uncommitted::default();
         };
 
         // Both collections are sorted by these names.
         let mut streams: Vec<_> =
             open.partitions.iter().map(|(topic, _)| topic.bytes().clone()).collect();
-        let mut groups: Vec<_> =
-            open.offsets.keys().map(|(group, ..)| group.bytes().clone()).collect();
+        let mut groups: Vec<_> = open.offsets.keys().map(|key| key.group.bytes().clone()).collect();
         streams.dedup();
         groups.dedup();
 
         let mut consumed_streams: Vec<_> =
-            open.offsets.keys().map(|(_, topic, _)| topic.bytes().clone()).collect();
+            open.offsets.keys().map(|key| key.topic.bytes().clone()).collect();
         consumed_streams.sort_unstable();
         consumed_streams.dedup();
         Uncommitted { streams, groups, consumed_streams }
@@ -576,6 +667,6 @@ impl Decision {
 }
 
 fn end_response(producer: ProducerEpoch) -> EndTxnResponse {
-    let (producer_id, producer_epoch) = producer;
+    let ProducerEpoch { id: producer_id, epoch: producer_epoch } = producer;
     EndTxnResponse { producer_id, producer_epoch, ..Default::default() }
 }

@@ -133,6 +133,7 @@ pub(crate) fn decode_reply(
     let Some(failed) = results.first().filter(|result| result.error_code != 0) else {
         return Ok(results);
     };
+
     let codes = [ErrorCode::InvalidConfig, ErrorCode::PolicyViolation];
     let code = codes.into_iter().find(|code| code.number() == failed.error_code);
     let text = failed.error_message.as_deref().unwrap_or_default().to_owned();
@@ -154,15 +155,17 @@ pub(crate) fn changed_value(
     let value = match (change.config_operation, &change.value) {
         (DELETE, _) => return Ok(None),
         (SET, Some(value)) => key.check(name, value),
-        (operation @ (APPEND | SUBTRACT), Some(value)) => key
-            .edit_list(current, value, operation == APPEND)
-            .and_then(|list| key.check(name, &list)),
+        (APPEND, Some(value)) => key.append(current, value).and_then(|list| key.check(name, &list)),
+        (SUBTRACT, Some(value)) => {
+            key.subtract(current, value).and_then(|list| key.check(name, &list))
+        }
         (SET | APPEND | SUBTRACT, None) => Err(format!("config {name} requires a value")),
         (code, _) => {
             return Err((ErrorCode::InvalidRequest, format!("unknown config operation {code}")));
         }
     };
     let value = value.map_err(|text| (ErrorCode::InvalidConfig, text))?;
+
     let limit = node.limits.message_limit();
     if key.name == "max.message.bytes" && value.parse().is_ok_and(|size: usize| size > limit.bytes)
     {

@@ -74,27 +74,32 @@ impl SettingsCoordinator {
             let rate = rate.and_then(|config| config.value.as_deref()?.parse().ok());
             let bytes = command.changes.iter().find(|change| change.name == key.name);
             let bytes = bytes.and_then(|change| change.value.as_deref()?.parse().ok());
-            if let Some((bytes, rate)) = bytes.zip(rate)
+            if let Some(bytes) = bytes
+                && let Some(rate) = rate
                 && let Some(usage) =
                     self.usage.of(now, command.name.as_bytes(), self.available_bytes)
             {
                 pause = pause.max(usage[index].charge(now, bytes, rate));
             }
         }
+
         let name = PAUSE_MS.into();
         let value = Some(pause.as_millis().to_string().into());
         configs.push(DescribeConfigsResourceResult { name, value, ..Default::default() });
         DescribeConfigsResult { configs, ..Default::default() }
     }
 
+    /// Executes [`Verb::Alter`] or [`Verb::Replace`].
     fn alter(&mut self, command: &Command, out: &mut Effects) -> Result<(), ConfigError> {
         let resource = (command.kind, command.name.to_string());
         let values = changed_values(&self.settings.read(), &resource, command)?;
-        let bytes = memory(&resource.1, &values);
+        let bytes = memory(&command.name, &values);
         let row = encode_row(&values);
+
+        // The checks read the effective settings, so the values are applied first and then undone.
         let old = self.put(&resource, values);
-        let growth = bytes.saturating_sub(memory(&resource.1, &old));
-        let mut checked = check_combination(&self.settings.read(), resource.0, &resource.1);
+        let growth = bytes.saturating_sub(memory(&command.name, &old));
+        let mut checked = check_combination(&self.settings.read(), command.kind, &command.name);
         if growth > self.available_bytes || self.settings.read().resources.len() > RESOURCES_MAX {
             model::reached_limits::report("groups and client ids with settings");
             let text = "too many groups and client ids have settings; remove unused ones";
@@ -104,10 +109,11 @@ impl SettingsCoordinator {
             self.put(&resource, old);
             return checked;
         }
+
         let key = [&[command.kind.cast_unsigned()], command.name.as_bytes()].concat();
         let details =
             String::from_utf8_lossy(row.as_deref().unwrap_or_default()).replace('\n', "; ");
-        let action = format!("alter settings {}", resource.1).trim_end().to_owned();
+        let action = format!("alter settings {}", command.name).trim_end().to_owned();
         out.change = Some(broker_api::AuditedChange { action, details });
         out.rows.push((key.into(), row));
         Ok(())
@@ -139,12 +145,17 @@ fn changed_values(
     resource: &(i8, String),
     command: &Command,
 ) -> Result<Values, ConfigError> {
-    if resource.1.len() > NAME_BYTES_MAX {
+    let (_, resource_name) = resource;
+    if resource_name.len() > NAME_BYTES_MAX {
         let text = format!("the name exceeds {NAME_BYTES_MAX} bytes");
         return Err((ErrorCode::InvalidRequest, text));
     }
-    let old = stored.resources.get(resource).filter(|_| command.verb != Verb::Replace);
-    let mut values = old.cloned().unwrap_or_default();
+
+    let mut values = if command.verb == Verb::Replace {
+        Values::new()
+    } else {
+        stored.resources.get(resource).cloned().unwrap_or_default()
+    };
     for change in &command.changes {
         let name = change.name.to_string();
         let Some(key) = find_key(command.kind, &name) else {
@@ -172,10 +183,12 @@ fn check_combination(stored: &StoredSettings, kind: i8, name: &str) -> Result<()
     if protocols.is_some_and(|list| !items(&list).any(|protocol| protocol == "classic")) {
         return Err((ErrorCode::InvalidConfig, format!("{GROUP_PROTOCOLS} must include classic")));
     }
+
     let number = |config: &str| {
         let key = find_key(BROKER, config)?;
-        let value = if kind == GROUP { stored.of_group(name, key) } else { stored.inherited(key) };
-        value.0.parse::<i64>().ok()
+        let (value, _source) =
+            if kind == GROUP { stored.of_group(name, key) } else { stored.inherited(key) };
+        value.parse::<i64>().ok()
     };
     match ORDERED.into_iter().find(|(lower, higher)| number(lower) > number(higher)) {
         Some((lower, higher)) if kind != CLIENT => {
@@ -189,9 +202,11 @@ fn check_combination(stored: &StoredSettings, kind: i8, name: &str) -> Result<()
 /// whose name is empty. For the brokers, the empty name selects the values that clients have set.
 fn describe(stored: &StoredSettings, kind: i8, name: &str) -> Vec<DescribeConfigsResourceResult> {
     let of_client = |key: &'static Key| {
-        let own = stored.own(CLIENT, name, key.name).or_else(|| stored.own(CLIENT, "", key.name));
-        Some(entry(key.name, key, own?, SOURCE_CLUSTER))
+        let value =
+            stored.own(CLIENT, name, key.name).or_else(|| stored.own(CLIENT, "", key.name))?;
+        Some(entry(key.name, key, value, SOURCE_CLUSTER))
     };
+
     match kind {
         GROUP => GROUP_KEYS
             .iter()
@@ -201,14 +216,17 @@ fn describe(stored: &StoredSettings, kind: i8, name: &str) -> Vec<DescribeConfig
             })
             .collect(),
         BROKER => {
-            let all = broker_keys().map(|key| {
+            let dynamic = broker_keys().map(|key| {
                 let (value, source) = stored.inherited(key);
                 with_overridden(entry(key.broker, key, value, source), key, stored)
             });
-            let mut all: Vec<_> = all.chain(fixed_configs(&stored.node.get(), name)).collect();
-            all.retain(|config| !name.is_empty() || config.config_source == SOURCE_CLUSTER);
-            all.sort_by(|one, other| one.name.cmp(&other.name));
-            all
+            let mut configs: Vec<_> =
+                dynamic.chain(fixed_configs(&stored.node.get(), name)).collect();
+            if name.is_empty() {
+                configs.retain(|config| config.config_source == SOURCE_CLUSTER);
+            }
+            configs.sort_by(|a, b| a.name.cmp(&b.name));
+            configs
         }
         _ => CLIENT_KEYS.iter().filter_map(of_client).collect(),
     }
@@ -225,6 +243,7 @@ fn with_overridden(
         let value = Some(value.into());
         config.synonyms.push(DescribeConfigsSynonym { name: name.into(), value, source });
     };
+
     if config.config_source == SOURCE_GROUP
         && let Some(value) = stored.own(BROKER, "", key.broker)
     {
@@ -263,7 +282,7 @@ fn list(stored: &StoredSettings, kind: i8) -> Vec<DescribeConfigsResult> {
     let resources = stored.resources.iter().filter(|((stored_kind, _), _)| *stored_kind == kind);
     let results = resources.map(|((_, name), values)| DescribeConfigsResult {
         resource_name: name.as_str().into(),
-        configs: values.iter().filter(|_| kind == CLIENT).map(config).collect(),
+        configs: if kind == CLIENT { values.iter().map(config).collect() } else { Vec::new() },
         ..Default::default()
     });
     results.collect()

@@ -77,14 +77,11 @@ impl Key {
     /// Returns a message for the client that names the config as `name`.
     pub(crate) fn check(&self, name: &str, value: &str) -> Result<String, String> {
         let text = value.trim();
-        let is_pair = |item: &str| {
-            let is_number = |part: &str| part.parse::<u32>().is_ok();
-            item.split_once(':').is_some_and(|(one, other)| is_number(one) && is_number(other))
-        };
+        if text.len() > VALUE_BYTES_MAX {
+            return Err(format!("the value of {name} exceeds {VALUE_BYTES_MAX} bytes"));
+        }
+
         let (is_valid, expected) = match self.kind {
-            _ if text.len() > VALUE_BYTES_MAX => {
-                return Err(format!("the value of {name} exceeds {VALUE_BYTES_MAX} bytes"));
-            }
             Kind::Boolean => {
                 (text.to_ascii_lowercase().parse::<bool>().is_ok(), "true or false".to_owned())
             }
@@ -105,16 +102,18 @@ impl Key {
             ),
             Kind::Choice(all) => (all.contains(&text), format!("one of {}", all.join(", "))),
             Kind::CleanupPolicy => (
-                items(text).all(|it| matches!(it, "delete" | "compact")),
+                items(text).all(|item| matches!(item, "delete" | "compact")),
                 "delete, compact, both or none".to_owned(),
             ),
             Kind::GroupProtocols => (
-                items(text).all(|it| matches!(it, "classic" | "consumer" | "share" | "streams")),
+                items(text)
+                    .all(|item| matches!(item, "classic" | "consumer" | "share" | "streams")),
                 "a list of classic, consumer, share and streams".to_owned(),
             ),
-            Kind::Replicas => {
-                (text == "*" || items(text).all(is_pair), "* or PARTITION:BROKER pairs".to_owned())
-            }
+            Kind::Replicas => (
+                text == "*" || items(text).all(is_replica),
+                "* or PARTITION:BROKER pairs".to_owned(),
+            ),
             Kind::OffsetReset => (
                 is_offset_reset(text),
                 "earliest, latest or a duration such as by_duration:PT1H".to_owned(),
@@ -123,6 +122,7 @@ impl Key {
         if !is_valid {
             return Err(format!("invalid value {value:?} for {name}: expected {expected}"));
         }
+
         Ok(match self.kind {
             Kind::Boolean => text.to_ascii_lowercase(),
             Kind::CleanupPolicy | Kind::GroupProtocols | Kind::Replicas => {
@@ -134,20 +134,30 @@ impl Key {
         })
     }
 
-    /// Returns a list with items appended to it or subtracted from it.
+    /// Returns a list with the items of `value` at its end, without duplicates of them.
     ///
     /// # Errors
     ///
-    /// Returns a message for the client if the config is not a list.
-    pub(crate) fn edit_list(&self, list: &str, value: &str, adds: bool) -> Result<String, String> {
+    /// Fails like [`Self::subtract`].
+    pub(crate) fn append(&self, list: &str, value: &str) -> Result<String, String> {
+        let kept = self.subtract(list, value)?;
+        let added: std::collections::BTreeSet<&str> = items(value).collect();
+        Ok(items(&kept).chain(added).collect::<Vec<_>>().join(","))
+    }
+
+    /// Returns a list without the items of `value`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the client if the config is not a list, or `value` is invalid.
+    pub(crate) fn subtract(&self, list: &str, value: &str) -> Result<String, String> {
         if !matches!(self.kind, Kind::CleanupPolicy | Kind::GroupProtocols | Kind::Replicas) {
             let name = self.name;
             return Err(format!("cannot append to or subtract from {name}: it is not a list"));
         }
         let given = self.check(self.name, value)?;
         let given: std::collections::BTreeSet<&str> = items(&given).collect();
-        let mut kept: Vec<&str> = items(list).filter(|item| !given.contains(item)).collect();
-        kept.extend(given.iter().filter(|_| adds));
+        let kept: Vec<&str> = items(list).filter(|item| !given.contains(item)).collect();
         Ok(kept.join(","))
     }
 }
@@ -155,6 +165,12 @@ impl Key {
 /// Splits the value of a list.
 pub(crate) fn items(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Accepts `PARTITION:BROKER`.
+fn is_replica(item: &str) -> bool {
+    let Some((partition, broker)) = item.split_once(':') else { return false };
+    partition.parse::<u32>().is_ok() && broker.parse::<u32>().is_ok()
 }
 
 /// Accepts `earliest`, `latest`, and `by_duration:PnDTnHnMnS` with whole numbers.
@@ -175,6 +191,7 @@ pub(crate) fn reset_duration_ms(text: &str) -> Option<i64> {
         }
         rest.is_empty().then_some(total)
     };
+
     let (days, time) = duration.split_once('T').unwrap_or((duration, ""));
     let total =
         seconds(days, &[('D', 86_400)])? + seconds(time, &[('H', 3_600), ('M', 60), ('S', 1)])?;

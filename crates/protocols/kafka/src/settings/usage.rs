@@ -52,10 +52,15 @@ impl ClientUsage {
             self.previous = std::mem::take(&mut self.current);
             self.period_end = Some(now + PAUSE_MAX + BURST);
         }
+
         let name = &name[..name.len().min(NAME_BYTES_MAX)];
         if !self.current.contains_key(name) {
             let has_room = self.len() < CLIENTS_MAX && available_bytes >= CLIENT_BYTES;
-            let usage = self.previous.remove(name).or(has_room.then(Default::default))?;
+            let usage = match self.previous.remove(name) {
+                Some(usage) => usage,
+                None if has_room => Default::default(),
+                None => return None,
+            };
             self.current.insert(Bytes::copy_from_slice(name), usage);
         }
         self.current.get_mut(name)

@@ -70,6 +70,10 @@ impl LeafLinkSession {
     }
 
     fn info(&self, compression: &str) -> LeafInfo {
+        // nats-server would compress the WebSocket frames instead of their content.
+        let compression =
+            if self.is_websocket && compression == ACCEPT { "off" } else { compression };
+
         let node = &self.peer.node;
         LeafInfo {
             server_id: node.cluster_id.clone(),
@@ -84,13 +88,7 @@ impl LeafLinkSession {
             client_id: self.client_id(),
             nonce: nats::leaf_link::nonce(&self.peer),
             domain: node.domain.clone().unwrap_or_default(),
-            // nats-server would compress the WebSocket frames instead of their content.
-            compression: if self.is_websocket && compression == ACCEPT {
-                "off"
-            } else {
-                compression
-            }
-            .to_owned(),
+            compression: compression.to_owned(),
             s2_in_websocket: true,
             metered: true,
             info_on_connect: true,
@@ -113,7 +111,9 @@ impl LeafLinkSession {
     ) -> Result<(), Close> {
         let is_plain = self.decompressed.is_none();
         let peer_compresses = info.compression.starts_with("s2_");
+
         match self.stage {
+            // This is the hub, whose second INFO is already compressed.
             Stage::Connect if is_plain && peer_compresses => {
                 self.start_compression(out);
                 let info = self.info(COMPRESSION);
@@ -132,6 +132,7 @@ impl LeafLinkSession {
                     false => peer_compresses || info.compression == ACCEPT,
                 };
                 if is_plain && wanted && is_offered {
+                    // This INFO is the last plain line. CONNECT follows the hub's second INFO.
                     let info = self.info(COMPRESSION);
                     leaf::info(&mut self.sender.control, &info);
                     self.start_compression(out);
@@ -177,12 +178,15 @@ impl LeafLinkSession {
             keepalive_ms: if info.metered { options.keepalive_ms } else { 0 },
             ..dialed.login.to_connect(&info.nonce)
         };
+
         self.details.is_isolated = options.isolate;
-        self.describe_peer([&info.server_name, &info.domain, &info.version], info.max_payload);
+        self.describe_peer(&info.server_name, &info.domain, &info.version, info.max_payload);
         self.set_metered(connect.keepalive_ms, Duration::ZERO);
+
         leaf::connect(&mut self.sender.control, &connect);
         self.sender.ping(now.instant, out);
         self.stage = Stage::Acceptance;
+        // An older hub sends no INFO to accept the link.
         if !info.info_on_connect {
             self.open_outgoing(out);
         }
@@ -216,10 +220,13 @@ impl LeafLinkSession {
         }))
     }
 
-    fn describe_peer(&mut self, texts: [&String; 3], max_payload: u64) {
+    /// Stores the peer's details. A peer without a `max_payload` gets the limit of this server.
+    fn describe_peer(&mut self, name: &str, domain: &str, version: &str, max_payload: u64) {
+        let truncated = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].to_owned();
         let details = &mut self.details;
-        [details.name, details.domain, details.version] =
-            texts.map(|text| text[..text.floor_char_boundary(TEXT_MAX)].to_owned());
+        details.name = truncated(name);
+        details.domain = truncated(domain);
+        details.version = truncated(version);
         details.payload_max = match usize::try_from(max_payload) {
             Ok(0) => self.peer.node.limits.payload_limit().bytes,
             given => given.unwrap_or(usize::MAX),
@@ -243,22 +250,26 @@ impl LeafLinkSession {
         Ok(())
     }
 
+    /// Handles a leaf node's CONNECT. The link opens after the broker has authenticated it.
     pub(super) fn on_connect(
         &mut self,
         connect: LeafConnect,
         out: &mut Outbox,
     ) -> Result<(), Close> {
+        // Only a client library sends its language.
         if connect.lang.is_some() {
             return Err(self.violation("attempted to connect to leaf node port"));
         }
         if !connect.headers {
             return Err(self.violation("leaf nodes without headers are not supported"));
         }
+
         let name = if connect.name.is_empty() { &connect.server_id } else { &connect.name };
-        self.describe_peer([name, &connect.domain, &connect.version], connect.max_payload);
+        self.describe_peer(name, &connect.domain, &connect.version, connect.max_payload);
         self.details.is_isolated = connect.isolate || self.links.settings().isolate;
         // The hub waits longer than the leaf node, so that only one of them pings.
         self.set_metered(connect.keepalive_ms, 2 * self.links.settings().ping_interval);
+
         // A server has one link for each of its accounts.
         let key = |name: &str| {
             let mut account = DefaultHasher::new();
@@ -268,6 +279,7 @@ impl LeafLinkSession {
         let name = &self.details.name;
         let cluster = if connect.cluster.is_empty() { name } else { &connect.cluster };
         self.open_request = Some(self.open_request(key(name), key(cluster)));
+
         let client = Bytes::from(name.clone());
         let LeafConnect { allow_pub, deny_pub, user, pass, auth_token, nkey, jwt, sig, .. } =
             connect;
@@ -277,6 +289,7 @@ impl LeafLinkSession {
         else {
             return Err(self.violation("Authorization Violation"));
         };
+
         self.stage = Stage::Opening;
         let request =
             Request::Access(AccessRequest::Authenticate(Authenticate::new(credentials, client)));
@@ -300,6 +313,7 @@ impl LeafLinkSession {
         Err(Close::Rejected("authentication failed".to_owned()))
     }
 
+    /// Registers the link that the broker has opened, and sends the initial interest.
     pub(super) fn on_opened(
         &mut self,
         now: Now,
@@ -310,6 +324,7 @@ impl LeafLinkSession {
             return Err(self.violation(&format!("failed to open the link: {error}")));
         }
         let Reply::LinkOpened(opened) = reply else { return Err(Close::Done) };
+
         let link = Arc::new(LeafLink {
             conn: self.peer.conn,
             tenant: opened.tenant.as_str().into(),
@@ -327,21 +342,27 @@ impl LeafLinkSession {
         });
         self.links.insert(link.clone());
         self.link = Some(link);
+
         self.origin = opened.origin;
         self.stage = Stage::Open;
+        // The dictionary starts only now, so that it never contains the secrets of the login.
         self.sender.dictionary = self.dictionary.is_some().then(Dictionary::default);
         self.tick_at = now.instant + self.links.settings().ping_interval;
+
+        // The hub tells the leaf node that it has accepted the link.
         if self.dialed.is_none() {
             let mode = if self.decompressed.is_some() { COMPRESSION } else { ACCEPT };
             let remote_account = ACCOUNT.to_owned();
             let info = LeafInfo { connect_info: true, remote_account, ..self.info(mode) };
             leaf::info(&mut self.sender.control, &info);
         }
+
         let marker = self.own_marker();
         leaf::subscription(&mut self.sender.control, marker.as_bytes(), None, 1);
         self.announce(&opened.interest);
         self.announce_domain();
         self.open_sync(out);
+        // The first PONG marks the link as up. A leaf node has sent its PING with CONNECT.
         if self.dialed.is_none() {
             self.sender.ping(now.instant, out);
         }

@@ -46,12 +46,19 @@ impl LeafLinkSession {
             self.reject(format_args!("a subscription: its subject is not valid"));
             return Ok(());
         };
+
         let is_marker = interest.subject.starts_with(LOOP_PREFIX.as_bytes());
         let everywhere = filter.clone().with_scope(WildcardScope::All);
         let is_exported = !is_local_only(&interest.subject)
             && self.exports().all(|rules| rules.allows_some(&everywhere));
+        // The markers that detect loops cross a link regardless of its rules.
+        if !is_marker && !is_exported {
+            return Ok(());
+        }
+
+        // Only a queue subscription has a weight, which a repeated LS+ changes.
         let is_known = self.subscriptions.contains(interest);
-        if !(is_marker || is_exported) || (is_known && interest.queue.is_none()) {
+        if is_known && interest.queue.is_none() {
             return Ok(());
         }
         if !is_known && self.subscriptions.len() >= self.peer.node.limits.max_subscriptions {
@@ -59,10 +66,11 @@ impl LeafLinkSession {
             self.reject(format_args!("a subscription: raise limits.max_subscriptions"));
             return Ok(());
         }
-        let Some(all) = self.subscriptions.add(interest, filter, weight, &self.private) else {
+
+        let Some(requests) = self.subscriptions.add(interest, filter, weight, &self.private) else {
             return Err(Close::Rejected("the link has used all subscription numbers".to_owned()));
         };
-        for subscribe in all {
+        for subscribe in requests {
             // A change of the weight can follow before the reply, and repeats the id. The replies
             // are only counted, so that does no harm.
             let id = RequestId(FIRST_SUBSCRIBE + u64::from(subscribe.number));
@@ -74,6 +82,7 @@ impl LeafLinkSession {
         Ok(())
     }
 
+    /// Passes a message to edge synchronization or the JetStream API, or else publishes it.
     pub(super) fn on_message(
         &mut self,
         now: Now,
@@ -84,47 +93,62 @@ impl LeafLinkSession {
         self.count(|counters| &counters.messages_in, 1);
         self.last_activity_ms = now.unix_ms;
         if self.user_limits.as_ref().is_some_and(|limits| limits.is_too_large(&message)) {
-            return self.reject(format_args!("a message: it exceeds the payload limit of the JWT"));
+            self.reject(format_args!("a message: it exceeds the payload limit of the JWT"));
+            return;
         }
         if self.on_sync_message(&message, out) {
             return;
         }
+
         let node = self.peer.node.clone();
         let convert = |publish: &Publish| {
             nats::leaf_link::to_publish(publish, &self.private, &node.limits, now)
         };
         let Some(mut publish) = convert(&message) else {
-            return self.count_dropped("its subject is not valid");
+            self.count_dropped("its subject is not valid");
+            return;
         };
         let is_imported = |subject: &Subject| self.imports().all(|rules| rules.allows(subject));
         if is_local_only(&message.subject)
             || !matches!(&publish.to, Address::Subject(_, subject) if is_imported(subject))
         {
-            return self.reject(format_args!("a message: its subject is not imported"));
+            self.reject(format_args!("a message: its subject is not imported"));
+            return;
         }
+
         if let Some(limits) = &mut self.user_limits {
             if !JetStream::handles_subject(&message.subject, &node) {
                 publish.is_response = limits.take_response(now, &message.subject);
             } else if let Address::Subject(_, subject) = &publish.to
                 && limits.forbids_leaf_request(now, &message.subject, subject)
             {
-                return self.reject(format_args!("a JetStream request: permission denied"));
+                self.reject(format_args!("a JetStream request: permission denied"));
+                return;
             }
         }
+
+        // The checks above apply to the subject as it was sent. An alias now gets its local name.
         let alias = self.announcements.import_alias(&message.subject);
         if let Some(subject) = alias.or_else(|| jetstream::domain_alias(&message.subject, &node)) {
             message.subject = subject;
             let Some(renamed) = convert(&message) else {
-                return self.count_dropped("its subject is not valid");
+                self.count_dropped("its subject is not valid");
+                return;
             };
             publish = broker_api::Publish { is_response: publish.is_response, ..renamed };
-        } else if JetStream::handles_subject(&message.subject, &node)
-            && self.announcements.answers_own_consumer(&message.subject) != Some(false)
-        {
-            return self.with_jetstream(now, out, |api, cx| api.on_request(cx, &message));
+        } else if JetStream::handles_subject(&message.subject, &node) {
+            // An answer to a consumer that this link has not announced is an ordinary message.
+            let answers_other_consumer =
+                self.announcements.answers_own_consumer(&message.subject) == Some(false);
+            if !answers_other_consumer {
+                self.with_jetstream(now, out, |api, cx| api.on_request(cx, &message));
+                return;
+            }
         }
+
         if message.payload.len() > node.limits.max_message_bytes {
-            return self.count_dropped("it exceeds limits.max_message_bytes");
+            self.count_dropped("it exceeds limits.max_message_bytes");
+            return;
         }
         // A hub can tell a service on this leaf node which account has sent a request.
         if self.dialed.is_some()
@@ -132,6 +156,7 @@ impl LeafLinkSession {
         {
             nats::leaf_link::set_trusted_block(&mut publish.record, block);
         }
+
         let origin = self.origin;
         let is_isolated = self.details.is_isolated;
         let forwarded = Forwarded { origin, is_isolated, groups };
@@ -155,15 +180,17 @@ impl LeafLinkSession {
             (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
         };
         publish.extras = broker_api::BoxedExtras::of_write(write);
+
         // The reply subject of a consumer's record expects the acknowledgement of a client.
         let reply = message.reply.filter(|to| !to.starts_with(b"$JS.ACK."));
         if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
             let subject = message.subject;
             let headers = message.headers.unwrap_or_default();
             let message = IncomingMessage { publish, subject, reply, headers, invalid };
-            return self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
+            self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
+        } else {
+            self.submit(publish, reply, invalid, out);
         }
-        self.submit(publish, reply, invalid, out);
     }
 
     /// Submits a publish, and remembers where its acknowledgement goes.
@@ -174,7 +201,11 @@ impl LeafLinkSession {
         invalid: Option<&'static ErrorCode>,
         out: &mut Outbox,
     ) {
-        let Some(to) = reply else { return out.send_oneway(Request::Publish(publish)) };
+        let Some(to) = reply else {
+            out.send_oneway(Request::Publish(publish));
+            return;
+        };
+
         if self.peer.node.stream_api {
             publish.ack_level = AckLevel::Captured;
         }
@@ -190,8 +221,10 @@ impl LeafLinkSession {
         let Some(pending) = self.acks.remove(&id) else { return };
         self.ack_bytes -= pending.memory();
         if self.acks.is_empty() {
+            // An idle link keeps no table.
             self.acks = HashMap::new();
         }
+
         match (PublishAck::new(reply, pending.invalid, &self.peer.node), reply) {
             (PublishAck::Json(payload), _) => {
                 let ack = Response { to: pending.to, payload, ..Response::default() };
@@ -226,12 +259,17 @@ impl LeafLinkSession {
             responses: &mut responses,
         };
         step(self.jetstream.get_or_insert_default(), &mut connection);
+
         // The API writes -ERR for a denied request, at which the other server would close the link.
         if out.buffer().len() > written {
             out.buffer().truncate(written);
             self.reject(format_args!("a JetStream request: permission denied"));
         }
-        responses.into_iter().for_each(|response| self.respond(response));
+
+        for response in responses {
+            self.respond(response);
+        }
+        // A message that the API has declined is published like any other.
         if let Some(message) = self.jetstream.as_mut().and_then(|api| api.take_declined()) {
             self.submit(message.publish, message.reply, message.invalid, out);
         }

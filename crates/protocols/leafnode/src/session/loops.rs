@@ -59,6 +59,7 @@ impl LeafLinkSession {
             LOOP_DELAY.as_secs()
         );
         encode::err(&mut self.sender.control, &text);
+
         self.links.totals.loops.fetch_add(1, Ordering::Relaxed);
         let reason = "the links between the servers form a loop; remove one of them";
         let name = self.link.as_ref().map_or("", |link| &link.name);

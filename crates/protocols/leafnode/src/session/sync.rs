@@ -16,6 +16,7 @@ use model::subject::Subject;
 use nats_codec::Publish;
 
 use super::LeafLinkSession;
+use super::outbound::WhenFull;
 
 /// The subjects of a request and of its response. The id of the request follows.
 const REQUEST_PREFIX: &str = "$SYNC.REQUEST.";
@@ -59,7 +60,7 @@ impl LeafLinkSession {
         let is_request = exchange.name() == Some(SYNC_EXCHANGE);
         if is_request && let Some(id) = subject.tokens().nth(1) {
             let name = format!("{REQUEST_PREFIX}{}", String::from_utf8_lossy(id));
-            self.send(&frame(name, message.record.payload()), &[], false);
+            self.send(&frame(name, message.record.payload()), &[], WhenFull::Enqueue);
         }
         is_request
     }
@@ -68,25 +69,27 @@ impl LeafLinkSession {
     /// message.
     pub(super) fn on_sync_message(&mut self, message: &Publish, out: &mut Outbox) -> bool {
         let record = || Record { value: Some(message.payload.clone()), ..Record::default() };
-        if let Some(id) =
-            id_after(REQUEST_PREFIX, &message.subject).filter(|_| self.dialed.is_none())
-        {
+
+        let is_hub = self.dialed.is_none();
+        if is_hub && let Some(id) = id_after(REQUEST_PREFIX, &message.subject) {
             if self.sync_calls == CALLS_MAX {
                 self.reject(format_args!("a sync request: too many are in flight"));
                 return true;
             }
             self.sync_calls += 1;
             out.send_request(RequestId(FIRST_SYNC_CALL + id), self.sync_call(record()));
-        } else if let Some(id) =
-            id_after(RESPONSE_PREFIX, &message.subject).filter(|_| self.is_uplink())
+            return true;
+        }
+
+        if let Some(id) = id_after(RESPONSE_PREFIX, &message.subject)
+            && self.is_uplink()
             && let Ok(subject) = Subject::from_tokens([SYNC_RESPONSE, &id.to_string()])
         {
             let to = Address::Subject(Exchange::named(SYNC_EXCHANGE), subject);
             out.send_oneway(Request::Publish(broker_api::Publish::new(to, record())));
-        } else {
-            return false;
+            return true;
         }
-        true
+        false
     }
 
     /// Returns a call of the hub's service, whose `operation` identifies this link.
@@ -109,6 +112,7 @@ impl LeafLinkSession {
         self.sync_calls = self.sync_calls.saturating_sub(1);
         let payload =
             if let Reply::Service(record) = reply { record.payload() } else { Bytes::new() };
-        self.send(&frame(format!("{RESPONSE_PREFIX}{}", id - FIRST_SYNC_CALL), payload), &[], true);
+        let subject = format!("{RESPONSE_PREFIX}{}", id - FIRST_SYNC_CALL);
+        self.send(&frame(subject, payload), &[], WhenFull::Drop);
     }
 }

@@ -88,6 +88,7 @@ impl SendQueue {
         if !matches!(self.entries.back(), Some(Entry::Offsets(_))) {
             self.entries.push_back(Entry::Offsets(Vec::new()));
         }
+
         if let Some(Entry::Offsets(logs)) = self.entries.back_mut() {
             let known = logs.iter().position(|(source, _)| *source == position.source);
             let index = known.unwrap_or_else(|| {
@@ -95,10 +96,13 @@ impl SendQueue {
                 logs.push((position.source, RoaringTreemap::new()));
                 logs.len() - 1
             });
-            if logs.get_mut(index).is_some_and(|(_, offsets)| offsets.insert(position.offset)) {
+            let (_, offsets) = &mut logs[index];
+            let is_new = offsets.insert(position.offset);
+            if is_new {
                 self.offset_bytes += OFFSET_BYTES;
             }
         }
+
         // Each transient message can start a new set, and must not cause a disconnect.
         self.offset_bytes <= limits.max_pending_bytes + 2 * self.transient_bytes
     }
@@ -107,7 +111,10 @@ impl SendQueue {
     /// already in flight.
     pub(crate) fn next_reread(&mut self) -> Option<Reread> {
         let Entry::Offsets(logs) = self.entries.front()? else { return None };
-        let (source, offsets) = logs.first().filter(|_| !self.is_reading)?;
+        if self.is_reading {
+            return None;
+        }
+        let (source, offsets) = logs.first()?;
         self.is_reading = true;
         Some(Reread { source: *source, offsets: offsets.iter().take(REREAD_MAX).collect() })
     }
@@ -117,6 +124,7 @@ impl SendQueue {
         self.is_reading = false;
         let Some(Entry::Offsets(logs)) = self.entries.front_mut() else { return };
         let Some((_, offsets)) = logs.first_mut() else { return };
+
         if let Some(last) = offsets.iter().take(covered).next_back() {
             let removed = usize::try_from(offsets.remove_range(..=last)).unwrap_or(covered);
             self.offset_bytes -= removed * OFFSET_BYTES;
@@ -128,12 +136,14 @@ impl SendQueue {
         if logs.is_empty() {
             self.entries.pop_front();
         }
+
         for outgoing in messages.into_iter().rev() {
             let entry = self.charge(outgoing);
             self.entries.push_front(entry);
         }
     }
 
+    /// Adds a message to the queue's totals, and returns its entry.
     fn charge(&mut self, mut outgoing: Outgoing) -> Entry {
         // Split the cost among the queues that share the message. The delivery holds one more
         // reference.

@@ -52,6 +52,7 @@ impl TakeoverState {
         if self.is_empty() && self.streams.is_empty() {
             return None;
         }
+
         let mut writer = Writer { state: vec![VERSION], messages: Vec::new() };
         writer.state.put_u16(self.last_id);
         writer.list(&self.in_flight, Writer::exchange);
@@ -60,6 +61,7 @@ impl TakeoverState {
             writer.state.put_u32(*number);
             writer.list(offsets, Writer::offset);
         });
+
         writer.messages.shrink_to_fit();
         Some(Handover::new(writer.state.into_boxed_slice().into(), writer.messages))
     }
@@ -68,11 +70,16 @@ impl TakeoverState {
     pub(crate) fn decode(handover: Handover) -> Option<Self> {
         let (state, messages) = handover.into_parts();
         let mut reader = Reader { state, messages: messages.into_iter() };
-        reader.byte().filter(|version| *version == VERSION)?;
+        if reader.byte()? != VERSION {
+            return None;
+        }
+
         let last_id = reader.state.try_get_u16().ok()?;
         let in_flight = reader.list(Reader::exchange)?;
         let mut pending = SendQueue::default();
-        reader.list(Reader::outgoing)?.into_iter().for_each(|outgoing| pending.push(outgoing));
+        for outgoing in reader.list(Reader::outgoing)? {
+            pending.push(outgoing);
+        }
         let streams =
             reader.list(|reader| Some((reader.number()?, reader.list(Reader::offset)?)))?;
         Some(Self { in_flight, pending, last_id, streams })
@@ -180,6 +187,7 @@ impl Reader {
         let tag = self.list(Self::tag)?.pop();
         let ids = self.list(|reader| SubscriptionId::new(reader.number()?))?;
         let stream_offset = self.list(|reader| Some((reader.number()?, reader.offset()?)))?.pop();
+
         let options = DeliveryOptions { qos, retain, ids, stream_offset, shared };
         Some(Outgoing {
             message: self.messages.next()?,

@@ -11,6 +11,7 @@ use nats_codec::encode;
 
 use super::{NatsSession, PendingReply};
 use crate::deliver::{admit, unsubscribe};
+use crate::user_limits::is_acknowledgement;
 use crate::{field_map, publish};
 
 impl NatsSession {
@@ -42,10 +43,13 @@ impl NatsSession {
             (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
         };
         publish.extras = broker_api::BoxedExtras::of_write(write);
+
+        // The JetStream API handles the messages of batches and counters itself.
         if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
             let headers = headers.cloned().unwrap_or_default();
             let message = IncomingMessage { publish, subject, reply, headers, invalid };
-            return self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
+            self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
+            return;
         }
         self.submit_capturable(publish, subject, reply, invalid, out);
     }
@@ -59,7 +63,11 @@ impl NatsSession {
         invalid: Option<&'static ErrorCode>,
         out: &mut Outbox,
     ) {
-        let Some(reply) = reply else { return out.send_oneway(Request::Publish(publish)) };
+        let Some(reply) = reply else {
+            out.send_oneway(Request::Publish(publish));
+            return;
+        };
+
         let pending = if self.peer.node.stream_api {
             publish.ack_level = AckLevel::Captured;
             PendingReply::Capturable { subject, reply, invalid }
@@ -82,6 +90,7 @@ impl NatsSession {
         match PublishAck::new(reply, invalid, &self.peer.node) {
             PublishAck::Json(payload) => {
                 let ack = Response { to, payload, ..Response::default() };
+                // An acknowledgement that is held back is sent later, by `timeout`.
                 if let Some(ack) = self.held_acks.admit(now.instant, reply, ack) {
                     self.respond(now, ack, out);
                 }
@@ -99,14 +108,13 @@ impl NatsSession {
         op: &nats_codec::Publish,
         out: &mut Outbox,
     ) {
-        if !self.subscriptions.observes_jetstream()
-            || !self.options.echo
-            || !(op.subject.starts_with(b"$JS.ACK.") || op.subject.starts_with(b"$JS.FC."))
-        {
+        let wants_echo = self.subscriptions.observes_jetstream() && self.options.echo;
+        if !wants_echo || !is_acknowledgement(&op.subject) {
             return;
         }
-        let subject = render::nats::parse(&op.subject).ok();
-        if subject.is_some_and(|subject| !self.subscriptions.matching(&subject).is_empty()) {
+
+        let Ok(subject) = render::nats::parse(&op.subject) else { return };
+        if !self.subscriptions.matching(&subject).is_empty() {
             let to = op.subject.clone();
             let reply = op.reply.clone();
             let payload = op.payload.clone();
@@ -137,12 +145,11 @@ impl NatsSession {
         let waiting: Vec<_> = api.waiting_snapshots().map(|(id, to)| (id, to.clone())).collect();
         for (id, to) in waiting {
             let Ok(subject) = render::nats::parse(&to) else { continue };
-            let mut numbers = self.subscriptions.matching(&subject).into_iter();
-            if numbers.any(|at| {
-                self.subscriptions
-                    .get_mut(at)
-                    .is_some_and(|subscription| subscription.subject() == to)
-            }) {
+            let is_subscribed = self.subscriptions.matching(&subject).into_iter().any(|number| {
+                let subscription = self.subscriptions.get_mut(number);
+                subscription.is_some_and(|subscription| subscription.subject() == to)
+            });
+            if is_subscribed {
                 self.with_jetstream(now, out, |api, cx| api.start_snapshot(cx, id));
             }
         }
@@ -166,6 +173,7 @@ impl NatsSession {
             responses: &mut responses,
         };
         step(self.jetstream.get_or_insert_default(), &mut connection);
+
         for response in responses {
             self.respond(now, response, out);
         }
@@ -180,14 +188,17 @@ impl NatsSession {
         }
         let Response { to, reply, headers, payload } = response;
         let Ok(subject) = render::nats::parse(&to) else { return };
+
         let numbers = self.subscriptions.matching(&subject);
         if numbers.is_empty() {
             let reply = reply.and_then(|name| publish::reply_address(&name, &self.private));
             let limits = &self.peer.node.limits;
             let record = publish::record(Some(&headers), payload, reply, limits, now);
             let to = Address::Subject(publish::exchange_of(&subject, &self.private), subject);
-            return out.send_oneway(Request::Publish(Publish::new(to, record)));
+            out.send_oneway(Request::Publish(Publish::new(to, record)));
+            return;
         }
+
         let headers = if self.options.headers { headers } else { Bytes::new() };
         let bytes = headers.len() + payload.len();
         let write_subject = |out: &mut BytesMut| out.extend_from_slice(&to);
@@ -197,13 +208,16 @@ impl NatsSession {
                 out.extend_from_slice(b" ");
             }
         };
+
         for (copy, number) in numbers.into_iter().enumerate() {
             let Some(subscription) = self.subscriptions.get_mut(number) else { continue };
-            let is_last = subscription.count();
+            let has_reached_max = subscription.count();
             let sid = subscription.sid();
-            if !admit(copy == 0, to.len() + sid.len(), bytes, out) {
+            let is_first = copy == 0;
+            if !admit(is_first, to.len() + sid.len(), bytes, out) {
                 return;
             }
+
             encode::message_head(
                 out.buffer(),
                 write_subject,
@@ -215,7 +229,8 @@ impl NatsSession {
             out.frame(&headers);
             out.frame(&payload);
             out.buffer().extend_from_slice(b"\r\n");
-            if is_last && let Some(ids) = self.subscriptions.remove(number) {
+
+            if has_reached_max && let Some(ids) = self.subscriptions.remove(number) {
                 unsubscribe(ids, out);
             }
         }

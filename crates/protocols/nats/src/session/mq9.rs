@@ -16,7 +16,8 @@ use nats_codec::encode;
 use nats_codec::headers::Headers;
 
 use super::NatsSession;
-use crate::deliver::admit;
+use crate::deliver::admit_single;
+use crate::subscriptions::Exchanges;
 
 const PREFIX: &[u8] = b"$mq9.AI.";
 const SUBSCRIPTION_PREFIX: &[u8] = b"$mq9.AI.MAILBOX.MSG.";
@@ -102,8 +103,11 @@ impl Mq9Calls {
         if let Call::Request { bytes, is_barrier, .. } = &call {
             self.requests += 1;
             self.request_bytes += bytes;
-            self.barriers += usize::from(*is_barrier);
+            if *is_barrier {
+                self.barriers += 1;
+            }
         }
+
         self.last_id += 1;
         let id = RequestId(ID_BIT | self.last_id);
         self.calls.insert(id, call);
@@ -116,7 +120,9 @@ impl Mq9Calls {
         if let Call::Request { bytes, is_barrier, .. } = &call {
             self.requests -= 1;
             self.request_bytes -= bytes;
-            self.barriers -= usize::from(*is_barrier);
+            if *is_barrier {
+                self.barriers -= 1;
+            }
         }
         Some(call)
     }
@@ -129,6 +135,20 @@ impl Mq9Calls {
         let operation = [&b"poll "[..], &rest[..]].concat().into();
         let record = Record { key: position.clone(), value: queue.clone(), ..Record::default() };
         self.submit(Call::Poll(number), operation, record, out);
+    }
+
+    /// Starts the next poll, or pauses the subscription until a PONG if the window is full.
+    fn poll_or_pause(&mut self, number: u32, out: &mut Outbox) {
+        if self.unconfirmed_bytes < WINDOW_BYTES {
+            self.poll(number, out);
+            return;
+        }
+
+        // One PING serves all paused subscriptions.
+        if self.paused.is_empty() {
+            encode::ping(out.buffer());
+        }
+        self.paused.push(number);
     }
 
     /// Lets the subscriptions continue after a failover.
@@ -170,6 +190,7 @@ impl NatsSession {
         let fields = parsed.into_iter().flat_map(|headers| headers.fields);
         let headers = fields.map(|(name, value)| Header { name, value: Some(value) }).collect();
         let record = Record { value: Some(op.payload), headers, ..Record::default() };
+
         let is_send = operation.starts_with(b"MSG.SEND.") || operation.starts_with(b"MAILBOX.MSG.");
         let reply = op.reply.map(|reply| Bytes::copy_from_slice(&reply));
         let bytes = operation.len() + record.size();
@@ -185,19 +206,22 @@ impl NatsSession {
         out: &mut Outbox,
     ) {
         let state = self.mq9.get_or_insert_default();
-        if exceeds(
-            "mailbox subscriptions per connection",
-            state.subscriptions.len() + 1,
-            SUBSCRIPTIONS_MAX,
-        ) {
-            return encode::err(out.buffer(), "maximum subscriptions exceeded");
+        let count = state.subscriptions.len() + 1;
+        if exceeds("mailbox subscriptions per connection", count, SUBSCRIPTIONS_MAX) {
+            encode::err(out.buffer(), "maximum subscriptions exceeded");
+            return;
         }
+
         let rest = Bytes::copy_from_slice(&op.subject[SUBSCRIPTION_PREFIX.len()..]);
-        if op.subject.len().max(op.queue.as_ref().map_or(0, Bytes::len)) > SUBJECT_BYTES_MAX {
-            return subscription_error(&rest, "the subject or the queue group is too long", out);
+        let queue_bytes = op.queue.as_ref().map_or(0, Bytes::len);
+        if op.subject.len() > SUBJECT_BYTES_MAX || queue_bytes > SUBJECT_BYTES_MAX {
+            subscription_error(&rest, "the subject or the queue group is too long", out);
+            return;
         }
+
         // Like the member of a group, it must not get the session's direct responses.
-        if let Some(ids) = self.subscriptions.add(&op.sid, filter, true, false) {
+        let is_grouped = true;
+        if let Some(ids) = self.subscriptions.add(&op.sid, filter, is_grouped, Exchanges::One) {
             let queue = op.queue.as_deref().map(Bytes::copy_from_slice);
             state
                 .subscriptions
@@ -207,6 +231,7 @@ impl NatsSession {
         self.ok(out);
     }
 
+    /// Handles the service's reply to a request or a poll.
     pub(super) fn on_mq9_reply(
         &mut self,
         now: Now,
@@ -222,14 +247,16 @@ impl NatsSession {
         } else {
             Err(reply.error().clone())
         };
+
         match (call, result) {
             (Call::Poll(number), result) => self.on_polled(number, result, out),
             // In mq9, the code 503 includes an unknown outcome, so a failover needs no timeout.
             (Call::Request { reply: Some(to), .. }, result) => {
-                // The texts of these errors need no escaping.
-                let failure =
-                    |error: RequestError| format!(r#"{{"error":"{error}","code":503}}"#).into();
-                let payload = result.map_or_else(failure, |record| record.payload());
+                let payload = match result {
+                    Ok(record) => record.payload(),
+                    // The texts of these errors need no escaping.
+                    Err(error) => format!(r#"{{"error":"{error}","code":503}}"#).into(),
+                };
                 self.respond(now, Response { to, payload, ..Response::default() }, out);
             }
             // The service has not seen the message, and there is no other way to tell the client.
@@ -240,6 +267,7 @@ impl NatsSession {
             }
             (Call::Request { .. }, Ok(_) | Err(_)) => {}
         }
+
         self.send_due_pong(out);
         Ok(())
     }
@@ -250,48 +278,51 @@ impl NatsSession {
     /// and the payload. After an error it has no key, and its value is the reason.
     fn on_polled(&mut self, number: u32, result: Result<Record, RequestError>, out: &mut Outbox) {
         let Some(state) = self.mq9.as_deref_mut() else { return };
-        if matches!(result, Err(RequestError::UnknownOutcome | RequestError::StorageUnavailable))
-            && state.poll_retries > 0
-        {
+        let is_retryable =
+            matches!(result, Err(RequestError::UnknownOutcome | RequestError::StorageUnavailable));
+        if is_retryable && state.poll_retries > 0 {
             state.poll_retries -= 1;
-            return state.poll(number, out);
+            state.poll(number, out);
+            return;
         }
+
+        // The entry is missing if the client has unsubscribed during the poll. It is put back only
+        // if the subscription continues.
         let Some(mut polled) = state.subscriptions.remove(&number) else { return };
         let record = match result {
             Ok(record) if record.key.is_some() => record,
             failed => {
-                let text = |record: Record| String::from_utf8_lossy(&record.payload()).into_owned();
-                let reason = failed.map_or_else(|error| error.to_string(), text);
-                if self.subscriptions.remove(number).is_some() {
+                let reason = match failed {
+                    Ok(record) => String::from_utf8_lossy(&record.payload()).into_owned(),
+                    Err(error) => error.to_string(),
+                };
+                let was_subscribed = self.subscriptions.remove(number).is_some();
+                if was_subscribed {
                     subscription_error(&polled.rest, &reason, out);
                 }
                 return;
             }
         };
+
         for Header { name, value } in record.headers {
             let Some(subscription) = self.subscriptions.get_mut(number) else { break };
-            let is_last = subscription.count();
+            let has_reached_max = subscription.count();
             let payload = value.unwrap_or_default();
-            if !admit(true, subscription.sid().len(), payload.len(), out) {
+            if !admit_single(subscription.sid().len(), payload.len(), out) {
                 return;
             }
             encode::message(out.buffer(), &name, subscription.sid(), None, b"", &payload);
             state.unconfirmed_bytes += name.len() + payload.len();
-            if is_last {
+            if has_reached_max {
                 self.subscriptions.remove(number);
             }
         }
-        if self.subscriptions.get_mut(number).is_none() {
-            return;
+
+        let is_subscribed = self.subscriptions.get_mut(number).is_some();
+        if is_subscribed {
+            polled.position = record.key;
+            state.subscriptions.insert(number, polled);
+            state.poll_or_pause(number, out);
         }
-        polled.position = record.key;
-        state.subscriptions.insert(number, polled);
-        if state.unconfirmed_bytes < WINDOW_BYTES {
-            return state.poll(number, out);
-        }
-        if state.paused.is_empty() {
-            encode::ping(out.buffer());
-        }
-        state.paused.push(number);
     }
 }

@@ -29,12 +29,19 @@ impl NatsSession {
     /// Starts the calls that a message asks for. Returns `true` if it must not be published.
     #[inline]
     pub(super) fn call_system(&mut self, now: Now, op: &Publish, out: &mut Outbox) -> bool {
-        if op.headers.as_ref().is_some_and(|block| self.trace(now, op, block, out)) {
-            return true;
+        if let Some(block) = &op.headers {
+            let is_only_traced = self.trace(now, op, block, out);
+            if is_only_traced {
+                return true;
+            }
         }
+
         let Some(reply) = &op.reply else { return false };
-        let address = Operation::of_subject(&op.subject).and_then(|_| self.address(&op.subject));
-        let Some(address) = address else { return false };
+        if Operation::of_subject(&op.subject).is_none() {
+            return false;
+        }
+        let Some(address) = self.address(&op.subject) else { return false };
+
         let context = json!({ "server": self.server(now) });
         let call = system::call(op.subject.clone(), address, &context, op.payload.clone());
         self.submit_system(call, Some(Bytes::copy_from_slice(&op.subject)), reply, out);
@@ -46,14 +53,16 @@ impl NatsSession {
     fn trace(&mut self, now: Now, op: &Publish, block: &Bytes, out: &mut Outbox) -> bool {
         let destination = header(block, b"Nats-Trace-Dest:").filter(|to| *to != TRACE_DISABLED);
         let Some(destination) = destination else { return false };
+
         if let Some(address) = self.address(&op.subject) {
-            let mut fields = BTreeMap::<_, Vec<_>>::new();
             let is_small = block.len() <= TRACED_HEADER_BYTES_MAX;
-            let parsed = is_small.then(|| Headers::parse(block).ok()).flatten();
+            let parsed = if is_small { Headers::parse(block).ok() } else { None };
+            let mut fields = BTreeMap::<_, Vec<_>>::new();
             for (name, value) in parsed.iter().flat_map(|headers| &headers.fields) {
                 let values = fields.entry(String::from_utf8_lossy(name)).or_default();
                 values.push(String::from_utf8_lossy(value));
             }
+
             let context = json!({
                 "server": self.server(now),
                 "cid": info::client_id(&self.peer),
@@ -64,8 +73,9 @@ impl NatsSession {
             let call = system::call(system::TRACE.into(), address, &context, Bytes::new());
             self.submit_system(call, None, destination, out);
         }
+
         let is_true = |value: &[u8]| {
-            ["1", "true", "on"].iter().any(|it| value.eq_ignore_ascii_case(it.as_bytes()))
+            ["1", "true", "on"].iter().any(|word| value.eq_ignore_ascii_case(word.as_bytes()))
         };
         header(block, b"Nats-Trace-Only:").is_some_and(is_true)
     }
@@ -115,13 +125,17 @@ impl NatsSession {
         out: &mut Outbox,
     ) {
         self.system_calls -= 1;
+
         if let Reply::Service(record) = reply {
             if let Some(payload) = record.value.clone() {
                 self.respond(now, Response { to, payload, ..Response::default() }, out);
             } else if let Some(subject) = subject {
+                // A response without a value means that the call was denied.
                 publish_violation(subject, out);
             }
-        } else if let Some(subject) = subject.filter(|_| !is_unknown(reply)) {
+        } else if let Some(subject) = subject
+            && !is_unknown(reply)
+        {
             // The service is starting or overloaded, or the build does not have it.
             self.no_responders(subject, Some(&to), out);
         }

@@ -82,39 +82,47 @@ impl Clients {
         &self,
         filter: MemberFilter<'_>,
     ) -> Vec<(GroupInfo<'_>, broker_api::Member)> {
-        let selected: Vec<(&String, &String, ConnId)> = match filter {
+        let mut selected = Vec::new();
+        match filter {
             MemberFilter::Group(name) => {
-                let found = str::from_utf8(name).ok().and_then(|it| self.members.get_key_value(it));
-                let each = found.into_iter().flat_map(|(group, members)| {
-                    members.keys().map(move |(client, conn)| (group, client, *conn))
-                });
-                each.collect()
+                if let Ok(name) = str::from_utf8(name)
+                    && let Some((group, members)) = self.members.get_key_value(name)
+                {
+                    for (client, conn) in members.keys() {
+                        selected.push((self.info(group), self.member_view(*conn, group, client)));
+                    }
+                }
             }
             MemberFilter::Connection(conn) => {
-                let own = self.connections.get(&conn).into_iter().flat_map(|own| &own.memberships);
-                own.map(|(group, client)| (group, client, conn)).collect()
+                if let Some(state) = self.connections.get(&conn) {
+                    for (group, client) in &state.memberships {
+                        selected.push((self.info(group), self.member_view(conn, group, client)));
+                    }
+                }
             }
-        };
-        let mut all = Vec::new();
-        for (group, client, conn) in selected {
-            let readers = self.readers.get(group).into_iter().flatten();
-            let queues = readers.filter(|(_, reader)| **reader == conn).map(|(at, _)| at);
-            let member = broker_api::Member {
-                conn: Some(conn),
-                client: client.clone(),
-                assignment: queues.map(|at| (Bytes::from(at.stream.clone()), at.queue)).collect(),
-                ..broker_api::Member::default()
-            };
-            all.push((self.info(group), member));
         }
-        all
+        selected
+    }
+
+    /// Describes a member, with the queues whose offsets its connection has committed last.
+    fn member_view(&self, conn: ConnId, group: &str, client: &str) -> broker_api::Member {
+        let readers = self.readers.get(group).into_iter().flatten();
+        let queues = readers.filter(|(_, reader)| **reader == conn).map(|(queue, _)| queue);
+        let assignment =
+            queues.map(|Queue { stream, queue }| (Bytes::from(stream.clone()), *queue));
+        broker_api::Member {
+            conn: Some(conn),
+            client: client.to_owned(),
+            assignment: assignment.collect(),
+            ..broker_api::Member::default()
+        }
     }
 
     fn has_joined(&self, conn: ConnId, group: &str) -> bool {
         let first = (group.to_owned(), String::new());
         let next =
-            self.connections.get(&conn).and_then(|own| own.memberships.range(first..).next());
-        next.is_some_and(|(own, _)| own == group)
+            self.connections.get(&conn).and_then(|state| state.memberships.range(first..).next());
+        next.is_some_and(|(joined, _)| joined == group)
     }
 
     /// Notes who has committed the offset of a queue, unless it is a tool that has not joined the group.
@@ -194,11 +202,14 @@ impl Clients {
         rebalances: bool,
         out: &mut Effects,
     ) -> Result<(), Rejection> {
-        let own = &mut self.connections.entry(conn).or_default().memberships;
-        if exceeds("groups per connection", own.len() + 1, REGISTRATIONS_MAX) {
+        let memberships = &mut self.connections.entry(conn).or_default().memberships;
+        if exceeds("groups per connection", memberships.len() + 1, REGISTRATIONS_MAX) {
             return Err(Rejection::Limit);
         }
-        self.entries += usize::from(own.insert((group.to_owned(), client.clone())));
+        if memberships.insert((group.to_owned(), client.clone())) {
+            self.entries += 1;
+        }
+
         let member = Member { rebalances, details: None };
         self.members.entry(group.to_owned()).or_default().insert((client, conn), member);
         if rebalances {
@@ -208,9 +219,11 @@ impl Clients {
     }
 
     pub(super) fn leave(&mut self, conn: ConnId, group: &str, client: String, out: &mut Effects) {
-        if let Some(own) = self.connections.get_mut(&conn) {
-            own.memberships.remove(&(group.to_owned(), client.clone()));
+        if let Some(state) = self.connections.get_mut(&conn) {
+            state.memberships.remove(&(group.to_owned(), client.clone()));
         }
+
+        // A client can ask to leave a group that it has not joined.
         let Some(members) = self.members.get_mut(group) else { return };
         let Some(Member { rebalances, details }) = members.remove(&(client, conn)) else { return };
         self.bytes -= memory_of(details.as_ref());
@@ -219,6 +232,7 @@ impl Clients {
             let removed = readers.extract_if(.., |_, reader| *reader == conn);
             self.bytes -= removed.map(|(at, _)| reader_memory(&at)).sum::<usize>();
         }
+
         if members.is_empty() {
             self.members.remove(group);
             self.readers.remove(group);
@@ -242,38 +256,40 @@ impl Clients {
         bytes: usize,
         out: &mut Effects,
     ) -> Result<(), Rejection> {
-        let own = self.connections.entry(conn).or_default();
-        if exceeds("bytes of waiting replies", own.frame_bytes, FRAME_BYTES_MAX) {
+        let state = self.connections.entry(conn).or_default();
+        if exceeds("bytes of waiting replies", state.frame_bytes, FRAME_BYTES_MAX) {
             return Err(Rejection::Limit);
         }
-        own.frame_bytes += bytes + ENTRY_BYTES;
+        state.frame_bytes += bytes + ENTRY_BYTES;
         self.bytes += bytes + ENTRY_BYTES;
         self.post(conn, event, out);
         Ok(())
     }
 
+    /// Sends an event, unless the connection has closed or the same event is already waiting.
     pub(super) fn post(&mut self, conn: ConnId, event: Event, out: &mut Effects) {
-        let Some(own) = self.connections.get_mut(&conn).filter(|own| !own.events.contains(&event))
+        let Some(state) =
+            self.connections.get_mut(&conn).filter(|state| !state.events.contains(&event))
         else {
             return;
         };
-        own.events.push(event);
+        state.events.push(event);
         self.entries += 1;
-        if let Some(from) = own.poll.take() {
+        if let Some(from) = state.poll.take() {
             self.poll(from, out);
         }
     }
 
     /// Answers with the events of a connection, now or when it has one.
     pub(super) fn poll(&mut self, from: Requester, out: &mut Effects) {
-        let own = self.connections.entry(from.conn).or_default();
-        if own.events.is_empty() {
-            own.poll = Some(from);
+        let state = self.connections.entry(from.conn).or_default();
+        if state.events.is_empty() {
+            state.poll = Some(from);
             return;
         }
-        let events = std::mem::take(&mut own.events);
+        let events = std::mem::take(&mut state.events);
         self.entries -= events.len();
-        self.bytes -= std::mem::take(&mut own.frame_bytes);
+        self.bytes -= std::mem::take(&mut state.frame_bytes);
         out.replies.push((from, json(&Ok::<_, Rejection>(events))));
     }
 
@@ -283,11 +299,14 @@ impl Clients {
         owner: &str,
         details: Option<ClientDetails>,
     ) -> Result<(), Rejection> {
-        let own = &mut self.connections.entry(conn).or_default().owners;
-        if exceeds("groups per connection", own.len() + 1, REGISTRATIONS_MAX) {
+        let owners = &mut self.connections.entry(conn).or_default().owners;
+        if exceeds("groups per connection", owners.len() + 1, REGISTRATIONS_MAX) {
             return Err(Rejection::Limit);
         }
-        self.entries += usize::from(own.insert(owner.to_owned()));
+        if owners.insert(owner.to_owned()) {
+            self.entries += 1;
+        }
+
         let known = self.producers.entry(owner.to_owned()).or_default().entry(conn).or_default();
         if let Some(details) = details {
             self.bytes = self.bytes + details.memory() - memory_of(known.as_ref());
@@ -297,8 +316,8 @@ impl Clients {
     }
 
     pub(super) fn remove_producer(&mut self, conn: ConnId, owner: &str) {
-        if let Some(own) = self.connections.get_mut(&conn) {
-            own.owners.remove(owner);
+        if let Some(state) = self.connections.get_mut(&conn) {
+            state.owners.remove(owner);
         }
         let Some(conns) = self.producers.get_mut(owner) else { return };
         if let Some(details) = conns.remove(&conn) {
@@ -319,12 +338,15 @@ impl Clients {
 
     /// Removes a connection.
     pub(super) fn on_disconnect(&mut self, conn: ConnId, out: &mut Effects) {
-        let Some(own) = self.connections.remove(&conn) else { return };
-        self.entries -= own.events.len();
-        self.bytes -= own.frame_bytes;
-        own.memberships
-            .into_iter()
-            .for_each(|(group, client)| self.leave(conn, &group, client, out));
-        own.owners.iter().for_each(|owner| self.remove_producer(conn, owner));
+        let Some(state) = self.connections.remove(&conn) else { return };
+        self.entries -= state.events.len();
+        self.bytes -= state.frame_bytes;
+
+        for (group, client) in state.memberships {
+            self.leave(conn, &group, client, out);
+        }
+        for owner in &state.owners {
+            self.remove_producer(conn, owner);
+        }
     }
 }

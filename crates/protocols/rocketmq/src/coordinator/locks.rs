@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use broker_api::Effects;
 use bytes::Bytes;
 
-use super::rows::{LOCK, key, queue_key};
+use super::rows::{LOCK, queue_key};
 use crate::commands::Queue;
 
 /// The time after which a lock expires, in milliseconds. Clients renew it every 20 seconds and trust
@@ -57,12 +57,14 @@ impl Locks {
         mut queues: Vec<Queue>,
         out: &mut Effects,
     ) -> Vec<Queue> {
+        // The removal of expired locks visits all locks, so it runs only once per lock time.
         if has_expired(self.swept_ms, now_ms) {
             let expired = self.map.extract_if(.., |_, lock| has_expired(lock.renewed_ms, now_ms));
             out.best_effort_rows.extend(expired.map(|(key, _)| (key, None)));
             self.swept_ms = now_ms;
         }
-        let row = key(&[&now_ms.to_be_bytes(), client.as_bytes()]);
+
+        let row = Bytes::from([&now_ms.to_be_bytes()[..], client.as_bytes()].concat());
         queues.retain(|queue| {
             let key = queue_key(LOCK, group, queue);
             let is_free = self
@@ -70,8 +72,8 @@ impl Locks {
                 .get(&key)
                 .is_none_or(|lock| lock.client == client || has_expired(lock.renewed_ms, now_ms));
             if is_free {
-                self.map
-                    .insert(key.clone(), Lock { client: client.to_owned(), renewed_ms: now_ms });
+                let lock = Lock { client: client.to_owned(), renewed_ms: now_ms };
+                self.map.insert(key.clone(), lock);
                 out.best_effort_rows.push((key, Some(row.clone())));
             }
             is_free

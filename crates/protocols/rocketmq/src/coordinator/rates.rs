@@ -27,8 +27,13 @@ impl Rates {
         let windows = self.0.entry((group.to_owned(), stream)).or_default();
         for (window, window_ms) in windows.iter_mut().zip(WINDOWS_MS) {
             let number = interval(now_ms, window_ms);
-            let slot = &mut window[usize::try_from(number).unwrap_or_default() % SLOTS];
-            *slot = (number, if slot.0 == number { slot.1 + messages } else { messages });
+            let (slot_number, count) =
+                &mut window[usize::try_from(number).unwrap_or_default() % SLOTS];
+            if *slot_number != number {
+                *slot_number = number;
+                *count = 0;
+            }
+            *count += messages;
         }
     }
 

@@ -26,12 +26,12 @@ impl Replies {
 
     /// Removes the expired tokens of a connection.
     pub(super) fn expire(&mut self, conn: ConnId, now_ms: i64) {
-        let Some(own) = self.by_conn.get_mut(&conn) else { return };
-        while let Some(&(_, token)) = own.first().filter(|(until_ms, _)| *until_ms <= now_ms) {
-            own.pop_first();
+        let Some(tokens) = self.by_conn.get_mut(&conn) else { return };
+        while let Some(&(_, token)) = tokens.first().filter(|(until_ms, _)| *until_ms <= now_ms) {
+            tokens.pop_first();
             self.by_token.remove(&token);
         }
-        if own.is_empty() {
+        if tokens.is_empty() {
             self.by_conn.remove(&conn);
         }
     }
@@ -47,11 +47,11 @@ impl Replies {
         if self.by_token.contains_key(&token) {
             return Ok(());
         }
-        let own = self.by_conn.entry(conn).or_default();
-        if exceeds("awaited replies per connection", own.len() + 1, EXPECTED_MAX) {
+        let tokens = self.by_conn.entry(conn).or_default();
+        if exceeds("awaited replies per connection", tokens.len() + 1, EXPECTED_MAX) {
             return Err(Rejection::Limit);
         }
-        own.insert((until_ms, token));
+        tokens.insert((until_ms, token));
         self.by_token.insert(token, (conn, until_ms));
         Ok(())
     }
@@ -63,9 +63,9 @@ impl Replies {
 
     pub(super) fn remove(&mut self, token: u128) {
         if let Some((conn, until_ms)) = self.by_token.remove(&token)
-            && let Some(own) = self.by_conn.get_mut(&conn)
+            && let Some(tokens) = self.by_conn.get_mut(&conn)
         {
-            own.remove(&(until_ms, token));
+            tokens.remove(&(until_ms, token));
         }
     }
 }

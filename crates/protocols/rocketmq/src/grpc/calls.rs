@@ -19,7 +19,9 @@ use super::{Caller, telemetry};
 use crate::commands::{ClientDetails, TopicSettings};
 use crate::error::{Argument, Error, Result};
 use crate::filter::{self, MessageFilter};
+use crate::message::Message;
 use crate::pop::{self, Pop, Receipt};
+use crate::registrations::Balancing;
 use crate::topic::{self, QUEUES_MIN, SUBJECT_PREFIX};
 use crate::{BROKER_NAME, produce, pull, registrations, transaction};
 
@@ -65,15 +67,18 @@ async fn queues(
 ) -> Result<Vec<MessageQueue>> {
     let client = &caller.client;
     let name = name_of(resource.as_ref());
-    let endpoints = endpoints.filter(|all| {
-        !all.addresses.is_empty() && prost::Message::encoded_len(all) <= ENDPOINTS_BYTES_MAX
+    let endpoints = endpoints.filter(|endpoints| {
+        !endpoints.addresses.is_empty()
+            && prost::Message::encoded_len(endpoints) <= ENDPOINTS_BYTES_MAX
     });
     let endpoints = endpoints.ok_or_else(|| {
         Error::invalid(Argument::Other, "the access point is missing or too long")
     })?;
+
     // The topic of a subject is shared with other protocols, whose clients expect one order.
     let queues_min = if name.starts_with(SUBJECT_PREFIX) { 1 } else { QUEUES_MIN };
     let topic = topic::open(client, &name, topic::automatic(client, &name, queues_min)).await?;
+
     let TopicSettings { write_queues, denies_reads, denies_writes, .. } = topic.settings;
     let is_writable = |id| !denies_writes && write_queues.is_none_or(|count| id < count);
     let broker = grpc::Broker { name: BROKER_NAME.to_owned(), id: 0, endpoints: Some(endpoints) };
@@ -89,6 +94,7 @@ async fn queues(
         broker: Some(broker.clone()),
         accept_message_types: vec![NORMAL, FIFO, DELAY, TRANSACTION],
     };
+
     // Each queue repeats the access point, and one input can have hundreds of these calls.
     if topic.queues as usize * prost::Message::encoded_len(&queue(0)) > SMALL_RESPONSE_BYTES {
         client.check_output()?;
@@ -130,7 +136,7 @@ pub(super) async fn join(
     group: &str,
     details: Option<ClientDetails>,
 ) -> Result<()> {
-    registrations::join(&caller.client, group, &caller.id, false, details).await
+    registrations::join(&caller.client, group, &caller.id, Balancing::ByMessage, details).await
 }
 
 pub(super) async fn notify_client_termination(
@@ -143,17 +149,26 @@ pub(super) async fn notify_client_termination(
     Ok(done())
 }
 
+/// A checked message of a producer.
+struct PreparedMessage {
+    topic: Resource,
+    message: Message,
+    /// The time of the first check of its transaction, in milliseconds from now.
+    check_after_ms: Option<i64>,
+}
+
 pub(super) async fn send_message(
     caller: &Caller,
     request: SendMessageRequest,
 ) -> Result<SendMessageResponse> {
     check_count(request.messages.len())?;
+
     // Compressed messages are expanded one at a time, so that a small request cannot use much memory.
-    let mut sends = Vec::new();
+    let mut prepared = Vec::new();
     let mut bytes = 0;
     let client = &caller.client;
     for sent in request.messages {
-        let resource = sent.topic.clone().unwrap_or_default();
+        let topic = sent.topic.clone().unwrap_or_default();
         let system = sent.system_properties.as_ref();
         let check_after_ms = system
             .and_then(|properties| properties.orphaned_transaction_recovery_duration)
@@ -163,34 +178,45 @@ pub(super) async fn send_message(
         if bytes > client.peer.node.limits.max_message_bytes {
             return Err(produce::oversized(client, client.peer.node.limits.message_limit()));
         }
-        sends.push((resource, message, check_after_ms));
+        prepared.push(PreparedMessage { topic, message, check_after_ms });
     }
     let _charge = client.charge(bytes);
+
     // Each message waits for the same lookups, so the writes keep the order of the request.
-    let entries =
-        join_all(sends.into_iter().map(|(resource, message, check_after_ms)| async move {
-            let mut entry =
-                SendResultEntry { message_id: message.id.clone(), ..SendResultEntry::default() };
-            let send = async {
-                let topic = topic::open(client, &name_of(Some(&resource)), None).await?;
-                if message.system.producer_group.is_none() {
-                    entry.offset = produce::send(client, &topic, message).await?;
-                    return Ok(());
-                }
-                let owner = Box::pin(telemetry::register_producer(caller, resource)).await?;
-                let begin =
-                    transaction::begin(client, &topic, None, owner, check_after_ms, message);
-                entry.transaction_id = format!("{:016X}", Box::pin(begin).await?);
-                Ok::<_, Error>(())
-            };
-            let result = send.await;
-            entry.status =
-                result.map_or_else(|error| Some(convert::failure(error)), |()| status(OK));
-            entry
-        }))
-        .await;
+    let entries = join_all(prepared.into_iter().map(|message| store(caller, message))).await;
     let status = convert::overall(entries.iter().filter_map(|entry| entry.status.as_ref()));
     Ok(SendMessageResponse { status, entries })
+}
+
+/// Stores a message or begins its transaction, and returns its entry of the response.
+async fn store(caller: &Caller, prepared: PreparedMessage) -> SendResultEntry {
+    let client = &caller.client;
+    let PreparedMessage { topic: resource, message, check_after_ms } = prepared;
+    let mut entry =
+        SendResultEntry { message_id: message.id.clone(), ..SendResultEntry::default() };
+
+    let send = async {
+        let topic = topic::open(client, &name_of(Some(&resource)), None).await?;
+        let is_transactional = message.system.producer_group.is_some();
+        if is_transactional {
+            let owner = Box::pin(telemetry::register_producer(caller, resource)).await?;
+            let begin = transaction::begin(client, &topic, None, owner, check_after_ms, message);
+            entry.transaction_id = format!("{:016X}", Box::pin(begin).await?);
+        } else {
+            entry.offset = produce::send(client, &topic, message).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    let result = send.await;
+
+    SendResultEntry { status: status_of(result), ..entry }
+}
+
+fn status_of(result: Result<()>) -> Option<grpc::Status> {
+    match result {
+        Ok(()) => status(OK),
+        Err(error) => Some(convert::failure(error)),
+    }
 }
 
 pub(super) async fn end_transaction(
@@ -223,6 +249,7 @@ fn wait_ms(caller: &Caller, polling: Option<Duration>) -> i64 {
     polling.map_or(POLL_MS, Duration::ms).min(available_ms).clamp(0, POLL_MS_MAX)
 }
 
+/// Waits for messages, and answers with a status, the messages and the time of their delivery.
 pub(super) async fn receive_message(caller: &Caller, call: &mut Call) -> Result<()> {
     let client = &caller.client;
     let request: ReceiveMessageRequest = call.request().await?;
@@ -233,7 +260,13 @@ pub(super) async fn receive_message(caller: &Caller, call: &mut Call) -> Result<
     let _charge = client.charge(
         request.filter_expression.map_or(0, |expression| filter::memory(&expression.expression)),
     );
-    let invisible_ms = request.invisible_duration.map_or(0, Duration::ms);
+
+    // With `auto_renew`, the messages stay invisible while the connection is open.
+    let invisible_ms = if request.auto_renew {
+        None
+    } else {
+        Some(pop::invisible_ms(request.invisible_duration.map_or(0, Duration::ms), 1)?)
+    };
     let wait_ms = wait_ms(caller, request.long_polling_timeout);
     let pop = Pop {
         group: &group,
@@ -243,16 +276,16 @@ pub(super) async fn receive_message(caller: &Caller, call: &mut Call) -> Result<
         filter: &filter,
         messages_max: request.batch_size.max(1).cast_unsigned().min(pop::BATCH_MAX),
         bytes_max: Some(pop::BYTES_MAX),
-        invisible_ms: (!request.auto_renew)
-            .then(|| pop::invisible_ms(invisible_ms, 1))
-            .transpose()?,
+        invisible_ms,
         deadline: client.now().instant + std::time::Duration::from_millis(wait_ms.unsigned_abs()),
     };
+
     let found = tokio::select! {
         biased;
         () = call.cancelled() => return Ok(()),
         found = pop::pop(client, &pop) => found?,
     };
+
     let code = if found.is_empty() { MESSAGE_NOT_FOUND } else { OK };
     call.push(&StatusResponse { status: status(code) });
     for popped in found {
@@ -269,6 +302,7 @@ pub(super) async fn receive_message(caller: &Caller, call: &mut Call) -> Result<
             ..ReceiveMessageResponse::default()
         });
     }
+
     let delivery_timestamp = Some(Duration::from_ms(client.now().unix_ms));
     call.push(&ReceiveMessageResponse { delivery_timestamp, ..ReceiveMessageResponse::default() });
     Ok(())
@@ -283,6 +317,7 @@ pub(super) async fn ack_message(
     let group = name_of(request.group.as_ref());
     topic::check_name(&group, Argument::Group)?;
     let topic = topic::open(client, &name_of(request.topic.as_ref()), None).await?;
+
     let group = group.as_str();
     let topic = &*topic;
     let entries = join_all(request.entries.into_iter().map(|entry| async move {
@@ -290,10 +325,10 @@ pub(super) async fn ack_message(
             Ok(receipt) => pop::acknowledge(client, group, topic, receipt).await,
             Err(error) => Err(error),
         };
-        let status = result.map_or_else(|error| Some(convert::failure(error)), |()| status(OK));
-        AckMessageEntry { status, ..entry }
+        AckMessageEntry { status: status_of(result), ..entry }
     }))
     .await;
+
     let status = convert::overall(entries.iter().filter_map(|entry| entry.status.as_ref()));
     Ok(AckMessageResponse { status, entries })
 }

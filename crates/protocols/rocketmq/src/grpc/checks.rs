@@ -37,6 +37,7 @@ fn is_reserved(name: &str) -> bool {
         && RESERVED_NAMES.split(' ').any(|reserved| reserved == name)
 }
 
+/// Returns the error for the first rule that a message violates.
 pub(super) fn check(system: &SystemProperties, user: &[Property], body: &[u8]) -> Result<()> {
     const LABEL: &str = "must not be blank or contain a control character";
     let tag = system.tag.as_deref().unwrap_or_default();
@@ -44,9 +45,12 @@ pub(super) fn check(system: &SystemProperties, user: &[Property], body: &[u8]) -
     let is_invalid = |Property { name, value }: &&Property| {
         is_reserved(name) || has_control(name) || has_control(value)
     };
-    let bytes = user.iter().map(|property| property.name.len() + property.value.len());
-    let bytes = bytes.chain(system.keys.iter().map(String::len)).sum::<usize>() + tag.len();
+    let user_bytes: usize =
+        user.iter().map(|property| property.name.len() + property.value.len()).sum();
+    let key_bytes: usize = system.keys.iter().map(String::len).sum();
+    let bytes = user_bytes + key_bytes + tag.len();
     let first_check = system.orphaned_transaction_recovery_duration;
+
     let (argument, message) = if body.is_empty() {
         (Argument::EmptyBody, "the body of a message must not be empty".to_owned())
     } else if user.len() > PROPERTIES_MAX || bytes > PROPERTIES_BYTES_MAX {

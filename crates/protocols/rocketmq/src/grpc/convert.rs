@@ -31,6 +31,7 @@ pub(super) fn status(code: i32) -> Option<Status> {
     Some(Status { code, message: String::new() })
 }
 
+/// Converts an error. The numbers are the values of `Code` in the protocol definition.
 pub(super) fn failure(error: Error) -> Status {
     let code = match error.kind {
         ErrorKind::Invalid(Argument::Topic) => 40_002,
@@ -96,6 +97,7 @@ pub(super) fn from_producer(client: &Client, sent: grpc::Message) -> Result<Mess
     }
     produce::check_body(client, sent.body.len())?;
     checks::check(&system, &sent.user_properties, &sent.body)?;
+
     let body = match system.body_encoding {
         GZIP => produce::decompress(client, &sent.body)?,
         _ => sent.body,
@@ -115,11 +117,13 @@ pub(super) fn from_producer(client: &Client, sent: grpc::Message) -> Result<Mess
             born_ms: system.born_timestamp.map_or(0, Duration::ms),
             born_host: system.born_host,
             deliver_at_ms: system.delivery_timestamp.map(Duration::ms),
+            // A producer group marks a message as transactional. That of gRPC has no name.
             producer_group: (system.message_type == TRANSACTION).then(String::new),
             trace_context: system.trace_context,
             ..SystemFields::default()
         },
     };
+
     produce::check(client, &message, client.shared.settings().max_grpc_delay_ms)?;
     Ok(message)
 }
@@ -138,6 +142,7 @@ pub(super) fn for_client(
         (None, None, Some(_)) => FIFO,
         (None, None, None) => NORMAL,
     };
+
     let checksum = format!("{:032X}", u128::from_be_bytes(Md5::digest(&body).into()));
     let system = SystemProperties {
         tag,
@@ -159,6 +164,7 @@ pub(super) fn for_client(
         trace_context: system.trace_context,
         ..delivery
     };
+
     let user_properties =
         properties.into_iter().map(|(name, value)| Property { name, value }).collect();
     grpc::Message { topic: Some(topic), user_properties, system_properties: Some(system), body }

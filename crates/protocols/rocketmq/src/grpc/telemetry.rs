@@ -38,10 +38,12 @@ pub(super) struct TelemetryStreams {
 }
 
 impl TelemetryStreams {
+    /// Passes a transaction check to the producer of its topic. gRPC has no other callbacks.
     fn send(&self, client: &crate::client::Client, callback: Callback) {
         let Callback::Check(half) = callback else { return };
         let producers = lock(&self.producers);
         let Some((id, resource, _)) = producers.get(&half.topic.name) else { return };
+
         let charge = client.charge(half.stored.message.body.len());
         let message =
             Some(convert::for_client(resource.clone(), half.stored, SystemProperties::default()));
@@ -49,7 +51,9 @@ impl TelemetryStreams {
             message,
             transaction_id: format!("{:016X}", half.id),
         };
+
         if let Some(stream) = lock(&self.streams).get(id) {
+            // If the stream is full or closed, the coordinator repeats the check later.
             let _ = stream.try_send((command, charge));
         }
     }
@@ -65,36 +69,49 @@ pub(super) async fn register_producer(caller: &Caller, resource: Resource) -> Re
         let streams = caller.streams.clone();
         let own = Arc::clone(client);
         events::start(client, move |callback| streams.send(&own, callback));
-        registrations::set_producer(client, &owner, true, None).await?;
+        registrations::add_producer(client, &owner, None).await?;
     }
     lock(&caller.streams.producers)
         .insert(name, (caller.id.clone(), resource, client.charge(PRODUCER_BYTES)));
     Ok(owner)
 }
 
+/// Answers the settings of a client and sends it transaction checks, until the stream ends.
 pub(super) async fn serve(caller: &Caller, call: &mut Call) -> Result<()> {
     let (sender, mut checks) = mpsc::channel(CHECKS_MAX);
     lock(&caller.streams.streams).insert(caller.id.clone(), sender.clone());
+
     let result = loop {
         let response = tokio::select! {
             biased;
             command = call.next::<TelemetryCommand>() => match command {
-                Ok(Some(TelemetryCommand { settings: Some(settings), .. })) => match complete(caller, settings).await {
-                    Ok(settings) => TelemetryCommand { status: status(OK), settings: Some(settings), ..TelemetryCommand::default() },
-                    Err(error) => break Err(error),
-                },
-                Ok(Some(_)) => continue,
-                ended => break ended.map(drop),
+                Ok(Some(command)) => {
+                    let Some(settings) = command.settings else { continue };
+                    match complete(caller, settings).await {
+                        Ok(settings) => TelemetryCommand {
+                            status: status(OK),
+                            settings: Some(settings),
+                            ..TelemetryCommand::default()
+                        },
+                        Err(error) => break Err(error),
+                    }
+                }
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
             },
-            Some((check, _charge)) = checks.recv() => {
-                TelemetryCommand { recover_orphaned_transaction_command: Some(check), ..TelemetryCommand::default() }
-            }
+            Some((check, _charge)) = checks.recv() => TelemetryCommand {
+                recover_orphaned_transaction_command: Some(check),
+                ..TelemetryCommand::default()
+            },
         };
+
         call.push(&response);
-        if call.flush().await.is_none() {
+        let is_cancelled = call.flush().await.is_none();
+        if is_cancelled {
             break Ok(());
         }
     };
+
     // The client may already have opened another stream.
     lock(&caller.streams.streams).retain(|_, stream| !stream.same_channel(&sender));
     result
@@ -126,16 +143,19 @@ fn details(caller: &Caller, subscriptions: &[SubscriptionEntry]) -> ClientDetail
 async fn complete(caller: &Caller, mut settings: Settings) -> Result<Settings> {
     let client = &caller.client;
     settings.metric = Some(Metric { on: false });
+
     if let Some(publishing) = &mut settings.publishing {
         let limit = client.peer.node.limits.max_message_bytes;
         let limit = limit.min(client.shared.settings().max_body_bytes);
         publishing.max_body_size = i32::try_from(limit).unwrap_or(i32::MAX);
         publishing.validate_message_type = false;
+
         let initial = Some(Duration::from_ms(10));
         let max = Some(Duration::from_ms(1000));
         let exponential_backoff = Some(ExponentialBackoff { initial, max, multiplier: 2.0 });
         settings.backoff_policy =
             Some(RetryPolicy { max_attempts: 3, exponential_backoff, customized_backoff: None });
+
         for resource in publishing.topics.iter().take(TOPICS_MAX) {
             // A registration uses the coordinator's memory, so it needs access to the topic.
             match topic::open(client, &name_of(Some(resource)), None).await {
@@ -146,11 +166,13 @@ async fn complete(caller: &Caller, mut settings: Settings) -> Result<Settings> {
             }
         }
     }
+
     if let Some(subscription) = &mut settings.subscription {
         let name = name_of(subscription.group.as_ref());
         let group: GroupSettings =
             commands::for_group(client.broker(), &name, &Command::Open { stream: None }).await?;
         calls::join(caller, &name, Some(details(caller, &subscription.subscriptions))).await?;
+
         subscription.fifo = Some(group.fifo);
         subscription.receive_batch_size = Some(pop::BATCH_MAX.cast_signed());
         subscription.long_polling_timeout = Some(Duration::from_ms(calls::POLL_MS));

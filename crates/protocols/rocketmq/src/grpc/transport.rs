@@ -89,7 +89,9 @@ impl Call {
     /// Returns the next request, or `None` at the end of the stream. This method is cancel safe.
     pub(super) async fn next<M: prost::Message + Default>(&mut self) -> Result<Option<M>> {
         let limits = self.client.peer.node.limits;
+        // This releases the charge of the previous request.
         self.charge = self.client.charge(self.input.len());
+
         loop {
             match grpc::take_frame(&mut self.input, limits.max_message_bytes + OVERHEAD_BYTES) {
                 Ok(Some(frame)) => return Ok(Some(grpc::decode(frame)?)),
@@ -99,10 +101,13 @@ impl Call {
                 }
                 Err(error) => return Err(error.into()),
             }
+
             let Some(Ok(data)) = self.body.data().await else { return Ok(None) };
             // The peer has reset the stream if this fails.
             let _ = self.body.flow_control().release_capacity(data.len());
-            if self.client.memory() > limits.max_request_bytes.max(2 * limits.max_message_bytes) {
+
+            let memory_max = limits.max_request_bytes.max(2 * limits.max_message_bytes);
+            if self.client.memory() > memory_max {
                 return Err(Error::new(
                     ErrorKind::Busy,
                     "the connection has too many bytes in flight",
@@ -130,23 +135,27 @@ impl Call {
 
     /// Sends the queued responses as the peer's window allows. Returns `None` if the call was cancelled.
     pub(super) async fn flush(&mut self) -> Option<&mut SendStream<Bytes>> {
+        // Only the trailers, which `finish` sends, end the stream.
+        let end_of_stream = false;
         if self.response.is_none() {
             let mut head = http::Response::new(());
             head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-            self.response = Some(self.respond.send_response(head, false).ok()?);
+            self.response = Some(self.respond.send_response(head, end_of_stream).ok()?);
         }
         let response = self.response.as_mut()?;
+
         let output = std::mem::take(&mut self.output);
         let is_small = output.len() <= SMALL_RESPONSE_BYTES;
         let mut rest = if is_small { output.freeze() } else { self.client.track_output(output) };
         let _charge = self.client.charge(rest.len());
+
         while !rest.is_empty() {
             response.reserve_capacity(rest.len());
             while response.capacity() == 0 {
                 poll_fn(|cx| response.poll_capacity(cx)).await?.ok()?;
             }
             let part = rest.split_to(response.capacity().min(rest.len()));
-            response.send_data(part, false).ok()?;
+            response.send_data(part, end_of_stream).ok()?;
         }
         Some(response)
     }

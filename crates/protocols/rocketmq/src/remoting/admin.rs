@@ -99,6 +99,7 @@ pub(super) async fn route(client: &Client, request: &Command) -> Result<Command>
         }
         name => shape(client, name).await?,
     };
+
     let mut queues = queue_data(queues, &settings);
     queues["brokerName"] = BROKER_NAME.into();
     Ok(json_response(
@@ -147,7 +148,9 @@ pub(super) async fn topics(client: &Client, request: &Command) -> Result<Command
         names.extend(topic::list(client).await?.into_iter().map(|listed| listed.name));
         for group in visible(groups::list(client.broker()).await)?.unwrap_or_default() {
             let is_visible = visible(group_state(client, &group).await)?.flatten().is_some();
-            names.extend(is_visible.then(|| [RETRY_PREFIX, &group].concat()));
+            if is_visible {
+                names.insert([RETRY_PREFIX, &group].concat());
+            }
         }
     }
     Ok(json_response(&json!({ "topicList": names })))
@@ -207,6 +210,7 @@ pub(super) async fn put_topic(client: &Client, request: &Command) -> Result<Comm
             "a topic needs a write queue, and at least as many read queues as write queues";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
+
     let permission: u32 = request.optional("perm").unwrap_or(READ | WRITE);
     let settings = TopicSettings {
         write_queues: Some(write_queues).filter(|count| *count < queues),
@@ -224,23 +228,28 @@ async fn stored_topic_options(
     request: &Command,
     permission: u32,
 ) -> Result<String> {
-    let stream = String::from_utf8_lossy(&topic::stream_of(request.text("topic"))?.0).into_owned();
+    let (stream, _) = topic::stream_of(request.text("topic"))?;
+    let stream = String::from_utf8_lossy(&stream).into_owned();
     let old = topic::settings(client, Some(stream)).await?.into_values().next().unwrap_or_default();
+
     let flags: u32 = request.optional("topicSysFlag").unwrap_or(0);
     let mut fields = Map::new();
     if flags != 0 {
         fields.insert("topicSysFlag".to_owned(), flags.into());
     }
+    // The settings of a topic represent only these two bits.
     if permission & !(READ | WRITE) != 0 {
         fields.insert("perm".to_owned(), permission.into());
     }
     if request.text("topicFilterType") == "MULTI_TAG" {
         fields.insert("topicFilterType".to_owned(), "MULTI_TAG".into());
     }
+
     let attributes = request.text("attributes");
     stored_options::check_size(attributes.len(), OPTIONS_BYTES_MAX)?;
     let changes = attributes.split_terminator(',');
-    let changes: Vec<_> = changes.map(|one| one.split_once('=').unwrap_or((one, ""))).collect();
+    let changes: Vec<_> =
+        changes.map(|change| change.split_once('=').unwrap_or((change, ""))).collect();
     stored_options::encode(fields, &old.stored, &changes)
 }
 
@@ -255,10 +264,13 @@ pub(super) async fn order_config(client: &Client, request: &Command) -> Result<C
     if request.text("namespace") != "ORDER_TOPIC_CONFIG" {
         return Err(unsupported());
     }
+
     let found = visible(shape(client, request.text("key")).await)?;
     let order = found.filter(|(_, settings)| settings.is_ordered).map(|(queues, settings)| {
         format!("{BROKER_NAME}:{}", settings.write_queues.unwrap_or(queues))
     });
+
+    // A write succeeds only if it would change nothing.
     match (request.code, order) {
         (GET_KV_CONFIG, Some(order)) => Ok(success().with("value", order)),
         (GET_KV_CONFIG, None) => Ok(refusal(QUERY_NOT_FOUND, "no ordered topic has this name")),
@@ -310,19 +322,25 @@ pub(super) async fn put_group(client: &Client, request: &Command) -> Result<Comm
         let message = "disabled groups and exponential retry policies are not supported; use a deny grant or a customized policy";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
-    // The first two entries are the delay levels that retries skip.
-    let mut delays =
-        policy.and_then(|policy| policy.customized_retry_policy).map(|delays| delays.next);
-    let retry_delays_ms =
-        delays.as_mut().map(|all| all.split_off(all.len().saturating_sub(1).min(2)));
-    let old = visible(group_state(client, &config.group_name).await)?.flatten();
-    let old = old.map(|state| state.settings.stored).unwrap_or_default();
+
     let mut fields = config.others;
+    let mut retry_delays_ms = None;
+    if let Some(policy) = policy
+        && let Some(Delays { next: mut delays }) = policy.customized_retry_policy
+    {
+        // The first two entries are the delay levels that retries skip. The last one always counts.
+        let skipped_count = delays.len().saturating_sub(1).min(2);
+        retry_delays_ms = Some(delays.split_off(skipped_count));
+        fields.insert(SKIPPED_DELAYS.to_owned(), json!(delays));
+    }
+
+    let old_state = visible(group_state(client, &config.group_name).await)?.flatten();
+    let old_options = old_state.map(|state| state.settings.stored).unwrap_or_default();
     let attributes = config.attributes.unwrap_or_default();
-    fields.extend(delays.map(|skipped| (SKIPPED_DELAYS.to_owned(), json!(skipped))));
     let changes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let stored = stored_options::encode(fields, &old, &changes)?;
+    let stored = stored_options::encode(fields, &old_options, &changes)?;
+
     let spec = RocketMqGroupSpec {
         fifo: config.consume_message_orderly,
         max_retries: config.retry_max_times,
@@ -340,6 +358,7 @@ fn group_json(name: &str, settings: GroupSettings) -> Value {
     let mut next =
         skipped.unwrap_or_else(|| DELAY_LEVELS[..2].iter().map(|seconds| seconds * 1000).collect());
     next.extend(settings.retry_delays_ms);
+
     let config = json!({
         "groupName": name,
         "consumeEnable": true,

@@ -54,6 +54,8 @@ pub(super) async fn assign(client: &Client, request: &Command) -> Result<Command
     }
     let Body { topic: name, consumer_group: group, client_id, strategy_name, message_model } =
         request.json()?;
+
+    // A retry topic that does not exist yet counts as one queue.
     let mut queues = 1;
     let mut is_pop = false;
     if let Some(topic) = admin::find_topic(client, &name).await? {
@@ -61,6 +63,7 @@ pub(super) async fn assign(client: &Client, request: &Command) -> Result<Command
         is_pop = commands::for_group(client.broker(), &group, &command).await?;
         queues = i64::from(topic.queues);
     }
+
     let is_broadcast = message_model.as_deref() == Some("BROADCASTING");
     let (mode, assigned): (_, Vec<i64>) = if is_broadcast {
         ("PULL", (0..queues).collect())
@@ -72,21 +75,35 @@ pub(super) async fn assign(client: &Client, request: &Command) -> Result<Command
             // Without a list, the client keeps its queues until its heartbeat has arrived.
             return Ok(json_response(&json!({})));
         };
-        let index = index as i64;
-        let count = members.len() as i64;
-        let start = |index: i64| index * (queues / count) + index.min(queues % count);
-        match strategy_name.as_deref() {
-            None | Some("AVG") => ("PULL", (start(index)..start(index + 1)).collect()),
-            Some("AVG_BY_CIRCLE") => ("PULL", (index..queues).step_by(members.len()).collect()),
-            Some(_) => {
-                let message = "the server supports only the strategies AVG and AVG_BY_CIRCLE";
-                return Err(Error::new(ErrorKind::Unsupported, message));
-            }
-        }
+        ("PULL", share_of_member(strategy_name.as_deref(), queues, index, members.len())?)
     };
+
     let assignment = |queue| json!({ "messageQueue": message_queue(&name, queue), "mode": mode });
     let assignments: Vec<_> = assigned.into_iter().map(assignment).collect();
     Ok(json_response(&json!({ "messageQueueAssignments": assignments })))
+}
+
+/// Returns the queues that a strategy gives to the member at `index`.
+fn share_of_member(
+    strategy: Option<&str>,
+    queues: i64,
+    index: usize,
+    member_count: usize,
+) -> Result<Vec<i64>> {
+    let index = index as i64;
+    match strategy {
+        None | Some("AVG") => {
+            // Each member gets a range, and the first ones each get one queue of the remainder.
+            let count = member_count as i64;
+            let start = |index: i64| index * (queues / count) + index.min(queues % count);
+            Ok((start(index)..start(index + 1)).collect())
+        }
+        Some("AVG_BY_CIRCLE") => Ok((index..queues).step_by(member_count).collect()),
+        Some(_) => {
+            let message = "the server supports only the strategies AVG and AVG_BY_CIRCLE";
+            Err(Error::new(ErrorKind::Unsupported, message))
+        }
+    }
 }
 
 /// Returns a response with the times from which a client builds its receipts.
@@ -95,18 +112,22 @@ fn with_times(code: i32, expires_ms: i64, invisible_ms: u64) -> Command {
     response.with("popTime", expires_ms.saturating_sub_unsigned(invisible_ms))
 }
 
+/// Answers a POP request, which waits for messages and makes them invisible to the other members.
 pub(super) async fn receive(client: &Arc<Client>, request: &Command) -> Result<Command> {
     if request.text("order") == "true" {
         let message = "ordered POP requests are not supported; make the group a FIFO group";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
+
     let topic = topic::open(client, request.text("topic"), None).await?;
     let filter = filter::compile(client, request.text("expType") == SQL, request.text("exp"))?;
     let _charge = client.charge(filter::memory(request.text("exp")));
     let invisible_ms = pop::invisible_ms(request.required("invisibleTime")?, 1)?;
+    // `ALL_QUEUES` is negative, so it becomes `None`.
     let queue = u32::try_from(request.required::<i64>("queueId")?).ok();
     let wait = Duration::from_millis(request.optional("pollTime").unwrap_or(0)).min(WAIT_MAX);
     client.check_output()?;
+
     let pop = Pop {
         group: request.text("consumerGroup"),
         topic: &topic.name,
@@ -119,11 +140,13 @@ pub(super) async fn receive(client: &Arc<Client>, request: &Command) -> Result<C
         invisible_ms: Some(invisible_ms),
         deadline: client.now().instant + wait,
     };
+
     let found = pop::pop(client, &pop).await?;
     let Some(expires_ms) = found.first().map(|first| first.receipt.expires_ms) else {
         let expires_ms = client.now().unix_ms.saturating_add_unsigned(invisible_ms);
         return Ok(with_times(POLLING_TIMEOUT, expires_ms, invisible_ms).with("restNum", 0));
     };
+
     let mut body = BytesMut::new();
     for mut popped in found {
         popped.stored.message.system.retries = popped.attempt.saturating_sub(1);
@@ -138,6 +161,7 @@ pub(super) async fn receive(client: &Arc<Client>, request: &Command) -> Result<C
 fn receipt(client: &Client, request: &Command) -> Result<Receipt> {
     topic::check_name(request.text("consumerGroup"), Argument::Group)?;
     let times = request.text("extraInfo").split(' ').skip(1).take(2);
+    // The minimum is 1, because a receipt with the time 0 never expires.
     let expires_ms = times.filter_map(|ms| ms.parse().ok()).fold(0, i64::saturating_add).max(1);
     let queue = request.required("queueId")?;
     let offset = request.required("offset")?;

@@ -11,7 +11,9 @@ use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use super::convert::{self, Fields, QUERY_NOT_FOUND, SUCCESS, json_response, refusal, success};
+use super::convert::{
+    self, Fields, MessagePosition, QUERY_NOT_FOUND, SUCCESS, json_response, refusal, success,
+};
 use super::{Caller, producer, start_callbacks};
 use crate::client::{Client, ExpiringMap};
 use crate::commands::{self, ClientDetails, Command as GroupCommand, Queue, Subscription};
@@ -19,8 +21,9 @@ use crate::connection::{Charge, lock};
 use crate::error::{Argument, Error, ErrorKind, Result};
 use crate::filter::{self, MessageFilter};
 use crate::grpc::CLIENT_ID_BYTES_MAX;
-use crate::positions::GroupQueue;
+use crate::positions::{Committer, GroupQueue};
 use crate::pull::{self, Pull};
+use crate::registrations::Balancing;
 use crate::shared::Counter;
 use crate::topic::{self, QUEUES_MIN, RETRY_PREFIX, SUBJECT_PREFIX, Topic};
 use crate::{deliveries, produce, registrations};
@@ -49,6 +52,11 @@ const FILTER_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of producer groups that the heartbeats of a connection register, because that
 /// needs no permission. Further groups are registered by their first transactional message.
 const ANNOUNCED_PRODUCERS_MAX: usize = 100;
+/// The approximate memory of a filter's entry and of a checked queue without their texts, in bytes.
+const FILTER_ENTRY_BYTES: usize = 256;
+const CHECKED_QUEUE_BYTES: usize = 128;
+/// The delay level of the first retry. Each further retry uses the next level.
+const FIRST_RETRY_LEVEL: u32 = 3;
 
 /// The names of the constants in a heartbeat, in the order of their numbers.
 const CONSUME_TYPES: &[&str] = &["CONSUME_ACTIVELY", "CONSUME_PASSIVELY", "CONSUME_POP"];
@@ -174,15 +182,19 @@ pub(super) async fn heartbeat(caller: &Arc<Caller>, request: &Command) -> Result
     let client = &caller.client;
     let heartbeat: Heartbeat = request.json()?;
     let id = client_id(&heartbeat.client_id)?;
+
     let consumers = heartbeat.consumer_data_set.unwrap_or_default();
     let subscriptions =
         consumers.iter().flat_map(|group| group.subscription_data_set.iter().flatten());
-    if subscriptions.map(|one| one.expression().len()).sum::<usize>() > FILTER_BYTES_MAX {
+    let filter_bytes: usize =
+        subscriptions.map(|subscription| subscription.expression().len()).sum();
+    if filter_bytes > FILTER_BYTES_MAX {
         return Err(Error::invalid(
             Argument::Filter,
             format!("the filters of a client exceed {FILTER_BYTES_MAX} bytes"),
         ));
     }
+
     let details = ClientDetails {
         id,
         address: client.peer.remote.to_string(),
@@ -190,17 +202,11 @@ pub(super) async fn heartbeat(caller: &Arc<Caller>, request: &Command) -> Result
         version: request.library.version,
         ..ClientDetails::default()
     };
+
+    // Every group is tried, and the response reports the first error.
     let mut result = Ok(());
     for group in heartbeat.producer_data_set.into_iter().flatten() {
-        let name = &group.group_name;
-        let is_admitted = topic::check_name(name, Argument::Group)
-            .map(|()| lock(&caller.consumers).admit_producer(name));
-        result = result.and(match is_admitted {
-            Ok(true) => {
-                producer::register(caller, name, true, Some(details.clone())).await.map(drop)
-            }
-            other => other.map(drop),
-        });
+        result = result.and(announce_producer(caller, &details, &group.group_name).await);
     }
     for group in consumers {
         result = result.and(join(caller, &details, group).await);
@@ -208,33 +214,54 @@ pub(super) async fn heartbeat(caller: &Arc<Caller>, request: &Command) -> Result
     result.map(|()| success())
 }
 
+/// Registers a producer group of a heartbeat, unless the connection has announced too many.
+async fn announce_producer(
+    caller: &Arc<Caller>,
+    details: &ClientDetails,
+    group: &str,
+) -> Result<()> {
+    topic::check_name(group, Argument::Group)?;
+    let is_admitted = lock(&caller.consumers).admit_producer(group);
+    if is_admitted {
+        producer::register(caller, group, Some(details.clone())).await?;
+    }
+    Ok(())
+}
+
+/// Adds the client to a consumer group of its heartbeat, and compiles the filters for its pulls.
 async fn join(caller: &Arc<Caller>, details: &ClientDetails, group: GroupData) -> Result<()> {
     let client = &caller.client;
     let id = &details.id;
     start_callbacks(caller);
+
     let subscriptions = || group.subscription_data_set.iter().flatten();
-    let describe = |one: &SubscriptionData| {
-        Subscription::new(one.topic.clone(), one.is_sql(), one.expression())
+    let describe = |data: &SubscriptionData| {
+        Subscription::new(data.topic.clone(), data.is_sql(), data.expression())
     };
     let details = ClientDetails {
-        consume_type: group.consume_type.and_then(|it| it.among(CONSUME_TYPES)),
-        message_model: group.message_model.and_then(|it| it.among(MESSAGE_MODELS)),
-        consume_from_where: group.consume_from_where.and_then(|it| it.among(START_POSITIONS)),
+        consume_type: group.consume_type.and_then(|kind| kind.among(CONSUME_TYPES)),
+        message_model: group.message_model.and_then(|model| model.among(MESSAGE_MODELS)),
+        consume_from_where: group.consume_from_where.and_then(|start| start.among(START_POSITIONS)),
         subscriptions: subscriptions().map(describe).collect(),
         ..details.clone()
     };
-    registrations::join(client, &group.group_name, id, true, Some(details)).await?;
+    registrations::join(client, &group.group_name, id, Balancing::ByQueue, Some(details)).await?;
+
     // The publishers of other protocols create no topic for their subject.
-    for name in subscriptions().map(|one| &one.topic).filter(|it| it.starts_with(SUBJECT_PREFIX)) {
+    for name in
+        subscriptions().map(|data| &data.topic).filter(|name| name.starts_with(SUBJECT_PREFIX))
+    {
         let queues = topic::automatic(client, name, QUEUES_MIN);
         if let Err(error) = topic::open(client, name, queues).await {
             client.warn(format_args!("group {} cannot consume: {error}", group.group_name));
         }
     }
+
     let mut filters = HashMap::new();
     let mut charge = client.charge(0);
     for subscription in group.subscription_data_set.into_iter().flatten() {
-        charge.add(256 + subscription.topic.len() + filter::memory(subscription.expression()));
+        let filter_bytes = filter::memory(subscription.expression());
+        charge.add(FILTER_ENTRY_BYTES + subscription.topic.len() + filter_bytes);
         // The client learns of an invalid filter from `check_filter`, and its pulls fail.
         if let Ok(filter) = subscription.compile(client) {
             filters.insert(subscription.topic, filter);
@@ -250,8 +277,9 @@ pub(super) async fn unregister(caller: &Arc<Caller>, request: &Command) -> Resul
     let group = request.text("producerGroup");
     if !group.is_empty() {
         lock(&caller.consumers).producers.remove(group);
-        producer::register(caller, group, false, None).await?;
+        producer::unregister(caller, group).await?;
     }
+
     let group = request.text("consumerGroup");
     if !group.is_empty() {
         lock(&caller.consumers).filters.remove(group);
@@ -289,90 +317,125 @@ pub(super) fn on_reset(caller: &Caller, group: String) {
     caller.resets.notify_waiters();
 }
 
+/// Marks a queue as checked for a reset. Returns `true` if the pull must ask the coordinator.
+fn begin_reset_check(caller: &Caller, queue: GroupQueue<'_>) -> bool {
+    let mut consumers = lock(&caller.consumers);
+    // Only members are told of a reset, so the pulls before a heartbeat always ask.
+    if !consumers.filters.contains_key(queue.group) {
+        return true;
+    }
+    let Some(checked) = consumers.resets.get_mut(queue.group) else { return false };
+    let charge = queue.client.charge(CHECKED_QUEUE_BYTES + queue.topic.stream.len());
+    checked.insert(queue.key(), charge).is_none()
+}
+
 /// Returns the position of a group if it was reset and no consumer has learned that yet.
-async fn take_reset(caller: &Caller, at: GroupQueue<'_>) -> Result<Option<u64>> {
-    let is_unchecked = {
-        let consumers = &mut *lock(&caller.consumers);
-        // Only members are told of a reset, so the pulls before a heartbeat always ask.
-        !consumers.filters.contains_key(at.group)
-            || consumers.resets.get_mut(at.group).is_some_and(|checked| {
-                checked.insert(at.key(), at.client.charge(128 + at.topic.stream.len())).is_none()
-            })
-    };
-    if !is_unchecked {
+async fn take_reset(caller: &Caller, queue: GroupQueue<'_>) -> Result<Option<u64>> {
+    let must_ask = begin_reset_check(caller, queue);
+    if !must_ask {
         return Ok(None);
     }
+
     let take = async {
-        pull::authorize_all_messages(at.client, at.topic).await?;
-        let command = GroupCommand::TakeReset(at.key());
-        match commands::for_group(at.client.broker(), at.group, &command).await? {
-            true => at.position().await,
-            false => Ok(None),
-        }
+        pull::authorize_all_messages(queue.client, queue.topic).await?;
+        let command = GroupCommand::TakeReset(queue.key());
+        let was_reset: bool =
+            commands::for_group(queue.client.broker(), queue.group, &command).await?;
+        if was_reset { queue.position().await } else { Ok(None) }
     };
     Box::pin(take).await.or_else(|error: Error| {
-        if let Some(checked) = lock(&caller.consumers).resets.get_mut(at.group) {
-            checked.remove(&at.key());
+        // The next pull must ask again.
+        if let Some(checked) = lock(&caller.consumers).resets.get_mut(queue.group) {
+            checked.remove(&queue.key());
         }
         // A client that cannot commit leaves the reset to the other consumers.
         if error.kind == ErrorKind::Denied { Ok(None) } else { Err(error) }
     })
 }
 
+/// Returns the filter that a pull contains, or else that of the group's last heartbeat. Returns
+/// `None` if the pull needs an SQL filter that the connection does not have.
+fn filter_of_pull(
+    caller: &Caller,
+    request: &Command,
+    flags: u32,
+    group: &str,
+    topic: &Topic,
+) -> Result<Option<Arc<MessageFilter>>> {
+    let is_sql = request.text("expressionType") == SQL;
+    if flags & HAS_SUBSCRIPTION != 0 {
+        return filter::compile(&caller.client, is_sql, request.text("subscription")).map(Some);
+    }
+
+    let consumers = lock(&caller.consumers);
+    let known = consumers.filters.get(group).and_then(|(filters, _)| filters.get(&topic.name));
+    Ok(match known {
+        Some(filter) => Some(filter.clone()),
+        None if is_sql => None,
+        // After a reconnect, pulls precede the heartbeat. Clients also filter by tag themselves.
+        None => Some(Arc::new(MessageFilter::All)),
+    })
+}
+
+/// Returns the time for which a pull is willing to wait for new messages.
+fn suspend_time(request: &Command, flags: u32) -> Duration {
+    if flags & SUSPENDS == 0 {
+        return Duration::ZERO;
+    }
+    Duration::from_millis(request.optional("suspendTimeoutMillis").unwrap_or(0)).min(WAIT_MAX)
+}
+
+/// Answers a pull with the messages from its offset on, or with the offset at which to continue.
 pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> {
     let client = &caller.client;
     let group = request.text("consumerGroup");
     pull::authorize(client, group).await?;
     let (topic, queue) = queue_of(client, request).await?;
     topic.check_readable()?;
+
     let flags = request.required::<u32>("sysFlag")?;
-    let is_sql = request.text("expressionType") == SQL;
-    let known = lock(&caller.consumers)
-        .filters
-        .get(group)
-        .and_then(|(filters, _)| filters.get(&topic.name).cloned());
-    let filter = match known {
-        _ if flags & HAS_SUBSCRIPTION != 0 => {
-            filter::compile(client, is_sql, request.text("subscription"))?
-        }
-        Some(filter) => filter,
-        None if is_sql => {
-            let remark = format!(
-                "group {group} has sent no valid filter for topic {} on this connection",
-                topic.name
-            );
-            return Ok(refusal(SUBSCRIPTION_NOT_EXIST, remark));
-        }
-        // After a reconnect, pulls precede the heartbeat. Clients also filter by tag themselves.
-        None => Arc::new(MessageFilter::All),
+    let Some(filter) = filter_of_pull(caller, request, flags, group, &topic)? else {
+        let remark = format!(
+            "group {group} has sent no valid filter for topic {} on this connection",
+            topic.name
+        );
+        return Ok(refusal(SUBSCRIPTION_NOT_EXIST, remark));
     };
     let _charge = client.charge(filter::memory(request.text("subscription")));
+
+    // The wait for a reset starts before the check, so that none is missed between the two.
     let next_reset = caller.resets.notified();
     let reset =
         take_reset(caller, GroupQueue { client: &**client, group, topic: &topic, queue }).await?;
-    let commits = flags & COMMITS != 0 && reset.is_none();
-    if let Some(offset) = request.optional("commitOffset").filter(|_| commits) {
+    // After a reset, the client's own offset is outdated.
+    if flags & COMMITS != 0
+        && reset.is_none()
+        && let Some(offset) = request.optional("commitOffset")
+    {
         commit_occasionally(caller, group, topic.clone(), queue, offset);
     }
+
     let (first, end) = topic::bounds(client, &topic, queue).await?;
     let respond = |code, next: u64| {
         let response =
             Command::new(code).with("suggestWhichBrokerId", 0).with("nextBeginOffset", next);
         response.with("minOffset", first).with("maxOffset", end.max(next))
     };
-    let offset = request.required::<i64>("queueOffset")?;
-    if let Some(position) = reset.filter(|position| u64::try_from(offset) != Ok(*position)) {
+
+    let requested = request.required::<i64>("queueOffset")?;
+    if let Some(position) = reset
+        && u64::try_from(requested) != Ok(position)
+    {
         return Ok(respond(PULL_OFFSET_MOVED, position));
     }
-    let Some(offset) = u64::try_from(offset).ok().filter(|offset| (first..=end).contains(offset))
-    else {
-        return Ok(respond(
-            PULL_OFFSET_MOVED,
-            offset.max(0).cast_unsigned().clamp(first, end.max(first)),
-        ));
-    };
-    let wait_ms = request.optional("suspendTimeoutMillis").filter(|_| flags & SUSPENDS != 0);
-    let wait = Duration::from_millis(wait_ms.unwrap_or(0)).min(WAIT_MAX);
+    let offset = requested.max(0).cast_unsigned();
+    if requested < 0 || !(first..=end).contains(&offset) {
+        let nearest = offset.clamp(first, end.max(first));
+        return Ok(respond(PULL_OFFSET_MOVED, nearest));
+    }
+
+    let wait = suspend_time(request, flags);
+    // Messages that exist need time to be read, even if the pull does not wait for new ones.
     let deadline = client.now().instant + if offset < end { wait.max(READ_TIME) } else { wait };
     let messages_max = request.required::<usize>("maxMsgNums")?.clamp(1, PULL_MESSAGES_MAX);
     let pull =
@@ -382,6 +445,7 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
         pulled = pull::pull(client, &pull) => pulled?,
         () = next_reset => return Ok(respond(PULL_RETRY_IMMEDIATELY, offset)),
     };
+
     if found.is_empty() {
         let has_more = offset < next || next < end;
         return Ok(respond(if has_more { PULL_RETRY_IMMEDIATELY } else { PULL_NOT_FOUND }, next));
@@ -390,6 +454,7 @@ pub(super) async fn pull(caller: &Caller, request: &Command) -> Result<Command> 
     if client.is_output_full() {
         return Ok(respond(PULL_RETRY_IMMEDIATELY, offset));
     }
+
     let mut body = BytesMut::new();
     convert::put_messages(&mut body, client, &topic, &found);
     deliveries::count(client, group, &topic, found.len());
@@ -405,8 +470,8 @@ fn commit_occasionally(caller: &Caller, group: &str, topic: Arc<Topic>, queue: u
     if committed.get(client.now(), &key).is_none() {
         committed.insert(&client, key.clone(), (), 0);
         caller.client.spawn(async move {
-            let at = GroupQueue { client: &*client, group: &key.0, topic: &topic, queue };
-            if let Err(error) = at.commit(offset, true).await {
+            let group_queue = GroupQueue { client: &*client, group: &key.0, topic: &topic, queue };
+            if let Err(error) = group_queue.commit(offset, Committer::Member).await {
                 client.warn(format_args!("failed to commit an offset: {error}"));
             }
         });
@@ -418,8 +483,9 @@ pub(super) async fn update_offset(caller: &Caller, request: &Command) -> Result<
     let group = request.text("consumerGroup");
     let (topic, queue) = queue_of(client, request).await?;
     let is_member = lock(&caller.consumers).filters.contains_key(group);
-    let at = GroupQueue { client, group, topic: &topic, queue };
-    at.commit(request.required("commitOffset")?, is_member).await.map(|()| success())
+    let committer = if is_member { Committer::Member } else { Committer::NonMember };
+    let group_queue = GroupQueue { client, group, topic: &topic, queue };
+    group_queue.commit(request.required("commitOffset")?, committer).await.map(|()| success())
 }
 
 pub(super) async fn query_offset(client: &Client, request: &Command) -> Result<Command> {
@@ -461,29 +527,28 @@ pub(super) async fn lock_queues(client: &Client, request: &Command) -> Result<Co
         client_id: String,
         mq_set: Vec<MessageQueue>,
     }
+
     let Body { consumer_group: group, client_id: id, mq_set } = request.json()?;
     let id = client_id(&id)?;
+
+    // A queue that cannot be found is left out, so the response does not list it as locked.
     let mut named = std::collections::BTreeMap::new();
-    for one in mq_set {
-        if let Ok(topic) = topic::open(client, &one.topic, None).await
-            && let Ok(queue) = topic.queue(one.queue_id)
+    for requested in mq_set {
+        if let Ok(topic) = topic::open(client, &requested.topic, None).await
+            && let Ok(queue) = topic.queue(requested.queue_id)
         {
-            named.insert(Queue::new(&topic.stream, queue), one);
+            named.insert(Queue::new(&topic.stream, queue), requested);
         }
     }
+
     let queues = named.keys().cloned().collect();
     if request.code != LOCK_BATCH_MQ {
-        return commands::for_group(
-            client.broker(),
-            &group,
-            &GroupCommand::Unlock { client: id, queues },
-        )
-        .await
-        .map(|()| success());
+        let command = GroupCommand::Unlock { client: id, queues };
+        return commands::for_group(client.broker(), &group, &command).await.map(|()| success());
     }
-    let locked: Vec<Queue> =
-        commands::for_group(client.broker(), &group, &GroupCommand::Lock { client: id, queues })
-            .await?;
+
+    let command = GroupCommand::Lock { client: id, queues };
+    let locked: Vec<Queue> = commands::for_group(client.broker(), &group, &command).await?;
     let locked: Vec<_> = locked.iter().filter_map(|queue| named.get(queue)).collect();
     Ok(json_response(&json!({ "lockOKMQSet": locked })))
 }
@@ -492,26 +557,29 @@ pub(super) async fn lock_queues(client: &Client, request: &Command) -> Result<Co
 pub(super) async fn send_back(client: &Client, request: &Command) -> Result<Command> {
     let group = request.text("group");
     pull::authorize(client, group).await?;
-    let (is_retried, (queue, offset)) = convert::position_of(request.required("offset")?);
+
+    let MessagePosition { is_retried, queue, offset } =
+        convert::position_of(request.required("offset")?);
     let retry_topic = [RETRY_PREFIX, group].concat();
-    let from = topic::open(
-        client,
-        if is_retried { retry_topic.as_str() } else { request.text("originTopic") },
-        None,
-    )
-    .await?;
+    let from_name = if is_retried { retry_topic.as_str() } else { request.text("originTopic") };
+    let from = topic::open(client, from_name, None).await?;
     let mut message = pull::get(client, &from, queue, offset).await?.message;
+
     let retries = message.system.retries;
+    // A negative level asks for no retry, and level 0 leaves the delay to the server.
     let level = request.required::<i32>("delayLevel")?;
     message.system.retries = retries.saturating_add(1);
     if level < 0 || retries >= request.optional("maxReconsumeTimes").unwrap_or(producer::RETRIES) {
         return produce::dead_letter(client, group, &from.name, message).await.map(|()| success());
     }
-    let level = if level == 0 { retries.saturating_add(3) } else { level.cast_unsigned() };
+
+    let level =
+        if level == 0 { retries.saturating_add(FIRST_RETRY_LEVEL) } else { level.cast_unsigned() };
     convert::delay_by_level(&mut message.system, client.now().unix_ms, level);
     if !is_retried {
         message.system.original_topic = Some(from.name.clone());
     }
+
     let retry_topic = topic::open(client, &retry_topic, Some(1)).await?;
     produce::send(client, &retry_topic, message).await?;
     client.shared.count(Counter::Retried);

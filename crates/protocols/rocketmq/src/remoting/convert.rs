@@ -130,10 +130,19 @@ pub(super) fn physical_offset(topic: &Topic, queue: u32, offset: u64) -> u64 {
     retry | (u64::from(queue) << OFFSET_BITS) | (offset & ((1 << OFFSET_BITS) - 1))
 }
 
-/// Returns whether a message is in a retry topic, its queue and its offset.
-pub(super) fn position_of(physical: u64) -> (bool, (u32, u64)) {
+/// The parts of a physical offset.
+pub(super) struct MessagePosition {
+    /// `true` if the message is in a retry topic.
+    pub(super) is_retried: bool,
+    pub(super) queue: u32,
+    pub(super) offset: u64,
+}
+
+/// Reverses [`physical_offset`].
+pub(super) fn position_of(physical: u64) -> MessagePosition {
     let queue = u32::try_from((physical % RETRY_BIT) >> OFFSET_BITS).unwrap_or_default();
-    (physical & RETRY_BIT != 0, (queue, physical & ((1 << OFFSET_BITS) - 1)))
+    let offset = physical & ((1 << OFFSET_BITS) - 1);
+    MessagePosition { is_retried: physical & RETRY_BIT != 0, queue, offset }
 }
 
 /// Delays a message by a level from 1. Higher levels equal the last one.
@@ -155,12 +164,14 @@ pub(super) fn from_producer(
     let mut is_transactional = false;
     let mut producer_group = "";
     let mut check_after_ms = None;
+
     for (name, value) in stored::properties(properties) {
         let text = || Some(value.to_owned());
         let system = &mut message.system;
-        let number = || value.parse::<i64>().ok().filter(|number| *number > 0);
-        let delay = |ms: Option<i64>| ms.map(|ms| unix_ms.saturating_add(ms));
-        let seconds = || number().map(|seconds| seconds.saturating_mul(1000));
+        let positive = || value.parse::<i64>().ok().filter(|number| *number > 0);
+        let seconds_as_ms = || positive().map(|seconds| seconds.saturating_mul(1000));
+        let from_now = |ms: i64| unix_ms.saturating_add(ms);
+
         match name {
             "UNIQ_KEY" => value.clone_into(&mut message.id),
             "TAGS" => message.tag = text(),
@@ -168,19 +179,27 @@ pub(super) fn from_producer(
             "__SHARDINGKEY" => message.group = text(),
             "RETRY_TOPIC" => system.original_topic = text(),
             "TRACE_CONTEXT" => system.trace_context = text(),
+
+            // A delay level has precedence. Otherwise the first valid timer property applies.
             "DELAY" => {
                 if let Some(level) = value.parse().ok().filter(|level| *level > 0) {
                     delay_by_level(system, unix_ms, level);
                 }
             }
-            "TIMER_DELAY_SEC" => system.deliver_at_ms = system.deliver_at_ms.or(delay(seconds())),
-            "TIMER_DELAY_MS" => system.deliver_at_ms = system.deliver_at_ms.or(delay(number())),
-            "TIMER_DELIVER_MS" | "__STARTDELIVERTIME" => {
-                system.deliver_at_ms = system.deliver_at_ms.or(number())
+            "TIMER_DELAY_SEC" => {
+                system.deliver_at_ms = system.deliver_at_ms.or(seconds_as_ms().map(from_now))
             }
+            "TIMER_DELAY_MS" => {
+                system.deliver_at_ms = system.deliver_at_ms.or(positive().map(from_now))
+            }
+            "TIMER_DELIVER_MS" | "__STARTDELIVERTIME" => {
+                system.deliver_at_ms = system.deliver_at_ms.or(positive())
+            }
+
             "TRAN_MSG" => is_transactional = value == "true",
             "PGROUP" => producer_group = value,
-            "CHECK_IMMUNITY_TIME_IN_SECONDS" => check_after_ms = seconds(),
+            "CHECK_IMMUNITY_TIME_IN_SECONDS" => check_after_ms = seconds_as_ms(),
+
             // These describe one send or one delivery.
             "WAIT"
             | "CLUSTER"
@@ -196,6 +215,7 @@ pub(super) fn from_producer(
             _ => drop(message.properties.insert(name.to_owned(), value.to_owned())),
         }
     }
+
     message.system.producer_group = is_transactional.then(|| producer_group.to_owned());
     (message, check_after_ms)
 }
@@ -233,7 +253,8 @@ pub(super) fn put_message(
     let delay_level = system.delay_level.map(|level| level.to_string());
     // A consumer derives the topic of its reply from the name of the cluster.
     let cluster = user.contains_key(REPLY_TO).then(|| CLUSTER_NAME.to_owned());
-    let own = [
+    let is_sent_back = system.original_topic.is_some();
+    let reserved = [
         ("DELAY", delay_level.as_ref()),
         ("CLUSTER", cluster.as_ref()),
         ("UNIQ_KEY", Some(id)),
@@ -241,19 +262,25 @@ pub(super) fn put_message(
         ("KEYS", keys.as_ref()),
         ("__SHARDINGKEY", group.as_ref()),
         ("RETRY_TOPIC", system.original_topic.as_ref()),
-        ("ORIGIN_MESSAGE_ID", system.original_topic.as_ref().map(|_| id)),
+        ("ORIGIN_MESSAGE_ID", is_sent_back.then_some(id)),
         ("TRACE_CONTEXT", system.trace_context.as_ref()),
-        ("TIMER_DELIVER_MS", deliver_at.as_ref().filter(|_| system.original_topic.is_none())),
+        ("TIMER_DELIVER_MS", if is_sent_back { None } else { deliver_at.as_ref() }),
         ("PGROUP", system.producer_group.as_ref()),
     ];
+
     let mut properties = String::new();
-    for (name, value) in own {
-        value.into_iter().for_each(|value| put_property(&mut properties, name, value));
+    for (name, value) in reserved {
+        if let Some(value) = value {
+            put_property(&mut properties, name, value);
+        }
     }
     // The headers of another protocol's message must not take the place of system properties.
-    for (name, value) in user.iter().filter(|(name, _)| own.iter().all(|(own, _)| own != name)) {
-        put_property(&mut properties, name, value);
+    for (name, value) in user {
+        if reserved.iter().all(|(reserved_name, _)| *reserved_name != name.as_str()) {
+            put_property(&mut properties, name, value);
+        }
     }
+
     let born_host = system.born_host.parse().unwrap_or(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
     let pulled = PulledMessage {
         topic: &topic.name,

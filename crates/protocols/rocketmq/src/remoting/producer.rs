@@ -27,6 +27,7 @@ const ROLLBACK: i32 = 12;
 pub(super) const RETRIES: u32 = 16;
 
 /// Decodes and checks the messages of a send. Also returns the time of the first transaction check.
+/// `field` chooses between the full and the short name of a request field.
 fn messages(
     client: &Client,
     request: &Command,
@@ -34,20 +35,21 @@ fn messages(
 ) -> Result<(Vec<Message>, Option<i64>)> {
     produce::check_body(client, request.body.len())?;
     let mut body = request.body.clone();
-    if request.optional::<i32>(field("sysFlag", "f")).unwrap_or_default() & COMPRESSED != 0 {
+    let system_flags: i32 = request.optional(field("sysFlag", "f")).unwrap_or_default();
+    if system_flags & COMPRESSED != 0 {
         body = produce::decompress(client, &body)?;
     }
-    let entries =
-        if request.code == SEND_BATCH_MESSAGE || request.text(field("batch", "m")) == "true" {
-            stored::decode_batch(body, produce::BATCH_MESSAGES_MAX)?
-        } else {
-            let flag = request.optional(field("flag", "h")).unwrap_or_default();
-            vec![BatchEntry {
-                flag,
-                body,
-                properties: request.text(field("properties", "i")).to_owned(),
-            }]
-        };
+
+    let is_batch =
+        request.code == SEND_BATCH_MESSAGE || request.text(field("batch", "m")) == "true";
+    let entries = if is_batch {
+        stored::decode_batch(body, produce::BATCH_MESSAGES_MAX)?
+    } else {
+        let flag = request.optional(field("flag", "h")).unwrap_or_default();
+        let properties = request.text(field("properties", "i")).to_owned();
+        vec![BatchEntry { flag, body, properties }]
+    };
+
     let system = SystemFields {
         born_ms: request.optional(field("bornTimestamp", "g")).unwrap_or_default(),
         born_host: client.peer.remote.to_string(),
@@ -58,19 +60,17 @@ fn messages(
     let mut check_after_ms = None;
     let unix_ms = client.now().unix_ms;
     for BatchEntry { flag, body, properties } in entries {
-        let message;
-        (message, check_after_ms) = convert::from_producer(
-            unix_ms,
-            SystemFields { flag, ..system.clone() },
-            &properties,
-            body,
-        );
+        let system = SystemFields { flag, ..system.clone() };
+        let (message, first_check_ms) = convert::from_producer(unix_ms, system, &properties, body);
+        // One value suffices, because `send` accepts a transactional message only alone.
+        check_after_ms = first_check_ms;
         produce::check(client, &message, client.shared.settings().max_remoting_delay_ms)?;
         messages.push(message);
     }
     Ok((messages, check_after_ms))
 }
 
+/// Stores a batch of normal messages, or one retried, transactional or delayed message.
 pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
     let client = &caller.client;
     let field = |long: &'static str, short: &'static str| {
@@ -81,38 +81,45 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
     let queue = topic.queue(request.required::<i64>(field("queueId", "e"))?.max(0))?;
     let (mut messages, check_after_ms) = messages(client, request, field)?;
     let _charge = client.charge(messages.iter().map(prost::Message::encoded_len).sum());
+
     let respond = |offset: u64, physical: &[u64]| {
         let ids: Vec<_> =
             physical.iter().map(|physical| offset_id(store_host(client), *physical)).collect();
         success().with("msgId", ids.join(",")).with("queueId", queue).with("queueOffset", offset)
     };
+
     let retry_group = name.strip_prefix(RETRY_PREFIX);
     // A message that returns to a retry topic was sent by another client.
-    if let (None, [message]) = (retry_group, &messages[..])
+    if retry_group.is_none()
+        && let [message] = &messages[..]
         && let Some((token, wait_ms)) = relay::wanted_reply(message)
     {
         // Only a client that can send to the topic may use the memory of the coordinator.
         Box::pin(produce::find_queue(client, &topic, message)).await?;
         Box::pin(relay::expect(caller, token, wait_ms)).await?;
     }
-    let is_special = |message: &Message| {
+
+    let is_deferred = |message: &Message| {
         message.system.producer_group.is_some() || produce::delay_ms(client, message) > 0
     };
-    if retry_group.is_none() && !messages.is_empty() && !messages.iter().any(is_special) {
+    if retry_group.is_none() && !messages.is_empty() && !messages.iter().any(is_deferred) {
         let offsets = produce::send_to_queue(client, &topic, queue, messages).await?;
         let physical: Vec<_> =
             offsets.iter().map(|offset| physical_offset(&topic, queue, *offset)).collect();
         return Ok(respond(offsets.first().copied().unwrap_or_default(), &physical));
     }
-    let (Some(message), true) = (messages.pop(), messages.is_empty()) else {
+
+    if messages.len() != 1 {
         let message = "a batch cannot be empty, or have delayed, transactional or retried messages";
         return Err(Error::invalid(Argument::Message, message));
-    };
+    }
+    let message = messages.remove(0);
+
     if let Some(group) = retry_group {
         let retries_max = request.optional(field("maxReconsumeTimes", "l")).unwrap_or(RETRIES);
         Box::pin(retry(client, group, &topic, message, retries_max)).await?;
     } else if let Some(group) = message.system.producer_group.clone() {
-        let owner = Box::pin(register(caller, &group, true, None)).await?;
+        let owner = Box::pin(register(caller, &group, None)).await?;
         let message_id = message.id.clone();
         let id = Box::pin(transaction::begin(
             client,
@@ -123,6 +130,7 @@ pub(super) async fn send(caller: &Arc<Caller>, request: &Command) -> Result<Comm
             message,
         ))
         .await?;
+        // The client sends this physical offset back to end the transaction.
         return Ok(respond(0, &[id]).with("transactionId", message_id));
     } else {
         Box::pin(produce::send_delayed(client, &topic, queue, message)).await?;
@@ -147,20 +155,28 @@ async fn retry(
     produce::send(client, topic, message).await.map(drop)
 }
 
-/// Starts or stops the checks of a producer group on this connection. Returns the owner of its
-/// transactions.
+/// Starts the checks of a producer group on this connection. Returns the owner of its transactions.
 pub(super) async fn register(
     caller: &Arc<Caller>,
     group: &str,
-    is_active: bool,
     details: Option<ClientDetails>,
 ) -> Result<String> {
-    let client = &caller.client;
+    let owner = prepare_checks(caller, group)?;
+    registrations::add_producer(&caller.client, &owner, details).await?;
+    Ok(owner)
+}
+
+/// Stops the checks of a producer group on this connection.
+pub(super) async fn unregister(caller: &Arc<Caller>, group: &str) -> Result<()> {
+    let owner = prepare_checks(caller, group)?;
+    registrations::remove_producer(&caller.client, &owner).await
+}
+
+/// Validates a producer group and starts the callbacks. Returns the owner of its transactions.
+fn prepare_checks(caller: &Arc<Caller>, group: &str) -> Result<String> {
     topic::check_name(group, Argument::Group)?;
     start_callbacks(caller);
-    let owner = transaction::owner(client, &format!("group:{group}"));
-    registrations::set_producer(client, &owner, is_active, details).await?;
-    Ok(owner)
+    Ok(transaction::owner(&caller.client, &format!("group:{group}")))
 }
 
 /// The id of the transaction is the physical offset of its half message.

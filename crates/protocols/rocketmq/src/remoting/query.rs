@@ -34,6 +34,7 @@ pub(super) async fn by_key(client: &Client, request: &Command) -> Result<Command
         stored_ms: begin_ms.max(0)..end_ms.max(0).saturating_add(1),
         messages_max: request.required("maxNum")?,
     };
+
     let (found, is_complete) = search.run(client).await?;
     let incomplete = || {
         format!(
@@ -60,8 +61,9 @@ pub(super) async fn by_offset(client: &Client, request: &Command) -> Result<Comm
             "an id locates a message only within its topic; use a client that sends the topic";
         return Err(Error::invalid(Argument::Topic, message));
     }
+
     let topic = topic::open(client, name, None).await?;
-    let (_, (queue, offset)) = convert::position_of(physical);
+    let convert::MessagePosition { queue, offset, .. } = convert::position_of(physical);
     if physical_offset(&topic, queue, offset) != physical {
         let message = format!("topic {name} has no message with this id");
         return Err(Error::new(ErrorKind::NotFound, message));

@@ -91,24 +91,28 @@ pub(super) async fn expect(caller: &Arc<Caller>, token: u128, wait_ms: u32) -> R
 /// Passes a reply to the connection that has sent the request. The reply is not stored.
 pub(super) async fn reply(client: &Client, request: &Command) -> Result<Command> {
     produce::check_body(client, request.body.len())?;
+
     let mut push =
         Command { body: request.body.clone(), ..Command::new(PUSH_REPLY_MESSAGE_TO_CLIENT) };
     for (long, short, default) in REPLY_FIELDS {
         let value = request.text(if request.code == SEND_REPLY_MESSAGE { long } else { short });
         push = push.with(long, if value.is_empty() { default } else { value });
     }
+
     let property = |wanted: &str| {
         let found = stored::properties(push.text("properties")).find(|(name, _)| *name == wanted);
         let missing = || format!("a reply needs the property {wanted} of its request");
         found.map(|(_, value)| value).ok_or_else(|| Error::invalid(Argument::Other, missing()))
     };
     let token = reply_token(property(REPLY_TO)?, property(CORRELATION_ID)?);
+
     let push = push
         .with("bornHost", client.peer.remote)
         .with("storeHost", store_host(client))
         .with("storeTimestamp", client.now().unix_ms);
     let answer = GroupCommand::Answer { token, frame: frame_of(push) };
-    if !commands::for_connection::<bool>(client.broker(), &answer).await? {
+    let has_receiver: bool = commands::for_connection(client.broker(), &answer).await?;
+    if !has_receiver {
         let message = "no client waits for this reply: its request was answered or has timed \
                        out, or its sender has disconnected";
         return Err(Error::new(ErrorKind::NotFound, message));
@@ -122,7 +126,8 @@ pub(super) async fn ask_consumer(caller: &Arc<Caller>, request: &Command) -> Res
     let group = request.text("consumerGroup");
     let id = request.text("clientId");
     let token = client.random();
-    // The other fields include the signature of the caller.
+
+    // Only these fields are passed on, because the others include the signature of the caller.
     let question = Command::new(request.code)
         .with("consumerGroup", group)
         .with("clientId", id)
@@ -130,11 +135,15 @@ pub(super) async fn ask_consumer(caller: &Arc<Caller>, request: &Command) -> Res
     let frame = frame_of(question);
     let wait_ms = ANSWER_WAIT_MS;
     let ask = GroupCommand::Ask { client: id.to_owned(), token, wait_ms, frame };
+
+    // `on_answer` passes the member's response to this channel.
     let (sender, answer) = oneshot::channel();
     start_callbacks(caller);
     lock(&caller.questions).asked.insert(token, sender);
     let deadline = client.now().instant + Duration::from_millis(wait_ms.into());
-    let result = match commands::for_group(client.broker(), group, &ask).await {
+
+    let member_exists = commands::for_group(client.broker(), group, &ask).await;
+    let result = match member_exists {
         Ok(true) => Ok(match client.until(deadline, answer).await {
             Some(Ok(frame)) => command_of(client, frame),
             Some(Err(_)) | None => {
@@ -147,6 +156,7 @@ pub(super) async fn ask_consumer(caller: &Arc<Caller>, request: &Command) -> Res
         }
         Err(error) => Err(error),
     };
+
     lock(&caller.questions).asked.remove(&token);
     result
 }
@@ -184,6 +194,7 @@ pub(super) fn on_response(caller: &Caller, response: Command) {
 pub(super) fn on_answer(caller: &Caller, token: u128, frame: Frame) {
     let client = &caller.client;
     if let Some(asked) = lock(&caller.questions).asked.remove(&token) {
+        // This fails only if the question has timed out.
         let _ = asked.send(frame);
     } else if frame.code == PUSH_REPLY_MESSAGE_TO_CLIENT && !client.is_output_full() {
         write(client, Command { flag: ONEWAY, ..command_of(client, frame) });
@@ -209,6 +220,7 @@ pub(super) async fn consumers(client: &Client, request: &Command) -> Result<Comm
     let Some(first) = members.first() else {
         return Ok(refusal(CONSUMER_NOT_ONLINE, format!("group {group} has no members")));
     };
+
     let subscriptions = members.iter().flat_map(|member| &member.subscriptions);
     let subscriptions: BTreeMap<_, _> = subscriptions.map(|one| (&one.topic, one)).collect();
     Ok(json_response(&json!({

@@ -103,15 +103,18 @@ pub(super) async fn topic_offsets(client: &Client, request: &Command) -> Result<
             "lastUpdateTimestamp": last_ms,
         })
     };
+
     let Some(topic) = admin::find_topic(client, name).await? else {
         table.insert(name, 0, &offsets(0, 0, 0))?;
         return Ok(text_response(table.object(None)));
     };
+
     for queue in 0..topic.queues {
         let (first, end) = topic::bounds(client, &topic, queue).await?;
         let last_ms = previous_ms(client, &topic, queue, end).await?;
         table.insert(name, queue, &offsets(first, end, last_ms))?;
     }
+
     let rate = per_second(appended(client, &topic, MINUTE_MS).await?, MINUTE_MS);
     Ok(text_response(table.object(Some(("topicPutTps", rate)))))
 }
@@ -138,6 +141,7 @@ struct Progress {
 }
 
 impl Progress {
+    /// Adds the offsets, the lag and the rate of a group in one topic.
     async fn add(
         &mut self,
         client: &Client,
@@ -146,19 +150,23 @@ impl Progress {
         topic: &Topic,
     ) -> Result<()> {
         let stream = topic.stream_name();
-        let own = state.offsets.iter().filter(|(at, _)| at.stream == stream);
+        let in_topic = state.offsets.iter().filter(|(queue, _)| queue.stream == stream);
         let committed: BTreeMap<u32, u64> =
-            own.map(|(Queue { queue, .. }, offset)| (*queue, *offset)).collect();
+            in_topic.map(|(Queue { queue, .. }, offset)| (*queue, *offset)).collect();
+
         for queue in 0..topic.queues {
             let shared: Option<ConsumerStatus> = match state.streams.contains(&stream) {
                 true => GroupQueue { client, group, topic, queue }.shared().await?,
                 false => None,
             };
+
             let (first, end) = topic::bounds(client, topic, queue).await?;
+            // The position is the later of the committed offset and that of the shared consumer.
             let position = committed.get(&queue).copied().max(shared.as_ref().map(first_unsettled));
             // The messages that retention has removed are not part of the lag.
             let position = position.unwrap_or(first).max(first).min(end);
             let pulled = shared.map_or(0, |status| status.delivered.offset).clamp(position, end);
+
             let offsets = json!({
                 "brokerOffset": end,
                 "consumerOffset": position,
@@ -169,7 +177,9 @@ impl Progress {
             self.lag += end - position;
             self.in_flight += pulled - position;
         }
-        self.rate += per_second(delivered(client, group, topic).await?[0], MINUTE_MS);
+
+        let [last_minute, ..] = delivered(client, group, topic).await?;
+        self.rate += per_second(last_minute, MINUTE_MS);
         Ok(())
     }
 
@@ -198,6 +208,7 @@ async fn topics_of(client: &Client, state: &GroupState) -> Result<Vec<Arc<Topic>
     Ok(topics)
 }
 
+/// Returns the offsets of a group in the named topics, or else in all of its topics.
 pub(super) async fn group_offsets(client: &Client, request: &Command) -> Result<Command> {
     let group = request.text("consumerGroup");
     let mut progress = Progress::default();
@@ -213,6 +224,7 @@ pub(super) async fn group_offsets(client: &Client, request: &Command) -> Result<
                 found => topics.push(found?),
             }
         }
+
         for topic in topics {
             progress.add(client, group, &state, &topic).await?;
         }
@@ -220,17 +232,22 @@ pub(super) async fn group_offsets(client: &Client, request: &Command) -> Result<
     Ok(text_response(progress.object()))
 }
 
+/// Returns the offsets of every visible group in each of its topics, and the total lag.
 pub(super) async fn all_group_offsets(client: &Client, request: &Command) -> Result<Command> {
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut lag = 0;
     let mut in_flight = 0;
     let only_ordered = request.text("isOrder") == "true";
+
     for group in groups::list(client.broker()).await? {
         let Some(state) = visible(group_state(client, &group).await)?.flatten() else { continue };
         let mut topics = topics_of(client, &state).await?;
+        if only_ordered {
+            topics.retain(|topic| topic.settings.is_ordered);
+        }
+
         let mut objects = Vec::new();
-        topics.retain(|topic| topic.settings.is_ordered || !only_ordered);
         for topic in topics {
             let mut progress = Progress::default();
             progress.add(client, &group, &state, &topic).await?;
@@ -242,6 +259,7 @@ pub(super) async fn all_group_offsets(client: &Client, request: &Command) -> Res
         }
         entries.push(format!("{{{}:[{}]}}", json!(group), objects.join(",")));
     }
+
     Ok(text_response(format!(
         r#"{{"brokerAddr":{},"consumeStatsList":[{}],"totalDiff":{lag},"totalInflightDiff":{in_flight}}}"#,
         json!(admin::broker_address(client)),
@@ -257,7 +275,9 @@ pub(super) async fn groups_of_topic(client: &Client, request: &Command) -> Resul
     }
     let mut shown = Vec::new();
     for name in names {
-        shown.extend(visible(group_state(client, &name).await)?.flatten().map(|_| name));
+        if visible(group_state(client, &name).await)?.flatten().is_some() {
+            shown.push(name);
+        }
     }
     Ok(json_response(&json!({ "groupList": shown })))
 }
@@ -290,6 +310,7 @@ pub(super) async fn counts(client: &Client, request: &Command) -> Result<Command
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
     };
+
     let item = |index: usize| {
         let sum = sums[index];
         let window_ms = WINDOWS_MS[index];
@@ -305,8 +326,11 @@ pub(super) async fn broker_status(client: &Client) -> Result<Command> {
         ("brokerVersion", VERSION.to_string()),
         ("brokerVersionDesc", format!("RobustMQ-{}", client.peer.node.version)),
     ]);
+
     let topics = topic::list(client).await?;
-    if topics.iter().map(|listed| u64::from(listed.queues)).sum::<u64>() <= STATUS_QUEUES_MAX {
+    let queue_count: u64 = topics.iter().map(|listed| u64::from(listed.queues)).sum();
+    // These figures need several requests for each queue, so a large server omits them.
+    if queue_count <= STATUS_QUEUES_MAX {
         let mut recent = 0;
         let mut earliest_ms = None::<i64>;
         for listed in topics {
@@ -316,15 +340,19 @@ pub(super) async fn broker_status(client: &Client) -> Result<Command> {
             recent += appended(client, &topic, MINUTE_MS).await?;
             for queue in 0..topic.queues {
                 let (first, _) = topic::bounds(client, &topic, queue).await?;
-                let first_ms = stored_ms(client, &topic, queue, first).await?;
-                earliest_ms = earliest_ms.into_iter().chain(first_ms).min();
+                if let Some(first_ms) = stored_ms(client, &topic, queue, first).await? {
+                    earliest_ms = Some(earliest_ms.unwrap_or(first_ms).min(first_ms));
+                }
             }
         }
         table.insert("putTps", per_second(recent, MINUTE_MS).to_string());
-        table.extend(earliest_ms.map(|ms| ("earliestMessageTimeStamp", ms.to_string())));
+        if let Some(ms) = earliest_ms {
+            table.insert("earliestMessageTimeStamp", ms.to_string());
+        }
     }
-    let all = GroupCommand::Deliveries { stream: None };
-    let sums = commands::execute(client.broker(), "", Operation::Describe, &all).await;
+
+    let command = GroupCommand::Deliveries { stream: None };
+    let sums = commands::execute(client.broker(), "", Operation::Describe, &command).await;
     if let Some([recent, ..]) = visible::<[u64; 3]>(sums)? {
         // Tools before version 5 use the second spelling.
         for name in ["getTransferredTps", "getTransferedTps"] {
@@ -337,14 +365,19 @@ pub(super) async fn broker_status(client: &Client) -> Result<Command> {
 /// Moves a group to a time, to the end for a negative time, or in one queue to an offset.
 pub(super) async fn reset_offsets(client: &Client, request: &Command) -> Result<Command> {
     let group = request.text("group");
-    let mut offsets = Vec::new();
     let topic = topic::open(client, request.text("topic"), None).await?;
     if group_state(client, group).await?.is_none() {
         return Ok(refusal(GROUP_NOT_FOUND, format!("group {group} not found")));
     }
-    let one = request.optional::<i64>("queueId").filter(|queue| *queue >= 0);
-    let one = one.map(|queue| topic.queue(queue)).transpose()?;
-    if let Some((queue, offset)) = one.zip(request.optional::<u64>("offset")) {
+    let only_queue = match request.optional::<i64>("queueId") {
+        Some(queue @ 0..) => Some(topic.queue(queue)?),
+        Some(_) | None => None,
+    };
+
+    let mut offsets = Vec::new();
+    if let Some(queue) = only_queue
+        && let Some(offset) = request.optional::<u64>("offset")
+    {
         let (first, end) = topic::bounds(client, &topic, queue).await?;
         if !(first..=end).contains(&offset) {
             let message = format!(
@@ -357,11 +390,14 @@ pub(super) async fn reset_offsets(client: &Client, request: &Command) -> Result<
     } else {
         let unix_ms: i64 = request.required("timestamp")?;
         let to = if unix_ms < 0 { Position::Latest } else { Position::Time(unix_ms) };
-        for queue in one.map_or(0..topic.queues, |queue| queue..queue + 1) {
+        let queues = only_queue.map_or(0..topic.queues, |queue| queue..queue + 1);
+        for queue in queues {
             offsets.push((queue, topic::locate(client.broker(), &topic.stream, queue, to).await?));
         }
     }
+
     positions::reset(client, group, &topic, &offsets).await?;
+
     let mut table = QueueTable::default();
     for (queue, offset) in offsets {
         table.insert(&topic.name, queue, &json!(offset))?;
@@ -379,11 +415,14 @@ pub(super) async fn clone_offsets(client: &Client, request: &Command) -> Result<
         "" => topics_of(client, &state).await?,
         name => vec![topic::open(client, name, None).await?],
     };
+
     for topic in &topics {
         let mut offsets = Vec::new();
         for queue in 0..topic.queues {
             let position = GroupQueue { client, group, topic, queue }.position().await?;
-            offsets.extend(position.map(|offset| (queue, offset)));
+            if let Some(offset) = position {
+                offsets.push((queue, offset));
+            }
         }
         positions::reset(client, request.text("destGroup"), topic, &offsets).await?;
     }

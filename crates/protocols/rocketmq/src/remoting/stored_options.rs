@@ -27,17 +27,21 @@ pub(super) fn encode(
         parse(old).get(ATTRIBUTES).and_then(Value::as_object).cloned().unwrap_or_default();
     for &(name, value) in changes {
         let name = name.trim_start_matches('+');
-        if RETENTION_ATTRIBUTES.iter().any(|&(known, neutral)| known == name && neutral != value) {
+        let promises_retention =
+            RETENTION_ATTRIBUTES.iter().any(|&(known, neutral)| known == name && neutral != value);
+        if promises_retention {
             let message = format!(
                 "the attribute {name} is not supported; set the retention of the topic's stream instead"
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+
         match name.strip_prefix('-') {
             Some(name) => attributes.remove(name),
             None => attributes.insert(name.to_owned(), value.into()),
         };
     }
+
     if !attributes.is_empty() {
         fields.insert(ATTRIBUTES.to_owned(), attributes.into());
     }

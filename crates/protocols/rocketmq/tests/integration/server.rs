@@ -94,5 +94,5 @@ pub fn purge_below(server: &TestServer, offset: u64) {
 
 pub fn counter(server: &TestServer, name: &str) -> u64 {
     let all = server.options.protocols[0].counters(&broker_api::Node::default());
-    all.iter().find(|(own, ..)| *own == format!("rocketmq_{name}_total")).unwrap().2
+    all.iter().find(|counter| counter.name == format!("rocketmq_{name}_total")).unwrap().value
 }

@@ -53,8 +53,10 @@ impl Answer {
                 let response = async move { json(&id, task.settled().await) };
                 heartbeat::bridge(Framing::Json, response).await
             }
-            Ok(Outcome::Events(task)) => EventStream::start(id, task, false),
-            Ok(Outcome::Subscription(task)) => EventStream::start(id, task, true),
+            Ok(Outcome::Events(task)) => EventStream::start(id, task, OpenQuestion::EndsStream),
+            Ok(Outcome::Subscription(task)) => {
+                EventStream::start(id, task, OpenQuestion::KeepsStream)
+            }
             Err(error) if self.expects_events => {
                 let event = heartbeat::event(&rpc::response(&id, Err(error)));
                 heartbeat::respond(Framing::Events, stream::iter([Ok(event)]))
@@ -86,6 +88,13 @@ impl ObservedTask {
     }
 }
 
+/// The effect of a question that the task has asked before its stream of events starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenQuestion {
+    EndsStream,
+    KeepsStream,
+}
+
 /// The state of a stream of events.
 struct EventStream {
     version: Version,
@@ -98,16 +107,20 @@ struct EventStream {
 }
 
 impl EventStream {
-    fn start(id: RawJson, watched: ObservedTask, is_subscription: bool) -> Response {
+    /// Responds with the task as the first event, followed by its changes.
+    fn start(id: RawJson, watched: ObservedTask, question: OpenQuestion) -> Response {
         let ObservedTask { handle, version, history_length } = watched;
         let mut task = handle.details();
         // A client can stop at a first event that is final, and would miss the results.
-        if task.state.is_finished() || (task.state.is_settled() && !is_subscription) {
+        let is_final = task.state.is_finished()
+            || (task.state.is_settled() && question == OpenQuestion::EndsStream);
+        if is_final {
             task.state = TaskState::Working;
             task.output = None;
             task.error = None;
         }
         let first = View { version, task: &task }.task_event(history_length);
+
         let states = handle.clone();
         let shown = (task.state, task.turn);
         let state = Self { version, events: handle, states, shown, has_partial: false };
@@ -115,8 +128,10 @@ impl EventStream {
             let mut state = state?;
             let (events, is_last) = state.next().await;
             // The handles would keep the output in memory until the client has read it.
-            Some((stream::iter(events), (!is_last).then_some(state)))
+            let next_state = if is_last { None } else { Some(state) };
+            Some((stream::iter(events), next_state))
         });
+
         let results = stream::iter([Ok(first)]).chain(later.flatten());
         let events = results.map(move |result| Ok(heartbeat::event(&rpc::response(&id, result))));
         heartbeat::respond(Framing::Events, events)
@@ -133,6 +148,7 @@ impl EventStream {
             },
             true = self.states.changed() => None,
         };
+
         let version = self.version;
         let task = self.events.snapshot();
         let view = View { version, task: &task };

@@ -45,11 +45,13 @@ pub(crate) fn published_card(
     let scheme = |name| {
         let mut scheme = json!({ "httpAuthSecurityScheme": { "scheme": name } });
         if is_legacy {
-            (scheme["type"], scheme["scheme"]) = (json!("http"), json!(name));
+            scheme["type"] = json!("http");
+            scheme["scheme"] = json!(name);
         }
         scheme
     };
-    let mut own = vec![
+
+    let mut endpoint_fields = vec![
         ("supportedInterfaces", json!([interface("1.0"), interface("0.3")])),
         ("capabilities", json!({ "streaming": true, "pushNotifications": can_push })),
         ("securitySchemes", json!({ "bearer": scheme("Bearer"), "basic": scheme("Basic") })),
@@ -59,13 +61,15 @@ pub(crate) fn published_card(
         ),
     ];
     if is_legacy {
-        own.extend([
+        endpoint_fields.extend([
             ("url", json!(url)),
             ("preferredTransport", json!("JSONRPC")),
             ("protocolVersion", json!("0.3.0")),
             ("security", json!([{ "bearer": [] }, { "basic": [] }])),
         ]);
     }
-    card.extend(own.into_iter().map(|(key, value)| (key.to_owned(), RawJson::from(value))));
+    card.extend(
+        endpoint_fields.into_iter().map(|(key, value)| (key.to_owned(), RawJson::from(value))),
+    );
     RawJson::of(&card)
 }

@@ -83,12 +83,15 @@ impl Part {
             self.filename = name;
             self.media_type = mime_type;
         }
+
         let others = [&self.text, &self.raw, &self.url].into_iter().flatten().count();
         // A null is data only in a part without other content.
         self.data.take_if(|data| others > 0 && data.is_null());
-        (others + usize::from(self.data.is_some()) == 1).then_some(self)
+        let has_one_content = if self.data.is_some() { others == 0 } else { others == 1 };
+        has_one_content.then_some(self)
     }
 
+    /// Converts a part to version 0.3.
     fn into_legacy(self) -> Self {
         let Self { text, data, raw, url, filename, media_type, metadata, .. } = self;
         let part = |kind| Self { kind: Some(kind), metadata, ..Self::default() };
@@ -112,7 +115,7 @@ impl Part {
         let is_plain = self.metadata.as_ref().is_none_or(RawObject::is_empty)
             && self.filename.as_ref().is_none_or(String::is_empty)
             && matches!(self.media_type.as_deref(), None | Some("" | "text/plain"));
-        self.text.as_deref().filter(|_| is_plain)
+        if is_plain { self.text.as_deref() } else { None }
     }
 }
 
@@ -124,7 +127,7 @@ fn listed_parts(content: &RawJson) -> Option<Vec<Part>> {
     let listed: Vec<RawJson> = fields.get("parts")?.parse()?;
     let read = |part: &RawJson| {
         let is_part = has_only(&part.fields()?, &PART_FIELDS);
-        part.parse::<Part>().filter(|_| is_part)?.normalized()
+        if is_part { part.parse::<Part>()?.normalized() } else { None }
     };
     listed.iter().map(read).collect()
 }
@@ -133,8 +136,10 @@ fn listed_parts(content: &RawJson) -> Option<Vec<Part>> {
 /// stands for these parts, and any other value is a data part.
 pub(super) fn parts(version: Version, content: &RawJson) -> Vec<Part> {
     let parts = listed_parts(content).filter(|parts| !parts.is_empty()).unwrap_or_else(|| {
-        let text: Option<String> = content.parse();
-        vec![Part { data: text.is_none().then(|| content.clone()), text, ..Part::default() }]
+        match content.parse::<String>() {
+            Some(text) => vec![Part { text: Some(text), ..Part::default() }],
+            None => vec![Part { data: Some(content.clone()), ..Part::default() }],
+        }
     });
     if version == Version::V1 { parts } else { parts.into_iter().map(Part::into_legacy).collect() }
 }
@@ -187,6 +192,7 @@ impl Message {
         if self.metadata.as_ref().is_some_and(|metadata| metadata.contains_key(EXTRAS)) {
             return Err(invalid(format!("the key {EXTRAS} of a message's metadata is reserved")));
         }
+
         let parts: Option<_> = self.parts.into_iter().map(Part::normalized).collect();
         self.parts =
             parts.ok_or_else(|| invalid("a part must have either text, data or a file"))?;
@@ -217,6 +223,7 @@ impl Message {
             extensions: filled(self.extensions),
             reference_task_ids: filled(self.reference_task_ids),
         };
+
         let mut metadata = self.metadata.unwrap_or_default();
         if extras != Extras::default() {
             metadata.insert(EXTRAS.to_owned(), RawJson::of(&extras));

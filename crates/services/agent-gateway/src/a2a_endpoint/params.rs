@@ -95,13 +95,16 @@ impl ListParams {
                 Some(found.ok_or_else(|| invalid(format!("{name} is not the state of a task")))?)
             }
         };
+
         let since = self.status_timestamp_after.as_deref().map(str::parse::<jiff::Timestamp>);
         let malformed = |_| invalid("statusTimestampAfter must be a time in RFC 3339 format");
         let since_ms = since.transpose().map_err(malformed)?.map(jiff::Timestamp::as_millisecond);
+
         Ok(Some(TaskQuery {
             agent: Some(agent.to_owned()),
             context_id: filled(&self.context_id),
             state,
+            // A2A shows a task that has timed out as failed.
             or_state: (state == Some(Failed)).then_some(TimedOut),
             updated_after_ms: since_ms.and_then(|ms| u64::try_from(ms).ok()),
             by_update: Some(true),
@@ -133,6 +136,7 @@ pub(super) fn fingerprint(user: &str, agent: &str, message: &Message, input: &Ra
 /// Returns 128 bits of SHA-256 in hexadecimal.
 pub(super) fn digest(text: &str) -> String {
     Sha256::digest(text).iter().take(16).fold(String::new(), |mut hex, byte| {
+        // Writing to a string cannot fail.
         let _ = write!(hex, "{byte:02x}");
         hex
     })

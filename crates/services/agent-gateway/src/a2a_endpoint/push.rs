@@ -67,11 +67,13 @@ impl PushConfig {
         let malformed = || "the url must be an http or https URL without a user name".to_owned();
         let url: Uri = self.url.parse().map_err(|_| malformed())?;
         let authority = url.authority().filter(|authority| !authority.as_str().contains('@'));
-        let (host, port) = match (authority, url.scheme_str()) {
+        let (host, default_port) = match (authority, url.scheme_str()) {
             (Some(authority), Some("http")) => (authority.host(), 80),
             (Some(authority), Some("https")) => (authority.host(), 443),
             _ => return Err(malformed()),
         };
+        let address = format!("{host}:{}", url.port_u16().unwrap_or(default_port));
+
         let authorization = self.authentication.as_ref().and_then(|authentication| {
             let credentials = authentication.credentials.as_ref().filter(|text| !text.is_empty());
             Some(format!("{} {}", authentication.scheme()?, credentials?))
@@ -81,13 +83,14 @@ impl PushConfig {
             ("x-a2a-notification-token", self.token.as_deref().filter(|token| !token.is_empty())),
             ("authorization", authorization.as_deref()),
         ];
+
         let mut headers = HeaderMap::new();
         for (name, text) in fields {
             let Some(text) = text else { continue };
-            let value = HeaderValue::from_str(text).ok().filter(|_| text.is_ascii());
+            let value = if text.is_ascii() { HeaderValue::from_str(text).ok() } else { None };
             headers.insert(name, value.ok_or("a token or credentials must be printable ASCII")?);
         }
-        Ok((format!("{host}:{}", url.port_u16().unwrap_or(port)), headers))
+        Ok((address, headers))
     }
 }
 
@@ -96,6 +99,7 @@ pub(super) fn describe(version: Version, task_id: &str, webhook: &Webhook) -> Va
     let settings: Option<Settings> = webhook.settings.parse();
     let PushConfig { url, token, authentication, .. } =
         settings.map(|settings| settings.config).unwrap_or_default();
+
     let mut config = json!({ "id": webhook.id, "url": url });
     if let Some(token) = token {
         config["token"] = token.into();
@@ -104,6 +108,7 @@ pub(super) fn describe(version: Version, task_id: &str, webhook: &Webhook) -> Va
         config["authentication"] =
             version.select(json!({ "scheme": scheme }), json!({ "schemes": [scheme] }));
     }
+
     if version == Version::V03 {
         config = json!({ "pushNotificationConfig": config });
     }
@@ -146,25 +151,29 @@ impl PushSender {
         let (Settings { version, config }, headers) =
             self.prepare(webhook).map_err(NotifyError::Rejected)?;
         let permit = self.requests.clone().acquire_owned().await;
+
         // The receiver gets a large output with `GetTask`.
         let output = task.output.clone().filter(|output| !has_references(output));
         let task = &AgentTask { output, ..task.clone() };
+        let history_length = 0;
+        let body = View { version, task }.task_event(history_length);
         let mut request = self.agent.post(config.url);
-        let body = View { version, task }.task_event(0);
         for (name, value) in &headers {
             request = request.header(name, value);
         }
+
         // The body of the response is not read, so a receiver cannot hold the thread with it.
         let exchange = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             request.send(body.get()).map(|response| response.status())
         });
-        let status = exchange.await.map_err(|error| NotifyError::Failed(error.to_string()))?;
-        if matches!(&status, Err(ureq::Error::Io(io)) if io.kind() == ErrorKind::PermissionDenied) {
+        let result = exchange.await.map_err(|error| NotifyError::Failed(error.to_string()))?;
+        if matches!(&result, Err(ureq::Error::Io(io)) if io.kind() == ErrorKind::PermissionDenied) {
             let reason = "the receiver has no address that agents.push_hosts allows";
             return Err(NotifyError::Rejected(reason.to_owned()));
         }
-        let status = status.map_err(|error| NotifyError::Failed(error.to_string()))?;
+        let status = result.map_err(|error| NotifyError::Failed(error.to_string()))?;
+
         let is_temporary = status.is_server_error()
             || [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
         let reason = format!("the receiver has responded with the HTTP status {status}");

@@ -158,8 +158,10 @@ impl Request {
             let code = if error.is_data() { Code::InvalidRequest } else { Code::Parse };
             code.error(format!("invalid JSON-RPC request: {error}"))
         })?;
+
         let id = request.id.get();
-        if id.len() > ID_BYTES_MAX || id.starts_with(['{', '[', 't', 'f']) {
+        let is_container_or_boolean = id.starts_with(['{', '[', 't', 'f']);
+        if id.len() > ID_BYTES_MAX || is_container_or_boolean {
             let text = format!("id must be a number or a string of at most {ID_BYTES_MAX} bytes");
             return Err(Code::InvalidRequest.error(text));
         }
@@ -177,6 +179,7 @@ impl Request {
         let Some((method, current, _)) = found else {
             return Err(Code::MethodNotFound.error(format!("the method {name} does not exist")));
         };
+
         let version = if *current == name { Version::V1 } else { Version::V03 };
         if requested.is_some_and(|requested| requested != version) {
             let text = format!("{name} does not belong to the version in the header A2A-Version");

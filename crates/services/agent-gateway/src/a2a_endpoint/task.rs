@@ -119,7 +119,8 @@ impl View<'_> {
     }
 
     pub(super) fn output_event(self) -> Option<RawJson> {
-        self.output().map(|output| self.artifact_event(output, false))
+        let append = false;
+        self.output().map(|output| self.artifact_event(output, append))
     }
 
     pub(super) fn partial_event(self, partial: &RawJson, append: bool) -> RawJson {
@@ -165,9 +166,11 @@ impl View<'_> {
                 let message = self.message(TurnRole::Agent, id, &RawJson::of(reason));
                 Some(message.with_metadata(task.result_metadata.as_ref()))
             }
+            // The last message of the history is the question.
             None if task.state == TaskState::InputRequired => self.turn(task.history.len()),
             None => None,
         };
+
         let time = jiff::Timestamp::from_millisecond(task.updated_ms.cast_signed());
         let timestamp = time.ok().map(|time| format!("{time:.3}"));
         Status { state: state_name(self.version, task.state), message, timestamp }
@@ -186,6 +189,7 @@ impl View<'_> {
                 (TurnRole::Caller, text, task.input.as_ref()?, &task.message_id, &task.metadata)
             }
         };
+
         // A caller that does not use A2A can send an instruction without an input, and no id.
         let content = if content.is_null() { RawJson::of(text) } else { content.clone() };
         let id = id.clone().unwrap_or_else(|| format!("{}-{index}", task.task_id));

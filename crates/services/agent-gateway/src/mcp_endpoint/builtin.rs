@@ -167,11 +167,15 @@ async fn list_mailboxes(session: &Session, arguments: ListMailboxes) -> Result<R
 async fn send_message(session: &Session, arguments: SendMessage) -> Result<RawJson> {
     let SendMessage { mail_address, payload, priority, key, tags, delay, ttl } = arguments;
     let payload = ValueReader::restore(session, payload).await?;
-    let priority = priority.as_deref().map_or(Some(Priority::default()), Priority::parse);
+    let priority = match priority {
+        Some(name) => Priority::parse(&name)
+            .ok_or_else(|| invalid("priority must be critical, urgent, normal or low"))?,
+        None => Priority::default(),
+    };
+
     let message = NewMessage {
         payload: payload.into(),
-        priority: priority
-            .ok_or_else(|| invalid("priority must be critical, urgent, normal or low"))?,
+        priority,
         key,
         tags,
         delay: delay.map(Duration::from_secs),
@@ -207,10 +211,17 @@ fn messages_json(session: &Session, messages: &[Message]) -> RawJson {
             Ok(text) if !text.contains('\0') => json["payload"] = text.into(),
             Ok(_) | Err(_) => json["payload_base64"] = BASE64.encode(&message.payload).into(),
         }
-        let has_other = has_references(&json!([message.sender, message.key, message.tags]).into());
+
+        // Any sender can write references, so only those in the payload of a task are expanded.
+        let other_fields = RawJson::from(json!([message.sender, message.key, message.tags]));
         let is_task = session.tenant.agents.values().is_task_message(&message.payload);
-        if is_task && !has_other { RawJson::from(json) } else { escape_references(&json.into()) }
+        if is_task && !has_references(&other_fields) {
+            RawJson::from(json)
+        } else {
+            escape_references(&json.into())
+        }
     };
+
     let messages: Vec<RawJson> = messages.iter().map(convert).collect();
     RawJson::of(&RawObject::from([("messages".to_owned(), RawJson::of(&messages))]))
 }
@@ -285,8 +296,10 @@ async fn discover_agents(session: &Session, arguments: DiscoverAgents) -> Result
 }
 
 fn wait_time(wait_ms: u64) -> Result<Duration> {
-    let wait = (wait_ms <= WAIT_MS_MAX).then(|| Duration::from_millis(wait_ms));
-    wait.ok_or_else(|| invalid(format!("wait_ms must not exceed {WAIT_MS_MAX}")))
+    if wait_ms > WAIT_MS_MAX {
+        return Err(invalid(format!("wait_ms must not exceed {WAIT_MS_MAX}")));
+    }
+    Ok(Duration::from_millis(wait_ms))
 }
 
 /// Returns a task when it has finished or asks a question, or else as it is after `wait`.

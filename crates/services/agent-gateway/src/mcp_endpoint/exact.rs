@@ -32,6 +32,7 @@ impl Call {
         if request.get("method")?.parse::<String>()? != "tools/call" {
             return None;
         }
+
         let mut params = request.remove("params")?.fields()?;
         let arguments = params.remove("arguments").filter(|arguments| !arguments.is_null());
         let meta = params.get("_meta").and_then(RawJson::fields).unwrap_or_default();
@@ -41,6 +42,7 @@ impl Call {
             has_progress_token: meta.contains_key("progressToken"),
             traceparent: meta.get("traceparent").and_then(RawJson::parse),
         };
+
         request.insert("params".to_owned(), RawJson::of(&params));
         let rest = serde_json::to_vec(&request).ok()?;
         is_object(&call.arguments).then(|| (call, rest.into()))

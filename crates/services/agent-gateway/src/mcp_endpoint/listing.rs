@@ -68,21 +68,26 @@ pub(super) fn page(
     cursor: Option<&str>,
 ) -> Result<(Vec<RawJson>, Option<String>), ErrorData> {
     let after = cursor.map(parse_cursor).transpose()?.unwrap_or_default();
+    // Only the sizes are kept here. The definitions of the chosen tools are built again below.
     let mut sizes: Vec<(Position, usize)> = registered(handler, &|name| handler.offers(name))?
         .map(|(position, definition)| (position, definition.get().len()))
         .filter(|(position, _)| *position > after)
         .collect();
     sizes.sort_unstable();
+
     let mut bytes = 0;
     let fits = |(_, size): &&(Position, usize)| {
         bytes += size;
         bytes <= PAGE_BYTES_MAX
     };
     let (chosen, rest) = sizes.split_at(sizes.iter().take_while(fits).count());
-    let last = chosen.last().filter(|_| !rest.is_empty());
+    let next_cursor = match chosen.last() {
+        Some(((size, name), _)) if !rest.is_empty() => Some(format!("{size}:{name}")),
+        Some(_) | None => None,
+    };
 
     let mut page = if cursor.is_none() { builtin::definitions(handler) } else { Vec::new() };
     let names: HashSet<&str> = chosen.iter().map(|((_, name), _)| name.as_str()).collect();
     page.extend(registered(handler, &|name| names.contains(name))?.map(|(_, json)| json));
-    Ok((page, last.map(|((size, name), _)| format!("{size}:{name}"))))
+    Ok((page, next_cursor))
 }

@@ -33,11 +33,14 @@ pub(super) async fn call(
         let message = format!("this endpoint does not offer the tool {name:.64}; {hint}");
         return Err(ErrorData::invalid_params(message, None));
     };
-    let arguments = matches!(target, Target::Agent(_)).then(|| builtin::parse(&call.arguments));
-    let (input, context_id) = match arguments {
-        None => (call.arguments.clone(), None),
-        Some(Ok(CallAgent { input, context_id })) => (input, context_id),
-        Some(Err(error)) => return Ok(ToolResult::error(&error.message)),
+
+    let (input, context_id) = if matches!(target, Target::Agent(_)) {
+        match builtin::parse(&call.arguments) {
+            Ok(CallAgent { input, context_id }) => (input, context_id),
+            Err(error) => return Ok(ToolResult::error(&error.message)),
+        }
+    } else {
+        (call.arguments.clone(), None)
     };
     let invocation = Invocation {
         // Models choose ids such as `1`, which must not join the conversations of two users.
@@ -46,6 +49,7 @@ pub(super) async fn call(
         traceparent: call.traceparent.clone(),
         ..Invocation::new(target, input)
     };
+
     let mut handle = match agents.invoke(caller, invocation).await {
         Ok(handle) => handle,
         Err(error) => return Ok(ToolResult::error(&error.message)),
@@ -53,6 +57,7 @@ pub(super) async fn call(
     if let Some(task) = context.ct.run_until_cancelled(follow(&mut handle, memory, context)).await {
         return Ok(result_of(task, call.has_progress_token));
     }
+
     if let Err(error) = agents.cancel(caller, handle.id()).await {
         tracing::debug!(%name, %error, "failed to cancel the task of a disconnected caller");
     }
@@ -66,6 +71,7 @@ async fn follow(
     context: &RequestContext<RoleServer>,
 ) -> AgentTask {
     let Some(token) = context.meta.get_progress_token() else { return handle.settled().await };
+
     let mut count = 0.0;
     while let Some(TaskEvent::Partial(partial)) = handle.next().await {
         count += 1.0;
@@ -81,6 +87,7 @@ async fn follow(
     handle.settled().await
 }
 
+/// Converts a task that has ended or asks a question to the result of its call.
 fn result_of(task: AgentTask, is_event_stream: bool) -> ToolResult {
     if task.state == TaskState::InputRequired {
         let question = task.question.as_ref().map(text_of).unwrap_or_default();
@@ -93,6 +100,7 @@ fn result_of(task: AgentTask, is_event_stream: bool) -> ToolResult {
     if task.state != TaskState::Completed {
         return ToolResult::error(task.error.as_deref().unwrap_or("the tool did not complete"));
     }
+
     let output = task.output.unwrap_or_default();
     let is_large = output.get().len() > REPEATED_BYTES_MAX || has_references(&output);
     match ToolResult::parse(&output) {

@@ -51,7 +51,11 @@ impl ToolResult {
 
     /// Reads an output that has the form of a result and no other fields.
     pub(super) fn parse(output: &RawJson) -> Option<Self> {
-        let mut result: Self = is_object(output).then(|| output.parse())??;
+        if !is_object(output) {
+            return None;
+        }
+        let mut result: Self = output.parse()?;
+
         // SDKs write `null` for an absent field, but do not all accept it.
         result.content.iter_mut().for_each(|block| block.retain(|_, value| !value.is_null()));
         let content = RawJson::of(&result.content);
@@ -60,6 +64,7 @@ impl ToolResult {
         if blocks.is_empty() && result.structured_content.is_none() {
             return None;
         }
+
         // Clients before the version 2026-07-28 accept only an object.
         if let Some(value) = result.structured_content.take_if(|value| !is_object(value)) {
             result.content.push(text_block(value.get()));

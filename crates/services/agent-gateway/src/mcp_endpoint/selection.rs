@@ -28,24 +28,29 @@ pub(super) fn is_selected(patterns: &[String], name: &str) -> bool {
 /// Returns the name of an agent's tool. A model rejects all tools if one has an unusual name.
 pub(super) fn tool_name(agent: &str) -> String {
     let name = format!("{AGENT_PREFIX}{agent}");
-    let plain = name.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_");
+    let plain = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
     if plain == name && name.len() <= NAME_LENGTH_MAX && !name.contains(DIGEST_MARK) {
         return name;
     }
     let digest = Sha256::digest(agent);
     let digest = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
+    // With the mark and 16 digits, 46 characters reach `NAME_LENGTH_MAX`.
     format!("{plain:.46}{DIGEST_MARK}{digest:016x}")
 }
 
 /// Returns the agent or the registered tool with this name, if it is in the caller's list.
 pub(super) fn target(handler: &Handler, name: &str) -> Option<Target> {
+    if name.len() > NAME_LENGTH_MAX || !handler.offers(name) {
+        return None;
+    }
+
     let agents = &handler.session.tenant.agents;
     let caller = &handler.session.caller;
     let is_named = |agent: &str| tool_name(agent) == name;
     let target = match name.strip_prefix(AGENT_PREFIX) {
-        _ if name.len() > NAME_LENGTH_MAX || !handler.offers(name) => return None,
         None => Target::Tool(name.to_owned()),
         Some(agent) if is_named(agent) => Target::Agent(agent.to_owned()),
+        // A name with a digest cannot be converted back, so the agent is searched for.
         Some(_) => Target::Agent(agents.list(caller, "", is_named).next()?.name),
     };
     agents.is_visible(caller, &target).then_some(target)

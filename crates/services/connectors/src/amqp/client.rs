@@ -15,6 +15,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::Remote;
 use crate::transport::{Stream, open_stream};
 
+/// The channel for the methods of the connection itself.
+const CONTROL_CHANNEL: u16 = 0;
+/// The only channel that the client opens.
+pub(super) const CHANNEL: u16 = 1;
 const HEARTBEAT_SECONDS: u16 = 30;
 /// The time between two heartbeats of this client.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,6 +41,19 @@ pub(super) enum Received {
     Other(Method),
 }
 
+/// A delivery whose content is arriving: first its header frame, and then its body frames.
+struct PartialDelivery {
+    deliver: basic::Deliver,
+    header: Option<ContentHeader>,
+    body: BytesMut,
+}
+
+impl PartialDelivery {
+    fn is_complete(&self) -> bool {
+        self.header.as_ref().is_some_and(|header| self.body.len() as u64 >= header.body_size)
+    }
+}
+
 pub(super) struct Client {
     stream: Box<dyn Stream>,
     /// The URL, for errors.
@@ -44,8 +61,7 @@ pub(super) struct Client {
     pub(super) frame_max: u32,
     input: BytesMut,
     output: BytesMut,
-    /// The delivery whose content is arriving.
-    partial: Option<(basic::Deliver, Option<ContentHeader>, BytesMut)>,
+    partial: Option<PartialDelivery>,
     next_heartbeat: Instant,
     silent_intervals: u32,
 }
@@ -66,6 +82,9 @@ impl Client {
             next_heartbeat: Instant::now() + HEARTBEAT_INTERVAL,
             silent_intervals: 0,
         };
+
+        // The broker answers the protocol header with `connection.start`, whose fields are not
+        // needed.
         client.next().await?;
         let capabilities = TableWriter::new()
             .with("authentication_failure_close", Value::Bool(true))
@@ -83,20 +102,23 @@ impl Client {
             locale: ShortStr::from_static("en_US"),
         };
         let Received::Other(Method::Connection(connection::Method::Tune(tune))) =
-            client.call(0, start).await?
+            client.call(CONTROL_CHANNEL, start).await?
         else {
             return Err(client.lost("it did not send connection.tune"));
         };
+
+        // The value 0 means that the broker has no limit.
         if tune.frame_max != 0 {
             client.frame_max = tune.frame_max.clamp(send::FRAME_MIN, FRAME_MAX);
         }
         let frame_max = client.frame_max;
         let heartbeat = HEARTBEAT_SECONDS;
-        client.send(0, connection::TuneOk { channel_max: 1, frame_max, heartbeat });
-        client
-            .call(0, connection::Open { virtual_host: short(&remote.path)?, ..Default::default() })
-            .await?;
-        client.call(1, channel::Open::default()).await.map(|_| client)
+        client.send(CONTROL_CHANNEL, connection::TuneOk { channel_max: 1, frame_max, heartbeat });
+
+        let open = connection::Open { virtual_host: short(&remote.path)?, ..Default::default() };
+        client.call(CONTROL_CHANNEL, open).await?;
+        client.call(CHANNEL, channel::Open::default()).await?;
+        Ok(client)
     }
 
     fn lost(&self, reason: impl std::fmt::Display) -> TaskError {
@@ -110,7 +132,14 @@ impl Client {
 
     /// Buffers a message.
     pub(super) fn publish(&mut self, method: basic::Publish, properties: &Properties, body: &[u8]) {
-        send::put_message(&mut self.output, 1, &method.into(), properties, body, self.frame_max);
+        send::put_message(
+            &mut self.output,
+            CHANNEL,
+            &method.into(),
+            properties,
+            body,
+            self.frame_max,
+        );
     }
 
     /// Sends a method and waits for the next input.
@@ -135,6 +164,7 @@ impl Client {
             if let Some(received) = self.try_next()? {
                 return Ok(received);
             }
+
             if self.next_heartbeat <= Instant::now() {
                 Frame::Heartbeat.encode(&mut self.output);
                 self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
@@ -143,12 +173,14 @@ impl Client {
             if self.silent_intervals > SILENT_INTERVALS_MAX {
                 return Err(self.lost("it sends no heartbeats"));
             }
+
             self.flush().await?;
             self.input.reserve(READ_BYTES);
             match timeout_at(self.next_heartbeat, self.stream.read_buf(&mut self.input)).await {
                 Ok(Ok(0)) => return Err(self.lost("it closed the socket")),
                 Ok(Ok(_)) => self.silent_intervals = 0,
                 Ok(Err(error)) => return Err(self.lost(error)),
+                // The next heartbeat is due.
                 Err(_) => {}
             }
         }
@@ -167,23 +199,22 @@ impl Client {
                         return Ok(Some(received));
                     }
                 }
-                (Frame::Header { header, .. }, Some((_, expected @ None, _))) => {
+                (Frame::Header { header, .. }, Some(partial)) if partial.header.is_none() => {
                     if header.body_size > BODY_BYTES_MAX {
                         return Err(self.lost("a message is larger than 128 MiB"));
                     }
-                    *expected = Some(header);
+                    partial.header = Some(header);
                 }
-                (Frame::Body { payload, .. }, Some((_, Some(_), body))) => {
-                    body.extend_from_slice(&payload)
+                (Frame::Body { payload, .. }, Some(partial)) if partial.header.is_some() => {
+                    partial.body.extend_from_slice(&payload);
                 }
                 (Frame::Method { .. } | Frame::Header { .. } | Frame::Body { .. }, _) => {
                     return Err(self.lost("it sent an unexpected frame"));
                 }
             }
-            let complete = self.partial.take_if(|(_, header, body)| {
-                header.as_ref().is_some_and(|header| body.len() as u64 >= header.body_size)
-            });
-            if let Some((deliver, Some(header), body)) = complete {
+
+            let complete = self.partial.take_if(|partial| partial.is_complete());
+            if let Some(PartialDelivery { deliver, header: Some(header), body }) = complete {
                 // The copy does not keep the read buffer alive.
                 let properties = Bytes::copy_from_slice(header.properties.as_bytes());
                 let properties = Properties::checked(properties)
@@ -194,6 +225,7 @@ impl Client {
         Ok(None)
     }
 
+    /// Returns a method as input, or `None` if it starts a delivery. Fails for a close.
     fn on_method(&mut self, method: Method) -> Result<Option<Received>, TaskError> {
         if let Method::Connection(connection::Method::Close(connection::Close {
             reply_text, ..
@@ -202,11 +234,12 @@ impl Client {
         {
             return Err(self.lost(reply_text));
         }
+
         let Method::Basic(method) = method else { return Ok(Some(Received::Other(method))) };
         let basic::Method::Deliver(deliver) = method else {
             return Ok(Some(Received::Basic(method)));
         };
-        self.partial = Some((deliver, None, BytesMut::new()));
+        self.partial = Some(PartialDelivery { deliver, header: None, body: BytesMut::new() });
         Ok(None)
     }
 }

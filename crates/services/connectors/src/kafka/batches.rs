@@ -50,11 +50,14 @@ fn next_batch(bytes: &mut Bytes) -> Result<Option<(BatchHeader, Bytes)>, BatchEr
     if length > bytes.len() {
         return Ok(None);
     }
+
     let batch = bytes.split_to(length);
     let header = BatchHeader::decode(&batch)?;
     if header.count > BATCH_RECORDS_MAX || header.last() >= i64::MAX.unsigned_abs() {
         return Err(BatchError::Count);
     }
+
+    // Resealing computes the checksum again, so it changes only a damaged batch.
     let mut resealed = batch.to_vec();
     batch::reseal(&mut resealed);
     if resealed == batch { Ok(Some((header, batch))) } else { Err(BatchError::Checksum) }
@@ -105,7 +108,8 @@ impl Run {
         if is_whole && has_own_time && self.bytes <= RUN_BYTES_MAX {
             return Ok(self.batch);
         }
-        let built = batch::with_codec(batch::build(self.records, false), header.codec()?);
+        let is_trusted = false;
+        let built = batch::with_codec(batch::build(self.records, is_trusted), header.codec()?);
         Ok(match header.log_append_time() {
             true => batch::with_append_time(&built, header.max_timestamp_ms),
             false => built,
@@ -135,22 +139,18 @@ impl Cursor {
         budget: &mut usize,
     ) -> Result<Vec<Bytes>, BatchError> {
         let mut runs: Vec<Run> = Vec::new();
-        self.visit(
-            bytes,
-            aborted,
-            budget,
-            |batch, RecordView { offset, timestamp_ms, .. }, tail| {
-                let bytes = tail.len();
-                let record = (offset, timestamp_ms, tail);
-                match runs.last_mut().filter(|run| run.can_take(batch, offset, bytes)) {
-                    Some(run) => {
-                        run.bytes += bytes;
-                        run.records.push(record);
-                    }
-                    None => runs.push(Run { batch: batch.clone(), records: vec![record], bytes }),
-                }
-            },
-        )?;
+        self.visit(bytes, aborted, budget, |batch, record, tail| {
+            let bytes = tail.len();
+            let entry = (record.offset, record.timestamp_ms, tail);
+            if let Some(run) = runs.last_mut()
+                && run.can_take(batch, record.offset, bytes)
+            {
+                run.bytes += bytes;
+                run.records.push(entry);
+            } else {
+                runs.push(Run { batch: batch.clone(), records: vec![entry], bytes });
+            }
+        })?;
         runs.into_iter().map(Run::into_batch).collect()
     }
 
@@ -162,14 +162,18 @@ impl Cursor {
         budget: &mut usize,
         mut each: impl FnMut(&Bytes, RecordView, Bytes),
     ) -> Result<(), BatchError> {
-        aborted.sort_by_key(|it| it.first_offset);
+        aborted.sort_by_key(|transaction| transaction.first_offset);
         let mut aborted = aborted.into_iter().peekable();
+        // The producers that are between the start of an aborted transaction and its marker.
         let mut aborting = HashSet::new();
+
         while *budget > 0
             && let Some((header, batch)) = next_batch(&mut bytes)?
         {
             let last = header.last();
-            while let Some(begun) = aborted.next_if(|it| it.first_offset <= last.cast_signed()) {
+            // Batches before the cursor can start and end such transactions too.
+            while let Some(begun) = aborted.next_if(|next| next.first_offset <= last.cast_signed())
+            {
                 aborting.insert(begun.producer_id);
             }
             if header.is_control() {
@@ -178,11 +182,13 @@ impl Cursor {
             if last < self.offset {
                 continue;
             }
+
             self.epoch = Some(header.leader_epoch).filter(|epoch| *epoch >= 0);
             let is_aborted = header.is_transactional() && aborting.contains(&header.producer_id);
             let is_read = has_records(&header) && !is_aborted;
             let tails =
                 if is_read { batch::tails_within(&batch, DECODE_LIMITS)? } else { Vec::new() };
+
             let mut skipped_bytes = 0;
             for (offset, timestamp_ms, tail) in tails {
                 let size = RECORD_BYTES + tail.len();
@@ -194,13 +200,18 @@ impl Cursor {
                 } else if *budget == 0 {
                     return Ok(());
                 }
+
                 let record = batch::record(offset, timestamp_ms, tail.clone())?;
                 *budget = budget.saturating_sub(size + record.headers.len() * HEADER_BYTES);
-                (self.offset, self.last) = (offset + 1, Some((offset, fingerprint(&record))));
+                self.offset = offset + 1;
+                self.last = Some((offset, fingerprint(&record)));
                 if !header.is_control() {
                     each(&batch, record, tail);
                 }
             }
+
+            // Skipped records are deducted last, so that they cannot keep the cursor from
+            // advancing.
             *budget = budget.saturating_sub(skipped_bytes);
             self.offset = last + 1;
         }

@@ -23,6 +23,8 @@ const LIMITS: Limits = Limits { frame_bytes: RESPONSE_BYTES_MAX, element_bytes: 
 const READ_BYTES: usize = 64 << 10;
 /// Maximum number of SCRAM iterations that a broker can ask for.
 const SCRAM_ITERATIONS_MAX: u64 = 1_000_000;
+/// The first version of SaslHandshake after which SaslAuthenticate carries the exchange (KIP-152).
+const SASL_HANDSHAKE_VERSION: i16 = 1;
 
 pub(super) struct Connection<'a> {
     remote: &'a Remote,
@@ -51,6 +53,8 @@ impl<'a> Connection<'a> {
             versions: Vec::new(),
             correlation_id: 0,
         };
+
+        // Every broker supports version 0 of ApiVersions.
         connection.versions = connection.call(&ApiVersionsRequest::default(), 0).await?.api_keys;
         if let Some(login) = &remote.login {
             Box::pin(connection.authenticate(login)).await?;
@@ -60,10 +64,10 @@ impl<'a> Connection<'a> {
 
     /// Returns the highest version of an API, up to `highest`, that the broker supports.
     pub(super) fn version(&self, api: ApiKey, highest: i16) -> Result<i16, TaskError> {
-        let supported = self.versions.iter().find(|it| it.api_key == api.number());
+        let supported = self.versions.iter().find(|range| range.api_key == api.number());
         supported
-            .filter(|it| it.min_version <= highest)
-            .map(|it| it.max_version.min(highest))
+            .filter(|range| range.min_version <= highest)
+            .map(|range| range.max_version.min(highest))
             .filter(|version| api.supports(*version))
             .ok_or_else(|| self.failed(format_args!("it has no supported version of {api:?}")))
     }
@@ -77,14 +81,16 @@ impl<'a> Connection<'a> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let correlation_id = self.correlation_id;
         let client_id = Some(self.client_id.clone());
-        let mut writer = Writer::new(version, false);
+        let is_flexible = false;
+        let mut writer = Writer::new(version, is_flexible);
         RequestHeader { key: R::KEY.number(), version, correlation_id, client_id }
             .write(R::KEY, &mut writer);
         request.write(&mut writer);
-        let request = writer.into_bytes();
-        let request = [&(request.len() as u32).to_be_bytes()[..], &request].concat();
+        let encoded = writer.into_bytes();
+        let framed = [&(encoded.len() as u32).to_be_bytes()[..], &encoded].concat();
+
         let remote = self.remote;
-        let response = remote.within_timeout(self.exchange(&request)).await?;
+        let response = remote.within_timeout(self.exchange(&framed)).await?;
         match decode_response(response, version) {
             Ok((id, response)) if id == correlation_id => Ok(response),
             Ok(_) => Err(self.failed("it answered another request")),
@@ -116,14 +122,19 @@ impl<'a> Connection<'a> {
         };
         let operation = format!("authenticate at {} with {name}", self.address);
         let failed = |cause: &dyn Display| TaskError::failed(&operation, cause);
-        if self.call(&SaslHandshakeRequest { mechanism: name.into() }, 1).await?.error_code != 0 {
+
+        let handshake = SaslHandshakeRequest { mechanism: name.into() };
+        let response = self.call(&handshake, SASL_HANDSHAKE_VERSION).await?;
+        if response.error_code != 0 {
             return Err(failed(&"the broker does not offer this mechanism"));
         }
+
         let config = SASLConfig::with_credentials(None, login.user.clone(), login.password.clone());
         let mechanism = Mechname::parse(name.as_bytes()).map_err(|error| failed(&error))?;
         let mut session = SASLClient::new(config.map_err(|error| failed(&error))?)
             .start_suggested(&[mechanism])
             .map_err(|error| failed(&error))?;
+
         let mut challenge: Option<Bytes> = None;
         loop {
             let mut message = Vec::new();

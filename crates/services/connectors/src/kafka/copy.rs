@@ -83,11 +83,13 @@ impl TopicCopies {
             monitor.set_state(StreamTaskState::Promoted);
             return std::future::pending().await;
         }
+
         let backlogs: Vec<_> = topics.iter().map(|_| AtomicU64::new(u64::MAX)).collect();
         let mut copiers = FuturesUnordered::new();
         for (index, copy) in self.open(client, &topics).await?.into_iter().enumerate() {
             copiers.push(self.copy_records(copy, &backlogs, index));
         }
+
         tokio::select! {
             biased;
             () = self.promoted.notified() => Ok(()),
@@ -118,8 +120,10 @@ impl TopicCopies {
         loop {
             let records = Box::pin(copy.advance()).await?;
             backlogs[index].store(copy.backlog().unwrap_or(u64::MAX), Ordering::Relaxed);
-            let backlog =
-                backlogs.iter().map(|one| one.load(Ordering::Relaxed)).fold(0, u64::saturating_add);
+            let backlog = backlogs
+                .iter()
+                .map(|topic| topic.load(Ordering::Relaxed))
+                .fold(0, u64::saturating_add);
             self.origin.monitor.update(|status| {
                 status.received += records;
                 status.sent += records;
@@ -134,6 +138,7 @@ impl TopicCopies {
         fn layout(topics: &[LocalTopic<'_>]) -> Vec<([u8; 16], u32)> {
             topics.iter().map(|topic| (topic.status.id, topic.status.partitions)).collect()
         }
+
         let origin = &self.origin;
         loop {
             let mut applied = self.applied.lock().await;
@@ -143,6 +148,7 @@ impl TopicCopies {
                 Err(error) => Err(error),
             };
             drop(applied);
+
             match result {
                 Ok(()) => origin.monitor.set_state(StreamTaskState::Running),
                 Err(error) => origin.monitor.report_failure(error, SYNC_INTERVAL),
@@ -162,17 +168,21 @@ impl TopicCopies {
         client: &LocalClient,
         copy_schemas: BoxFuture<'_, Result<(), TaskError>>,
     ) -> Result<(), CopyError> {
-        let (origin, mut applied) = (&self.origin, self.applied.lock().await);
+        let origin = &self.origin;
+        let mut applied = self.applied.lock().await;
         let topics = copy_settings(origin, client, &mut applied).await?;
         if topics.is_empty() {
             return Ok(());
         }
+
         // These cursors do not advance, so the second check finds every record since the first one.
         let mut copies = self.open(client, &topics).await?;
         check_complete(&mut copies).await?;
+        // The quiet time already runs while the schemas are copied.
         let quiet = tokio::time::sleep(QUIET_TIME);
         copy_schemas.await?;
         quiet.await;
+
         copy_groups(origin, client, &topics, Pass::Final).await?;
         check_complete(&mut copies).await?;
         Ok(self.make_writable(client).await?)
@@ -196,6 +206,7 @@ impl TopicCopies {
                  remove the topic from `from`"
             )));
         }
+
         // The first round finds a missing permission before any topic has changed.
         for dry_run in [true, false] {
             for topic in &topics {

@@ -13,7 +13,7 @@ use storage::batch::{self, put_varint};
 use tokio::time::Instant;
 
 use super::connection::Connection;
-use super::source::{bootstrap, check_code, read_metadata};
+use super::source::{MissingTopic, bootstrap, check_code, read_metadata};
 use super::{REFRESH_INTERVAL, murmur2};
 use crate::Remote;
 use crate::sink::{Outgoing, Rejections, Sink};
@@ -70,10 +70,11 @@ impl<'a> KafkaSink<'a> {
     async fn refresh(&mut self) -> Result<(), TaskError> {
         self.connections.clear();
         let mut connection = bootstrap(self.remote, &self.client_id).await?;
+
         let mut attempts = 1;
         self.leaders = loop {
             let began = Instant::now();
-            match read_metadata(&mut connection, self.topic, true).await {
+            match read_metadata(&mut connection, self.topic, MissingTopic::Create).await {
                 Ok(metadata) => break metadata.leaders,
                 Err(_) if attempts < METADATA_ATTEMPTS && began.elapsed() < self.remote.timeout => {
                     attempts += 1;
@@ -104,8 +105,11 @@ impl Destination<'_> {
         let mut rejections = Vec::new();
         let errors = self.produce(connection, batch, partitions).await?;
         for ((partition, indexes), error) in partitions.iter().zip(errors) {
+            if error.is_none() {
+                continue;
+            }
             // A rejected batch is repeated record by record, to find the cause.
-            for index in if error.is_some() { &indexes[..] } else { &[] } {
+            for index in indexes {
                 let single = [(*partition, vec![*index])];
                 if let [Some(error)] = self.produce(connection, batch, &single).await?[..] {
                     let reason = format!("{} rejected the record: {error:?}", self.remote);
@@ -126,10 +130,13 @@ impl Destination<'_> {
         let mut partition_data = Vec::new();
         for (partition, indexes) in partitions {
             let inputs = (0..).zip(indexes.iter().map(|index| &batch[*index].input));
-            let records = inputs.map(|(at, input)| (at, input.record.timestamp_ms, encode(input)));
-            let records = Some(batch::build(records, false).into());
+            let records =
+                inputs.map(|(offset, input)| (offset, input.record.timestamp_ms, encode(input)));
+            let is_trusted = false;
+            let records = Some(batch::build(records, is_trusted).into());
             partition_data.push(PartitionProduceData { index: *partition as i32, records });
         }
+
         let topic =
             TopicProduceData { name: self.topic.into(), partition_data, ..Default::default() };
         let request = ProduceRequest {
@@ -140,8 +147,10 @@ impl Destination<'_> {
         };
         let version = connection.version(ApiKey::Produce, PRODUCE_BY_NAME)?;
         let response = Box::pin(connection.call(&request, version)).await?;
+
         let answers = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-        let codes: BTreeMap<_, _> = answers.map(|one| (one.index, one.error_code)).collect();
+        let codes: BTreeMap<_, _> =
+            answers.map(|answer| (answer.index, answer.error_code)).collect();
         let mut errors = Vec::new();
         for (partition, _) in partitions {
             let code = codes.get(&(*partition as i32));
@@ -165,11 +174,14 @@ impl Sink for KafkaSink<'_> {
         if Instant::now() >= self.refresh_at {
             Box::pin(self.refresh()).await?;
         }
+
         let mut partitions = BTreeMap::<usize, Vec<usize>>::new();
         for (index, outgoing) in batch.iter().enumerate() {
+            // Kafka's default partitioner also clears the sign bit.
             let hash = murmur2(key(&outgoing.input)) & 0x7fff_ffff;
             partitions.entry(hash as usize % self.leaders.len()).or_default().push(index);
         }
+
         let mut by_leader = BTreeMap::<Arc<str>, Vec<PartitionRecords>>::new();
         for (partition, indexes) in partitions {
             let leader = self.leaders[partition].clone();
@@ -180,6 +192,7 @@ impl Sink for KafkaSink<'_> {
             }
             by_leader.entry(leader).or_default().push((partition, indexes));
         }
+
         let destination = Destination { remote: self.remote, topic: self.topic };
         let mut requests = Vec::new();
         for (leader, connection) in &mut self.connections {
@@ -202,10 +215,13 @@ fn encode(input: &InputRecord) -> Vec<u8> {
         put_varint(out, bytes.map_or(-1, |bytes| bytes.len() as i32));
         out.extend_from_slice(bytes.unwrap_or_default());
     }
+
     let headers = input.record.headers.iter().filter(|header| header.name != SUBJECT_HEADER);
     let mut out = Vec::with_capacity(input.record.size());
     put(&mut out, Some(key(input)));
     put(&mut out, input.record.value.as_deref());
+
+    // The count includes the subject header, which comes last.
     put_varint(&mut out, headers.clone().count() as i32 + 1);
     for header in headers {
         put(&mut out, Some(String::from_utf8_lossy(&header.name).as_bytes()));

@@ -25,9 +25,9 @@ use service::task::{Start, TaskError, TaskMonitor, encode_position};
 use storage::batch::{BatchError, RecordView};
 use tokio::time::Instant;
 
-use super::REFRESH_INTERVAL;
 use super::batches::{Cursor, fingerprint, record_at};
 use super::connection::Connection;
+use super::{METADATA_VERSION_MAX, REFRESH_INTERVAL};
 use crate::Remote;
 use crate::connector_client::ConnectorClient;
 use crate::source::{Incoming, Source};
@@ -45,6 +45,9 @@ const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// The first version of Fetch that has topic ids in place of names.
 const FETCH_BY_ID: i16 = 13;
+/// The highest version of ListOffsets that the source sends.
+const LIST_OFFSETS_VERSION_MAX: i16 = 5;
+const NO_EPOCH: i32 = -1;
 const READ_COMMITTED: i8 = 1;
 /// The timestamps with which ListOffsets selects the two ends of a partition.
 const EARLIEST: i64 = -2;
@@ -108,35 +111,52 @@ pub(crate) async fn probe(
 ) -> Result<(), TaskError> {
     let mut connection = bootstrap(remote, client_id).await?;
     let Some(topic) = topic else { return Ok(()) };
-    read_metadata(&mut connection, topic, false).await.map(drop)
+    read_metadata(&mut connection, topic, MissingTopic::Fail).await.map(drop)
 }
 
+/// The effect of a request for the metadata of a topic that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MissingTopic {
+    /// The cluster creates the topic, if its settings allow that.
+    Create,
+    Fail,
+}
+
+/// Reads the id and the leaders of a topic. Fails unless every partition has a leader.
 pub(super) async fn read_metadata(
     connection: &mut Connection<'_>,
     name: &str,
-    allow_auto_topic_creation: bool,
+    if_missing: MissingTopic,
 ) -> Result<TopicMetadata, TaskError> {
     let topics = Some(vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
+    let allow_auto_topic_creation = if_missing == MissingTopic::Create;
     let request = MetadataRequest { topics, allow_auto_topic_creation, ..Default::default() };
-    let version = connection.version(ApiKey::Metadata, 12)?;
+    let version = connection.version(ApiKey::Metadata, METADATA_VERSION_MAX)?;
     let response = connection.call(&request, version).await?;
+
     let mut topic = response.topics.into_iter().next().unwrap_or_default();
     check_code(connection, name, topic.error_code)?;
     let count = topic.partitions.len();
     if !(1..=PARTITIONS_MAX).contains(&count) {
         return Err(connection.failed(format_args!("topic {name} has {count} partitions")));
     }
+
     let addresses: BTreeMap<_, Arc<str>> = (response.brokers.iter())
-        .map(|it| (it.node_id, format!("{}:{}", it.host, it.port).into()))
+        .map(|broker| (broker.node_id, format!("{}:{}", broker.host, broker.port).into()))
         .collect();
-    topic.partitions.sort_by_key(|it| it.partition_index);
-    let leaders = topic.partitions.iter().zip(0..).map(|(it, number)| {
-        let leader = addresses.get(&it.leader_id).filter(|_| it.partition_index == number);
-        leader.cloned().ok_or_else(|| {
-            connection.failed(format_args!("partition {number} of topic {name} has no leader"))
-        })
-    });
-    Ok(TopicMetadata { id: topic.topic_id, leaders: leaders.collect::<Result<_, _>>()? })
+    topic.partitions.sort_by_key(|partition| partition.partition_index);
+    let mut leaders = Vec::with_capacity(count);
+    for (partition, number) in topic.partitions.iter().zip(0..) {
+        match addresses.get(&partition.leader_id) {
+            // The numbers differ if the response has omitted a partition.
+            Some(address) if partition.partition_index == number => leaders.push(address.clone()),
+            Some(_) | None => {
+                let cause = format!("partition {number} of topic {name} has no leader");
+                return Err(connection.failed(cause));
+            }
+        }
+    }
+    Ok(TopicMetadata { id: topic.topic_id, leaders })
 }
 
 /// Fails unless the error code of a topic or partition is 0.
@@ -183,7 +203,11 @@ impl Leader<'_> {
         let partitions = cursors.iter().map(|(index, cursor)| FetchPartition {
             partition: *index as i32,
             fetch_offset: cursor.offset.cast_signed(),
-            last_fetched_epoch: cursor.epoch.filter(|_| self.sends_epochs).unwrap_or(-1),
+            last_fetched_epoch: if self.sends_epochs {
+                cursor.epoch.unwrap_or(NO_EPOCH)
+            } else {
+                NO_EPOCH
+            },
             partition_max_bytes: request.max_bytes,
             ..Default::default()
         });
@@ -191,10 +215,12 @@ impl Leader<'_> {
         let topic_id = self.topic_id;
         let topics = vec![FetchTopic { topic, topic_id, partitions: partitions.collect() }];
         let request = FetchRequest { topics, min_bytes: 1, ..request };
+
         let response = self.connection.call(&request, self.fetch_version).await?;
         check_code(&self.connection, self.topic, response.error_code)?;
-        let results: Vec<_> = response.responses.into_iter().flat_map(|it| it.partitions).collect();
-        for result in results.iter().filter(|it| it.error_code != OUT_OF_RANGE) {
+        let results: Vec<_> =
+            response.responses.into_iter().flat_map(|topic| topic.partitions).collect();
+        for result in results.iter().filter(|result| result.error_code != OUT_OF_RANGE) {
             check_code(&self.connection, self.topic, result.error_code)?;
         }
         Ok(results)
@@ -218,11 +244,14 @@ impl Leader<'_> {
             topics: vec![ListOffsetsTopic { name: self.topic.into(), partitions: vec![partition] }],
             ..Default::default()
         };
-        let version = self.connection.version(ApiKey::ListOffsets, 5)?;
+
+        let version = self.connection.version(ApiKey::ListOffsets, LIST_OFFSETS_VERSION_MAX)?;
         let response = self.connection.call(&request, version).await?;
-        let result = response.topics.iter().flat_map(|it| &it.partitions).next();
-        check_code(&self.connection, self.topic, result.map_or(0, |it| it.error_code))?;
-        let offset = result.and_then(|it| u64::try_from(it.offset).ok());
+        let result = response.topics.iter().flat_map(|topic| &topic.partitions).next();
+        if let Some(result) = result {
+            check_code(&self.connection, self.topic, result.error_code)?;
+        }
+        let offset = result.and_then(|result| u64::try_from(result.offset).ok());
         offset.ok_or_else(|| self.connection.failed("its response lacks an offset"))
     }
 
@@ -233,6 +262,7 @@ impl Leader<'_> {
         let offset = cursor.last.map_or(previous, |(offset, _)| offset);
         let result = self.fetch_batch(index, offset).await?;
         if result.error_code == OUT_OF_RANGE {
+            // Either retention has removed the record, or the log now ends before it.
             let is_removed = self.offset(index, EARLIEST).await? > offset;
             return Ok(!is_removed);
         }
@@ -241,14 +271,25 @@ impl Leader<'_> {
             if self.fetch_batch(index, cursor.offset).await?.error_code == OUT_OF_RANGE {
                 return Ok(true);
             }
+            // In the second case, the attempt fails as it does during any change of the leader.
             check_code(&self.connection, self.topic, ErrorCode::LeaderNotAvailable.number())?;
         }
+
         let found = record_at(result.records.unwrap_or_default().into_bytes(), offset);
         let found = found.map_err(|error| self.invalid_batch(index, offset, error))?;
         // Compaction can have removed the record.
         let Some(record) = found else { return Ok(false) };
         let last = (offset, fingerprint(&record));
-        Ok(cursor.last.replace(last).is_some_and(|stored| stored != last))
+        let stored = cursor.last.replace(last);
+        Ok(stored.is_some_and(|stored| stored != last))
+    }
+
+    /// Makes a partition the last one of the next fetch. A broker fills its response in the order
+    /// of the request, so the partitions take turns.
+    fn rotate_past(&mut self, served: usize) {
+        if let Some(position) = self.partitions.iter().position(|index| *index == served) {
+            self.partitions.rotate_left(position + 1);
+        }
     }
 
     fn invalid_batch(&self, index: usize, offset: u64, error: BatchError) -> TaskError {
@@ -313,6 +354,7 @@ impl<'a> KafkaSource<'a> {
         }
     }
 
+    /// Connects a source that continues at its checkpoint, or begins at `start` if it has none.
     pub(crate) async fn connect(
         remote: &'a Remote,
         local: &mut ConnectorClient,
@@ -322,8 +364,10 @@ impl<'a> KafkaSource<'a> {
         let stored = local.position::<SourcePosition>()?.filter(|stored| stored.topic == name);
         let mut connection = bootstrap(remote, &local.client_id).await?;
         // Only a new source creates its topic, if the cluster allows that.
-        let metadata = read_metadata(&mut connection, name, stored.is_none()).await?;
+        let if_missing = if stored.is_none() { MissingTopic::Create } else { MissingTopic::Fail };
+        let metadata = read_metadata(&mut connection, name, if_missing).await?;
         drop(connection);
+
         let mut source = Self::new(remote, name, &local.client_id, &local.monitor, metadata);
         source.topic_id = stored.as_ref().and_then(|stored| stored.topic_id).map(Uuid);
         source.cursors = stored.as_ref().map(SourcePosition::cursors).unwrap_or_default();
@@ -336,6 +380,7 @@ impl<'a> KafkaSource<'a> {
                 }
             }
         }
+
         source.check_history().await?;
         local.save(&source.checkpoint()).await?;
         if stored.is_none() && start == Start::New && source.monitor.can_have_lost_checkpoint() {
@@ -355,6 +400,7 @@ impl<'a> KafkaSource<'a> {
         self.keeps_offsets = true;
         self.cursors = stored.iter().map(|cursor| cursor.unwrap_or_default()).collect();
         self.connect_leaders().await?;
+
         for leader in &mut self.leaders {
             for index in leader.partitions.clone() {
                 if stored.get(index) == Some(&None) {
@@ -401,9 +447,11 @@ impl<'a> KafkaSource<'a> {
         for (index, address) in leaders.iter().enumerate() {
             partitions.entry(address).or_default().push(index);
         }
+
         self.leaders.clear();
         for (address, partitions) in partitions {
             let connection = Connection::open(self.remote, address, &self.client_id).await?;
+            // A broker without topic ids reports zero, so the topic must be fetched by name.
             let highest = if *id == Uuid::ZERO { FETCH_BY_ID - 1 } else { FETCH_BY_ID };
             self.leaders.push(Leader {
                 fetch_version: connection.version(ApiKey::Fetch, highest)?,
@@ -414,7 +462,10 @@ impl<'a> KafkaSource<'a> {
                 partitions,
             });
         }
-        if self.topic_id.is_some_and(|known| known != *id && ![known, *id].contains(&Uuid::ZERO)) {
+
+        let is_recreated =
+            self.topic_id.is_some_and(|known| known != *id && ![known, *id].contains(&Uuid::ZERO));
+        if is_recreated {
             self.report_restart(&format!("topic {}", self.name))?;
             self.cursors.clear();
         }
@@ -426,9 +477,9 @@ impl<'a> KafkaSource<'a> {
 
     /// Starts again in each partition that has another history.
     async fn check_history(&mut self) -> Result<(), TaskError> {
-        for at in 0..self.leaders.len() {
-            for index in self.leaders[at].partitions.clone() {
-                let leader = &mut self.leaders[at];
+        for leader_index in 0..self.leaders.len() {
+            for index in self.leaders[leader_index].partitions.clone() {
+                let leader = &mut self.leaders[leader_index];
                 let cursor = &mut self.cursors[index];
                 if leader.has_diverged(index, cursor).await? {
                     let first = leader.offset(index, EARLIEST).await?;
@@ -457,7 +508,9 @@ impl<'a> KafkaSource<'a> {
         let is_by_name = self.leaders.iter().any(|leader| leader.fetch_version < FETCH_BY_ID);
         let mut is_doubtful = is_by_name && self.fetched_at.elapsed() >= CHECK_AFTER;
         if is_doubtful || self.refresh_at <= Instant::now() {
-            let metadata = read_metadata(&mut self.leaders[0].connection, self.name, false).await?;
+            let metadata =
+                read_metadata(&mut self.leaders[0].connection, self.name, MissingTopic::Fail)
+                    .await?;
             self.refresh_at = Instant::now() + REFRESH_INTERVAL;
             if metadata != self.metadata {
                 self.metadata = metadata;
@@ -478,6 +531,7 @@ impl<'a> KafkaSource<'a> {
         budget: usize,
     ) -> Result<Vec<(usize, T)>, TaskError> {
         Box::pin(self.refresh()).await?;
+
         let began = Instant::now();
         let count = self.leaders.len();
         // A leader without records must not delay the others.
@@ -486,6 +540,7 @@ impl<'a> KafkaSource<'a> {
         let batch = Box::pin(self.fetch(wait, decode, budget)).await?;
         self.leaders.rotate_left(1);
         self.fetched_at = Instant::now();
+
         if self.idle_fetches > 0 {
             // A broker can answer at once, for example while a transaction is open.
             tokio::time::sleep_until(began + wait / 2).await;
@@ -510,22 +565,27 @@ impl<'a> KafkaSource<'a> {
         let cursors = leader.partitions.iter().map(|index| (*index, self.cursors[*index]));
         let cursors = cursors.collect();
         let results = leader.fetch(request, cursors).await?;
+
         let mut batch = Vec::new();
-        let mut advanced = None;
+        let mut first_advanced = None;
         for result in results {
             let index = usize::try_from(result.partition_index).unwrap_or(usize::MAX);
             let leader = &mut self.leaders[0];
             let Some(end) = self.ends.get_mut(index) else {
                 return Err(leader.connection.failed("its response has an unknown partition"));
             };
+
             let offset = self.cursors[index].offset;
-            if result.error_code == OUT_OF_RANGE || result.diverging_epoch.end_offset >= 0 {
+            let has_diverged = result.diverging_epoch.end_offset >= 0;
+            if result.error_code == OUT_OF_RANGE || has_diverged {
                 *end = None;
                 let first = leader.offset(index, EARLIEST).await?;
                 if result.error_code == OUT_OF_RANGE && first > offset {
+                    // The broker has removed records before the source has read them.
                     self.expired += first - offset;
                     self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
                 } else {
+                    // The log no longer has the history that the cursor belongs to.
                     leader.sends_epochs = false;
                     self.restart(index, first)?;
                 }
@@ -541,17 +601,21 @@ impl<'a> KafkaSource<'a> {
                 batch.extend(records.into_iter().map(|record| (index, record)));
             }
             if self.cursors[index].offset != offset {
-                advanced.get_or_insert(index);
+                first_advanced.get_or_insert(index);
             }
         }
-        self.idle_fetches = advanced.map_or(self.idle_fetches.saturating_add(1), |_| 0);
-        // A broker fills its response in the order of the request, so the partitions take turns.
-        let partitions = &mut self.leaders[0].partitions;
-        let served = partitions.iter().position(|index| Some(*index) == advanced);
-        partitions.rotate_left(served.map_or(0, |at| at + 1));
+
+        match first_advanced {
+            Some(index) => {
+                self.idle_fetches = 0;
+                self.leaders[0].rotate_past(index);
+            }
+            None => self.idle_fetches = self.idle_fetches.saturating_add(1),
+        }
         Ok(batch)
     }
 
+    /// Returns the number of offsets after the cursors, or `None` while an end is unknown.
     pub(super) fn backlog(&self) -> Option<u64> {
         self.ends.iter().zip(&self.cursors).try_fold(0, |sum: u64, (end, cursor)| {
             Some(sum.saturating_add((*end)?.saturating_sub(cursor.offset)))
@@ -591,6 +655,7 @@ impl Source for KafkaSource<'_> {
             record: from_kafka(record),
             can_repeat: true,
         }));
+
         let oldest_ms = batch.iter().map(|incoming| incoming.record.timestamp_ms).min();
         self.monitor.update(|status| {
             status.backlog =

@@ -24,6 +24,9 @@ const SESSION_EXPIRY_SECONDS: u32 = 7 * 86_400;
 /// The Maximum Packet Size. An MQTT 5 broker discards larger messages.
 const PACKET_BYTES_MAX: u32 = 17 << 20;
 const READ_BYTES: usize = 64 << 10;
+/// The first byte of a PUBACK, and the reason code "Packet too large".
+const PUBACK: u8 = 0x40;
+const PACKET_TOO_LARGE: u8 = 0x95;
 /// The codes of a DISCONNECT that do not depend on the content of a message.
 const UNAVAILABLE: [ReasonCode; 5] = [
     ReasonCode::ServerBusy,
@@ -74,12 +77,14 @@ impl<'a> Client<'a> {
         let open = |version| Box::pin(Self::open(remote, client_id, session, version));
         let mut handshake = open(Version::V5).await?;
         if let Handshake::Unanswered(error) = handshake {
-            // A broker that has only just started must not lose the features of MQTT 5.
+            // MQTT 3.1.1 only tests whether a broker is there. MQTT 5 is then tried again, because
+            // a broker that has only just started must not lose its features.
             if matches!(open(Version::V311).await?, Handshake::Unanswered(_)) {
                 return Err(error);
             }
             handshake = open(Version::V5).await?;
         }
+
         if !matches!(handshake, Handshake::Accepted(_)) {
             handshake = open(Version::V311).await?;
         }
@@ -89,6 +94,7 @@ impl<'a> Client<'a> {
         }
     }
 
+    /// Opens a connection, and attempts the handshake with one version.
     async fn open(
         remote: &'a Remote,
         client_id: &str,
@@ -111,6 +117,7 @@ impl<'a> Client<'a> {
             maximum_packet_size: NonZeroU32::new(PACKET_BYTES_MAX),
             ..Properties::default()
         }));
+
         let address = remote.addresses.first().map_or("", String::as_str);
         let stream = async { open_stream(remote, address).await.map_err(|error| failed(&error)) };
         let stream = remote.within_timeout(stream).await?;
@@ -126,6 +133,7 @@ impl<'a> Client<'a> {
             unanswered_pings: 0,
             silent_pings: 0,
         });
+
         client.send(&Packet::Connect(connect))?;
         let connack = loop {
             if let Err(error) = remote.within_timeout(client.exchange()).await {
@@ -139,6 +147,7 @@ impl<'a> Client<'a> {
                 Err(error) => return Ok(Handshake::WrongVersion(error)),
             }
         };
+
         let refusal = failed(&format!("it answered {:?}", connack.code));
         if connack.code == ReasonCode::UnsupportedProtocolVersion {
             return Ok(Handshake::WrongVersion(refusal));
@@ -221,6 +230,7 @@ impl<'a> Client<'a> {
             if let Some(packet) = self.try_next()? {
                 return Ok(packet);
             }
+            // A timeout only means that the next ping is due.
             timeout_at(self.pinged_at + interval, self.exchange()).await.unwrap_or(Ok(()))?;
         }
     }
@@ -228,18 +238,20 @@ impl<'a> Client<'a> {
     /// Returns the next packet if it has been read completely.
     fn try_next(&mut self) -> Result<Option<Packet>, TaskError> {
         // Mosquitto sends a PUBACK with the code "Packet too large", which MQTT 5 and the codec forbid.
-        if let [0x40, length @ 3..=0x7f, high, low, 0x95, ..] = self.input[..]
+        if let [PUBACK, length @ 3..=0x7f, high, low, PACKET_TOO_LARGE, ..] = self.input[..]
             && self.input.len() >= 2 + usize::from(length)
             && let Some(id) = PacketId::new(u16::from_be_bytes([high, low]))
         {
             self.input.advance(2 + usize::from(length));
             return Ok(Some(Packet::PubAck(Ack::new(id, ReasonCode::PacketTooLarge))));
         }
+
         let packet_bytes_max = PACKET_BYTES_MAX;
         let user_properties_max = u16::MAX;
         let limits = Limits { packet_bytes_max, user_properties_max, ..Limits::default() };
         let packet = decode(&mut self.input, self.version, &limits);
         let packet = packet.map_err(|error| self.lost(error))?;
+
         if let Some(Packet::Disconnect(disconnect)) = &packet {
             self.is_unavailable = UNAVAILABLE.contains(&disconnect.code);
             return Err(self.lost(format!("it sent DISCONNECT with {:?}", disconnect.code)));

@@ -112,12 +112,15 @@ impl<'a> RawField<'a> {
 
     fn text(self) -> Result<Cow<'a, str>, &'static str> {
         let text = match self {
-            Self::Json(json) => match json.strip_prefix('"').and_then(|it| it.strip_suffix('"')) {
-                Some(escaped) if escaped.contains('\\') => {
-                    serde_json::from_str(json).ok().map(Cow::Owned)
+            Self::Json(json) => {
+                match json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+                    Some(escaped) if escaped.contains('\\') => {
+                        serde_json::from_str(json).ok().map(Cow::Owned)
+                    }
+                    Some(unquoted) => Some(unquoted.into()),
+                    None => Some(json.into()),
                 }
-                content => Some(content.unwrap_or(json).into()),
-            },
+            }
             Self::Bytes(Cow::Borrowed(bytes)) => str::from_utf8(bytes).ok().map(Cow::Borrowed),
             Self::Bytes(Cow::Owned(bytes)) => String::from_utf8(bytes).ok().map(Cow::Owned),
             Self::Integer(number) => Some(number.to_string().into()),
@@ -126,8 +129,8 @@ impl<'a> RawField<'a> {
     }
 }
 
+/// Converts the text of a value to the type of its column.
 fn parse(text: Cow<'_, str>, kind: ColumnType) -> Result<Cell<'_>, &'static str> {
-    let double = || text.trim().parse::<f64>().ok().filter(|number| number.is_finite());
     match kind {
         ColumnType::Boolean => match text.trim() {
             "true" | "1" => Ok(Cell::Boolean(true)),
@@ -135,31 +138,48 @@ fn parse(text: Cow<'_, str>, kind: ColumnType) -> Result<Cell<'_>, &'static str>
             _ => Err("expected true or false"),
         },
         ColumnType::Long => {
-            // A pipeline writes every number as a double.
-            let is_whole = |number: &f64| number.fract() == 0.0 && number.abs() < INEXACT_INTEGER;
-            let long = text.trim().parse::<i64>().ok();
-            let long = long.or_else(|| double().filter(is_whole).map(|number| number as i64));
-            let long = long.or_else(|| text.parse::<bool>().ok().map(i64::from));
-            long.map(Cell::Long).ok_or("expected an integer of at most 64 bits")
+            parse_long(&text).map(Cell::Long).ok_or("expected an integer of at most 64 bits")
         }
-        ColumnType::Double => double().map(Cell::Double).ok_or("expected a number"),
+        ColumnType::Double => parse_double(&text).map(Cell::Double).ok_or("expected a number"),
         ColumnType::String => Ok(Cell::Text(text)),
         ColumnType::Json if serde_json::from_str::<IgnoredAny>(&text).is_ok() => {
             Ok(Cell::Text(text))
         }
         ColumnType::Json => Err("expected JSON"),
         ColumnType::Bytes => Ok(Cell::Bytes(text.into_owned().into_bytes().into())),
-        ColumnType::Timestamp { unit_us } => {
-            if let Ok(number) = text.parse::<i64>() {
-                timestamp(number.saturating_mul(unit_us.ok_or(NO_UNIT)?.into()))
-            } else if let Some(number) = double() {
-                timestamp((number * f64::from(unit_us.ok_or(NO_UNIT)?)).round() as i64)
-            } else if let Ok(time) = OffsetDateTime::parse(&text, &Rfc3339) {
-                timestamp(time.unix_timestamp() * 1_000_000 + i64::from(time.microsecond()))
-            } else {
-                Ok(Cell::Text(text))
-            }
-        }
+        ColumnType::Timestamp { unit_us } => parse_timestamp(text, unit_us),
+    }
+}
+
+fn parse_double(text: &str) -> Option<f64> {
+    text.trim().parse::<f64>().ok().filter(|number| number.is_finite())
+}
+
+/// Reads an integer, a double without a fraction, or a Boolean as 0 or 1.
+fn parse_long(text: &str) -> Option<i64> {
+    if let Ok(number) = text.trim().parse::<i64>() {
+        return Some(number);
+    }
+    // A pipeline writes every number as a double.
+    if let Some(number) = parse_double(text)
+        && number.fract() == 0.0
+        && number.abs() < INEXACT_INTEGER
+    {
+        return Some(number as i64);
+    }
+    text.parse::<bool>().ok().map(i64::from)
+}
+
+fn parse_timestamp(text: Cow<'_, str>, unit_us: Option<u32>) -> Result<Cell<'_>, &'static str> {
+    if let Ok(number) = text.parse::<i64>() {
+        timestamp(number.saturating_mul(unit_us.ok_or(NO_UNIT)?.into()))
+    } else if let Some(number) = parse_double(&text) {
+        timestamp((number * f64::from(unit_us.ok_or(NO_UNIT)?)).round() as i64)
+    } else if let Ok(time) = OffsetDateTime::parse(&text, &Rfc3339) {
+        timestamp(time.unix_timestamp() * 1_000_000 + i64::from(time.microsecond()))
+    } else {
+        // The target may know this format.
+        Ok(Cell::Text(text))
     }
 }
 

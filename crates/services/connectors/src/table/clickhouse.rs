@@ -83,9 +83,12 @@ impl<'a> ClickHouseSink<'a> {
         let fields = find_fields(&described, &mapper.columns)
             .map_err(|reason| endpoint.error(&operation, reason))?;
         mapper.assign_types(|index| fields.get(index).map(|field| column_type(&field.family)));
-        let columns = Vec::from_iter(mapper.columns.iter().map(|one| quote(&one.name))).join(", ");
+
+        let columns =
+            Vec::from_iter(mapper.columns.iter().map(|column| quote(&column.name))).join(", ");
         let insert = format!("INSERT INTO {} ({columns}) FORMAT JSONEachRow", quote(table));
         let path = query_path(remote, &insert);
+
         // An insert without rows checks the permission, and that no column is computed.
         let response = endpoint.post(&path, Bytes::from_static(b"\n")).await?;
         if !response.status.is_success() {
@@ -114,16 +117,17 @@ async fn describe(endpoint: &Endpoint<'_>, table: &str) -> Result<Vec<Descriptio
 
 /// Returns the columns that are not computed.
 fn fillable_columns(described: &[Description]) -> Vec<String> {
-    let stored = described.iter().filter(|one| matches!(one.default_type.as_str(), "" | "DEFAULT"));
-    stored.map(|one| one.name.clone()).collect()
+    let stored =
+        described.iter().filter(|column| matches!(column.default_type.as_str(), "" | "DEFAULT"));
+    stored.map(|column| column.name.clone()).collect()
 }
 
 fn find_fields(described: &[Description], columns: &[Column]) -> Result<Vec<Field>, String> {
     let mut fields = Vec::new();
     for name in columns.iter().map(|column| &column.name) {
-        let found = described.iter().find(|one| one.name == *name);
-        let family =
-            family(&found.ok_or_else(|| format!("it has no column {name}"))?.r#type).to_owned();
+        let column = described.iter().find(|column| column.name == *name);
+        let column = column.ok_or_else(|| format!("it has no column {name}"))?;
+        let family = family(&column.r#type).to_owned();
         fields.push(Field { key: json!(name).to_string(), family });
     }
     Ok(fields)
@@ -155,12 +159,14 @@ impl Sink for ClickHouseSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let Self { inserter, mapper, fields, fillable } = self;
         let described = describe(&inserter.endpoint, inserter.table).await?;
-        if !find_fields(&described, &mapper.columns).is_ok_and(|found| found == *fields)
-            || fillable.as_ref().is_some_and(|names| *names != fillable_columns(&described))
-        {
+        let is_unchanged = find_fields(&described, &mapper.columns)
+            .is_ok_and(|current| current == *fields)
+            && fillable.as_ref().is_none_or(|names| *names == fillable_columns(&described));
+        if !is_unchanged {
             let operation = format!("insert into table {}", inserter.table);
             return Err(inserter.endpoint.error(&operation, TYPES_CHANGED));
         }
+
         lines::deliver(inserter, mapper, batch, |line, row, _| format_row(line, row, fields)).await
     }
 }
@@ -226,49 +232,60 @@ fn format_row(line: &mut String, row: Row<'_>, fields: &[Field]) -> Result<(), S
     let mut separator = "";
     line.push('{');
     for ((column, cell), Field { key, family }) in row.iter().zip(fields) {
-        let in_range = |number: i64| {
-            let error = || column.refuse(&format!("it is out of the range of {family}"));
-            fits(number, family).then_some(number).ok_or_else(error)
-        };
-        let is_json =
-            || column.kind == Some(ColumnType::Json) && column_type(family) == ColumnType::Json;
-        let value = match (cell, family.as_str()) {
-            (Cell::Null, _) => continue,
-            (Cell::Boolean(value), _) => u8::from(*value).to_string(),
-            (Cell::Long(value), _) => in_range(*value)?.to_string(),
-            (Cell::Double(value), _) => json!(value).to_string(),
-            (Cell::Timestamp(micros), "Date" | "Date32") => {
-                in_range(micros.div_euclid(1_000_000))?;
-                json!(date(*micros)).to_string()
-            }
-            // A Unix time does not depend on the time zone of the column.
-            (Cell::Timestamp(micros), "DateTime" | "DateTime64") => {
-                let seconds = in_range(micros.div_euclid(1_000_000))?;
-                if seconds < 0 {
-                    return Err(column.refuse("the time is before 1970"));
-                } else if family == "DateTime" {
-                    format!("\"{seconds:010}\"")
-                } else {
-                    format!("\"{seconds:010}.{:06}\"", micros % 1_000_000)
-                }
-            }
-            (Cell::Timestamp(micros), _) => json!(rfc3339(*micros)).to_string(),
-            (Cell::Text(text), "UInt64") => {
-                let error = || column.refuse("expected an integer in the range of UInt64");
-                unsigned(text).ok_or_else(error)?.to_string()
-            }
-            // A line break in JSON text can only be white space.
-            (Cell::Text(json), _) if is_json() => json.replace(['\n', '\r'], " "),
-            (Cell::Text(text), _) => json!(text).to_string(),
-            (Cell::Bytes(bytes), _) => {
-                let text =
-                    str::from_utf8(bytes).map_err(|_| column.refuse("expected UTF-8 text"))?;
-                json!(text).to_string()
-            }
-        };
-        _ = write!(line, "{separator}{key}:{value}");
-        separator = ",";
+        if let Some(value) = format_cell(column, cell, family)? {
+            _ = write!(line, "{separator}{key}:{value}");
+            separator = ",";
+        }
     }
     line.push('}');
     Ok(())
+}
+
+/// Returns a cell as JSON for a column of this type family, or `None` for a null.
+#[inline]
+fn format_cell(column: &Column, cell: &Cell<'_>, family: &str) -> Result<Option<String>, String> {
+    let in_range = |number: i64| {
+        if fits(number, family) {
+            Ok(number)
+        } else {
+            Err(column.refuse(&format!("it is out of the range of {family}")))
+        }
+    };
+    let is_json =
+        || column.kind == Some(ColumnType::Json) && column_type(family) == ColumnType::Json;
+
+    let value = match (cell, family) {
+        (Cell::Null, _) => return Ok(None),
+        (Cell::Boolean(value), _) => u8::from(*value).to_string(),
+        (Cell::Long(value), _) => in_range(*value)?.to_string(),
+        (Cell::Double(value), _) => json!(value).to_string(),
+        (Cell::Timestamp(micros), "Date" | "Date32") => {
+            in_range(micros.div_euclid(1_000_000))?;
+            json!(date(*micros)).to_string()
+        }
+        // A Unix time does not depend on the time zone of the column.
+        (Cell::Timestamp(micros), "DateTime" | "DateTime64") => {
+            let seconds = in_range(micros.div_euclid(1_000_000))?;
+            if seconds < 0 {
+                return Err(column.refuse("the time is before 1970"));
+            } else if family == "DateTime" {
+                format!("\"{seconds:010}\"")
+            } else {
+                format!("\"{seconds:010}.{:06}\"", micros % 1_000_000)
+            }
+        }
+        (Cell::Timestamp(micros), _) => json!(rfc3339(*micros)).to_string(),
+        (Cell::Text(text), "UInt64") => {
+            let error = || column.refuse("expected an integer in the range of UInt64");
+            unsigned(text).ok_or_else(error)?.to_string()
+        }
+        // A line break in JSON text can only be white space.
+        (Cell::Text(json), _) if is_json() => json.replace(['\n', '\r'], " "),
+        (Cell::Text(text), _) => json!(text).to_string(),
+        (Cell::Bytes(bytes), _) => {
+            let text = str::from_utf8(bytes).map_err(|_| column.refuse("expected UTF-8 text"))?;
+            json!(text).to_string()
+        }
+    };
+    Ok(Some(value))
 }

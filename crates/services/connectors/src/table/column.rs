@@ -87,13 +87,16 @@ impl Source {
     fn parse(text: &str) -> Option<Self> {
         let (variable, mut rest) = split_name(text)?;
         let mut steps = Vec::new();
-        while !rest.is_empty() && steps.len() < PATH_STEPS_MAX {
-            let step;
-            (step, rest) = split_step(rest)?;
+        while !rest.is_empty() {
+            if steps.len() == PATH_STEPS_MAX {
+                return None;
+            }
+            let (step, after_step) = split_step(rest)?;
             steps.push(step);
+            rest = after_step;
         }
+
         Some(match (variable, &steps[..]) {
-            _ if !rest.is_empty() => return None,
             ("value", steps) => Self::Value(steps.to_vec()),
             ("payload", []) => Self::Payload,
             ("subject", []) => Self::Subject,
@@ -137,7 +140,8 @@ impl Source {
             Self::Token(index) => input.subject.plain_tokens().nth(*index).map(RawField::Bytes),
             Self::Key => record.key.as_deref().map(bytes),
             Self::Header(name) => {
-                let header = record.headers.iter().rfind(|one| one.name == name.as_bytes())?;
+                let header =
+                    record.headers.iter().rfind(|header| header.name == name.as_bytes())?;
                 header.value.as_deref().map(bytes)
             }
             Self::ClientId | Self::User => {
@@ -164,13 +168,17 @@ fn split_step(text: &str) -> Option<(String, &str)> {
     } else if let Some(rest) = text.strip_prefix("['") {
         return rest.split_once("']").map(|(name, rest)| (name.to_owned(), rest));
     }
+
     let text = text.strip_prefix('[')?;
     if !text.starts_with('"') {
         let (index, rest) = text.split_once(']')?;
         return Some((index.parse::<usize>().ok()?.to_string(), rest));
     }
+
     let mut names = serde_json::Deserializer::from_str(text).into_iter::<String>();
-    Some((names.next()?.ok()?, text.get(names.byte_offset()..)?.strip_prefix(']')?))
+    let name = names.next()?.ok()?;
+    let rest = text.get(names.byte_offset()..)?.strip_prefix(']')?;
+    Some((name, rest))
 }
 
 /// The paths of all columns that are parts of the payload.
@@ -243,6 +251,7 @@ impl<'a> Search<'_, 'a> {
         if let Some(child) = self.node.children.get(name) {
             return child.descend(value.get(), self.parts);
         }
+        // An implied column also takes a field in another case, but an exact match replaces it.
         if !self.node.implied.is_empty()
             && let Some(column) = self.node.implied.get(&name.to_lowercase())
         {

@@ -62,6 +62,7 @@ impl CommitLog {
         if log.commits == 0 {
             return Ok((log, None));
         }
+
         let path = log.commit_path(log.commits);
         let content = async { log.store.get(&path).await?.bytes().await }.await;
         let content = content.map_err(|error| log.failed("read the position", &error))?;
@@ -82,6 +83,7 @@ impl CommitLog {
             let last = self.store.head(&self.commit_path(self.commits)).await;
             last.map_err(|error| self.failed("find the last commit", &error))?;
         }
+
         let id = &self.id;
         let number = self.commits + 1;
         let time = now_ms();
@@ -93,6 +95,7 @@ impl CommitLog {
             // The time keeps the names unique if the commits were deleted.
             commit.files.push((staged, format!("{directory}/{id}-{time}-{number}.parquet")));
         }
+
         let path = self.commit_path(number);
         let content = serde_json::json!(commit).to_string();
         let created = self.store.put_opts(&path, content.into(), PutMode::Create.into()).await;
@@ -102,17 +105,28 @@ impl CommitLog {
             Err(Error::AlreadyExists { .. }) => return Err(fenced()),
             Err(error) => return Err(self.failed("store the position", &error)),
         }
+
         // The number is also free if its commit is so old that it was deleted.
         let objects = self.list().await?;
         if last_commit(&objects) != number {
             return Err(fenced());
         }
+
         self.publish(&commit).await?;
         self.commits = number;
-        for (own, path) in objects {
-            let is_published = commit.files.iter().any(|(staged, _)| staged == path.as_ref());
+        self.delete_obsolete(objects, &commit).await
+    }
+
+    /// Deletes the old commits, and the staged files that failed writers have left behind.
+    async fn delete_obsolete(
+        &self,
+        objects: Vec<(u64, Path)>,
+        last: &Commit,
+    ) -> Result<(), TaskError> {
+        for (number, path) in objects {
+            let is_published = last.files.iter().any(|(staged, _)| staged == path.as_ref());
             let kept = if is_commit(&path) { COMMITS_KEPT } else { 0 };
-            if !is_published && own.saturating_add(kept) <= number {
+            if !is_published && number.saturating_add(kept) <= self.commits {
                 let deleted = ignore_missing(self.store.delete(&path).await);
                 deleted.map_err(|error| self.failed("delete an old commit", &error))?;
             }

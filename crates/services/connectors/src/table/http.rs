@@ -53,6 +53,7 @@ impl<'a> Endpoint<'a> {
         self.send(path, None).await
     }
 
+    /// Sends a POST if there is a body, and otherwise a GET.
     async fn send(&self, path: &str, body: Option<Bytes>) -> Result<Response, TaskError> {
         let remote = self.remote;
         let agent = self.agent.clone();
@@ -61,6 +62,7 @@ impl<'a> Endpoint<'a> {
         if let Some(authorization) = remote.authorization_header() {
             request = request.header("authorization", authorization);
         }
+
         let exchange = tokio::task::spawn_blocking(move || {
             let mut response = match body {
                 Some(body) => {
@@ -74,6 +76,7 @@ impl<'a> Endpoint<'a> {
             let body = String::from_utf8_lossy(&text).into_owned();
             Ok::<_, ureq::Error>(Response { status: response.status(), body })
         });
+
         let response = exchange.await.map_err(|error| self.error("send a request", error))?;
         response.map_err(|error| self.error("send a request", error))
     }

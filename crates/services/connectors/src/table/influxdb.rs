@@ -56,11 +56,17 @@ impl<'a> InfluxDbSink<'a> {
         tags: usize,
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
-        let time = mapper.columns.iter().position(|column| column.name == TIME);
-        mapper.assign_types(|index| match index < tags {
-            true => Some(ColumnType::String),
-            false => (Some(index) == time).then_some(ColumnType::TIMESTAMP),
+        let time_index = mapper.columns.iter().position(|column| column.name == TIME);
+        mapper.assign_types(|index| {
+            if index < tags {
+                Some(ColumnType::String)
+            } else if Some(index) == time_index {
+                Some(ColumnType::TIMESTAMP)
+            } else {
+                None
+            }
         });
+
         // Some versions accept a request without points, and others refuse only its content.
         let mut writer = Writer { endpoint: Endpoint::new(remote), empty_refusal: None };
         let response = writer.post(Bytes::new()).await?;
@@ -113,6 +119,7 @@ impl Sink for InfluxDbSink<'_> {
     }
 }
 
+/// Appends a row as `measurement,tag=value field=value time`. The first `tags` columns are tags.
 fn format_point(
     line: &mut String,
     measurement: &str,
@@ -121,6 +128,7 @@ fn format_point(
 ) -> Result<(), String> {
     escape(line, measurement, b", ");
     for (column, cell) in row.iter().take(tags) {
+        // A tag that is null or empty is left out.
         let Cell::Text(text) = cell else { continue };
         // The protocol cannot escape these characters.
         if text.contains(['\n', '\r', '\\']) {
@@ -132,47 +140,57 @@ fn format_point(
             escape(line, text, KEY_SPECIAL);
         }
     }
+
     // The position keeps the records of one millisecond from replacing each other.
     let position =
         i128::from(row.input.partition) * PARTITION_STEP_NS + i128::from(row.input.offset);
     let record_time = i128::from(row.input.record.timestamp_ms) * 1_000_000;
     let mut time_ns = record_time + position % 1_000_000;
+
+    // A space precedes the first field. `push_field` changes it to a comma for the others.
     let mut separator = ' ';
     for (column, cell) in row.iter().skip(tags).filter(|(_, cell)| **cell != Cell::Null) {
         if column.name == TIME {
             let Cell::Timestamp(micros) = cell else { return Err(column.refuse(NOT_A_TIME)) };
             time_ns = i128::from(*micros) * 1_000;
-            continue;
-        }
-        if column.name != ALL_FIELDS {
+        } else if column.name == ALL_FIELDS {
+            let Cell::Text(json) = cell else { return Err(column.refuse("expected an object")) };
+            let mut fields = BTreeMap::new();
+            flatten(json, "", 1, &mut fields).map_err(|reason| column.refuse(reason))?;
+            // A listed column takes precedence over a field with its name.
+            fields.retain(|name, _| {
+                name != TIME && row.columns.iter().all(|listed| listed.name != *name)
+            });
+            for (name, cell) in &fields {
+                push_field(line, &mut separator, name, cell)
+                    .map_err(|reason| column.refuse(reason))?;
+            }
+        } else {
             push_field(line, &mut separator, &column.name, cell)
                 .map_err(|reason| column.refuse(reason))?;
-            continue;
-        }
-        let Cell::Text(json) = cell else { return Err(column.refuse("expected an object")) };
-        let mut fields = BTreeMap::new();
-        flatten(json, "", 1, &mut fields).map_err(|reason| column.refuse(reason))?;
-        fields.retain(|name, _| name != TIME && row.columns.iter().all(|own| own.name != *name));
-        for (name, cell) in &fields {
-            push_field(line, &mut separator, name, cell).map_err(|reason| column.refuse(reason))?;
         }
     }
-    if separator == ' ' {
+
+    let has_fields = separator != ' ';
+    if !has_fields {
         return Err("the record has no value for any field".to_owned());
     }
     _ = write!(line, " {time_ns}");
     Ok(())
 }
 
+/// Appends `name=value` after the separator, and sets the separator for the next field.
 fn push_field(
     line: &mut String,
     separator: &mut char,
     name: &str,
     cell: &Cell<'_>,
 ) -> Result<(), &'static str> {
-    line.push(std::mem::replace(separator, ','));
+    line.push(*separator);
+    *separator = ',';
     escape(line, name, KEY_SPECIAL);
     line.push('=');
+
     match cell {
         Cell::Null => {}
         Cell::Boolean(value) => _ = write!(line, "{value}"),
@@ -205,9 +223,12 @@ fn flatten<'a>(
             return Err(
                 "the name of a field is too long, or has a control character or a backslash",
             );
-        } else if fields.len() >= COLUMNS_MAX {
+        }
+        if fields.len() >= COLUMNS_MAX {
             return Err("the object has too many fields");
-        } else if value.starts_with('{') && depth < OBJECT_DEPTH_MAX {
+        }
+
+        if value.starts_with('{') && depth < OBJECT_DEPTH_MAX {
             flatten(value, &format!("{name}_"), depth + 1, fields)?;
         } else if value != "null" {
             fields.insert(name, RawField::Json(value).convert(None)?);

@@ -32,18 +32,23 @@ pub(super) async fn deliver(
     batch: &[Outgoing],
     format: impl Fn(&mut String, Row<'_>, &Outgoing) -> Result<(), String> + Send + Sync,
 ) -> Result<Rejections, TaskError> {
+    // Line `n` is `text[bounds[n]..bounds[n + 1]]`, and has the record `batch[indexes[n]]`.
     let mut text = String::new();
     let mut indexes = Vec::new();
     let mut bounds = vec![0];
     let mapped = mapper.map(batch, |index, row| {
-        format(&mut text, row, &batch[index])
-            .inspect_err(|_| text.truncate(bounds[indexes.len()]))?;
+        let line_start = text.len();
+        if let Err(reason) = format(&mut text, row, &batch[index]) {
+            text.truncate(line_start);
+            return Err(reason);
+        }
         text.push('\n');
         indexes.push(index);
         bounds.push(text.len());
         Ok(())
     });
     let mut rejections = mapped.await?;
+
     let refused = insert_all(target, text.into(), &bounds).await?;
     rejections.extend(refused.into_iter().map(|(line, reason)| (indexes[line], reason)));
     Ok(rejections)
@@ -61,12 +66,13 @@ async fn insert_all(
     let mut first = 0;
     let mut count = lines;
     let mut refused = Vec::new();
+
     while first < lines {
         count = count.min(lines - first);
         match target.insert(text.slice(bounds[first]..bounds[first + count])).await? {
             Answer::Accepted => {
                 first += count;
-                count = 2 * count;
+                count *= 2;
             }
             Answer::Refused(_) | Answer::TooMany(_) if count > 1 => count /= 2,
             Answer::Refused(reason) => {

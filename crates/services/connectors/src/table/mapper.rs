@@ -39,6 +39,7 @@ pub(super) struct SchemaOrigin {
 impl Mapper {
     /// Creates a mapper for the current schema, which fails when that changes.
     pub(super) async fn open(columns: &[Column], origin: SchemaOrigin) -> Result<Self, TaskError> {
+        // No column reads a field of the payload, so the schema does not matter.
         if !columns.is_empty() && PathTree::new(columns).is_empty() {
             return Self::new(columns, None);
         }
@@ -55,8 +56,10 @@ impl Mapper {
         let fields = schema.as_ref().map(PayloadSchema::fields).transpose();
         let fields = fields.map_err(|reason| unusable_schema(&reason))?.unwrap_or_default();
         let columns = if columns.is_empty() { default_columns(&fields)? } else { columns.to_vec() };
+
         let own_type = |column: &Column| {
             let Source::Value(steps) = &column.source else { return column.source.own_type() };
+            // The schema gives types only to the fields at its top level.
             let field = fields.iter().find(|(name, _)| steps[..] == *std::slice::from_ref(name));
             field.map(|(_, kind)| column_type(*kind))
         };
@@ -70,12 +73,12 @@ impl Mapper {
         self.columns.iter().any(|column| column.name == ALL_FIELDS)
     }
 
-    /// Replaces that column with one for each of the target's `names` that has none yet.
+    /// Replaces the column `"*"` with one for each of the target's `names` that has none yet.
     pub(super) fn expand(mut self, names: &[String]) -> Result<Self, TaskError> {
-        let at = self.columns.iter().position(|column| column.name == ALL_FIELDS);
-        let Some(Source::Value(parent)) = at.map(|at| self.columns.remove(at).source) else {
-            return Ok(self);
-        };
+        let wildcard = self.columns.iter().position(|column| column.name == ALL_FIELDS);
+        let Some(index) = wildcard else { return Ok(self) };
+        let Source::Value(parent) = self.columns.remove(index).source else { return Ok(self) };
+
         for name in names {
             if self.columns.iter().all(|column| column.name != *name) {
                 let source = Source::Value(parent.iter().chain([name]).cloned().collect());
@@ -86,6 +89,7 @@ impl Mapper {
                 });
             }
         }
+
         if !(1..=COLUMNS_MAX).contains(&self.columns.len()) {
             return Err(TaskError(format!(
                 "\"*\" must give 1 to {COLUMNS_MAX} columns; list them instead"
@@ -121,12 +125,14 @@ impl Mapper {
             }
             self.schema = current;
         }
+
         let rejections = batch.iter().enumerate().filter_map(|(index, Outgoing { input, .. })| {
             self.map_record(input, |row| write(index, row)).err().map(|reason| (index, reason))
         });
         Ok(invalid(rejections.collect()))
     }
 
+    /// Converts one record to a row, and passes it to `write`.
     pub(super) fn map_record<T>(
         &self,
         input: &InputRecord,
@@ -137,19 +143,26 @@ impl Mapper {
             Some(schema) if !self.paths.is_empty() => schema.to_json(payload)?,
             Some(_) | None => Cow::Borrowed(payload),
         };
+
         let mut parts = vec![None; self.columns.len()];
         if !self.paths.is_empty() {
             let found = self.paths.find(&json, &mut parts);
             found.map_err(|error| format!("failed to read the payload as JSON: {error}"))?;
         }
-        if parts.iter().all(Option::is_none) && self.columns.iter().any(|one| one.is_implied) {
+        if parts.iter().all(Option::is_none) && self.columns.iter().any(|column| column.is_implied)
+        {
             return Err("no field has the name of a column; check the path of \"*\"".to_owned());
         }
+
         let mut cells = Vec::with_capacity(parts.len());
         for (column, part) in self.columns.iter().zip(parts) {
-            let found = column.source.get(input, part);
-            let cell = found.map_or(Ok(Cell::Null), |found| found.convert(column.kind));
-            cells.push(cell.map_err(|reason| column.refuse(reason))?);
+            let cell = match column.source.get(input, part) {
+                Some(field) => {
+                    field.convert(column.kind).map_err(|reason| column.refuse(reason))?
+                }
+                None => Cell::Null,
+            };
+            cells.push(cell);
         }
         write(Row { input, columns: &self.columns, cells: &cells })
     }
@@ -174,6 +187,7 @@ fn unusable_schema(reason: &str) -> TaskError {
 }
 
 impl SchemaOrigin {
+    /// Returns the schema that the streams require, if any. Fails if they name different subjects.
     async fn find(&self) -> Result<Option<PayloadSchema>, TaskError> {
         let streams = find_streams(&self.system, &self.input).await?;
         let (mut subjects, registry) = self.system.with_handle(|handle, conn| {
@@ -186,7 +200,9 @@ impl SchemaOrigin {
             let registry: Arc<dyn Any + Send + Sync> = registry;
             registry.downcast::<Registry>().ok()
         });
-        let Some((subject, registry)) = subjects.pop_first().zip(registry) else { return Ok(None) };
+        let Some(registry) = registry else { return Ok(None) };
+        let Some(subject) = subjects.pop_first() else { return Ok(None) };
+
         let permissions = self.client.with_handle(|handle, conn| handle.caller(conn).permissions);
         if !subjects.is_empty() {
             return Err(unusable_schema("the streams of `from` differ; choose one with `stream`"));
@@ -201,19 +217,23 @@ fn default_columns(fields: &[(String, FieldType)]) -> Result<Vec<Column>, TaskEr
     if fields.len() > COLUMNS_MAX {
         return Err(unusable_schema(&format!("it has over {COLUMNS_MAX} fields; set `columns`")));
     }
+
     let column = |name: &str, source| Column {
         name: name.to_owned(),
         kind: None,
         source,
         is_implied: false,
     };
-    let is_free =
-        |own: &Column| fields.iter().all(|(name, _)| !name.eq_ignore_ascii_case(&own.name));
     let mut columns =
         vec![column("subject", Source::Subject), column("timestamp", Source::Timestamp)];
-    columns.retain(is_free);
+    // A field of the schema takes precedence over a standard column with its name.
+    columns.retain(|standard| {
+        fields.iter().all(|(name, _)| !name.eq_ignore_ascii_case(&standard.name))
+    });
     columns.extend(fields.iter().map(|(name, _)| column(name, Source::Value(vec![name.clone()]))));
-    columns.extend(fields.is_empty().then(|| column("payload", Source::Payload)));
+    if fields.is_empty() {
+        columns.push(column("payload", Source::Payload));
+    }
     Ok(columns)
 }
 

@@ -33,6 +33,9 @@ const DATES_MAX: usize = 32;
 const CELL_BYTES: usize = 10;
 /// The number of rows that are passed to the library at once.
 const CHUNK_ROWS: usize = 4_096;
+/// The definition levels of a cell in an optional column.
+const LEVEL_NULL: i16 = 0;
+const LEVEL_PRESENT: i16 = 1;
 
 /// Writes rows to files.
 #[derive(Debug)]
@@ -73,6 +76,7 @@ impl<'a> ParquetSink<'a> {
         mapper.assign_types(|_| None);
         let schema = file_schema(&mapper.columns);
         let schema = schema.map_err(|reason| TaskError::failed("define the files", reason))?;
+
         let (log, stored) = open_log(remote, id, settings).await?;
         let schema = Arc::new(schema);
         let days = BTreeMap::new();
@@ -89,6 +93,7 @@ impl Sink for ParquetSink<'_> {
         });
         let rejections = mapped.await?;
         self.bytes += added;
+
         // A list can have twice the memory that it uses.
         let has_room = self.memory.as_mut().is_none_or(|memory| memory.try_add(2 * added).is_ok());
         if !has_room || self.bytes >= self.settings.flush_bytes || self.days.len() >= DATES_MAX {
@@ -125,10 +130,13 @@ impl ExactlyOnce for ParquetSink<'_> {
         });
         let files = encoded.await.map_err(|error| TaskError::failed("encode a file", error))?;
         let files = files.map_err(|error| TaskError::failed("encode a file", error))?;
+
         self.log.append(position, files).await?;
         self.bytes = 0;
         self.due_at = None;
-        self.memory.iter_mut().for_each(|memory| memory.set(0));
+        if let Some(memory) = &mut self.memory {
+            memory.set(0);
+        }
         Ok(())
     }
 }
@@ -159,6 +167,7 @@ fn add_row(days: &mut BTreeMap<i64, Vec<ColumnBuffer>>, row: Row<'_>) -> Result<
             return Err(column.refuse("a string has half of a UTF-16 surrogate pair"));
         }
     }
+
     let micros = row.input.record.timestamp_ms.saturating_mul(1_000);
     timestamp(micros).map_err(|reason| format!("invalid timestamp of the record: {reason}"))?;
     let empty = || vec![ColumnBuffer::default(); row.cells.len()];
@@ -171,6 +180,7 @@ fn has_unpaired_surrogate(mut json: &str) -> bool {
     let unit = |escape: &str| u16::from_str_radix(escape.strip_prefix('u')?.get(..4)?, 16).ok();
     while let Some((_, escape)) = json.split_once('\\') {
         json = match unit(escape) {
+            // A high surrogate must be followed by a low one, as in `ud83d\ude00`.
             Some(0xd800..=0xdbff) => match escape[5..].strip_prefix('\\').and_then(unit) {
                 Some(0xdc00..=0xdfff) => &escape[11..],
                 Some(_) | None => return true,
@@ -186,7 +196,7 @@ impl ColumnBuffer {
     /// Adds a cell, and returns its size in bytes.
     fn push(&mut self, cell: &Cell<'_>) -> usize {
         let before = self.content.len();
-        self.levels.push((!matches!(cell, Cell::Null)).into());
+        self.levels.push(if matches!(cell, Cell::Null) { LEVEL_NULL } else { LEVEL_PRESENT });
         match cell {
             Cell::Null => {}
             Cell::Boolean(value) => self.booleans.push(*value),
@@ -220,7 +230,8 @@ impl ColumnBuffer {
             let mut values =
                 self.lengths.iter().map(|length| ByteArray::from(content.split_to(*length)));
             for levels in self.levels.chunks(CHUNK_ROWS) {
-                let count = levels.iter().filter(|level| **level == 1).count();
+                // A null has a level, but no value.
+                let count = levels.iter().filter(|level| **level == LEVEL_PRESENT).count();
                 let values = Vec::from_iter(values.by_ref().take(count));
                 writer.typed::<ByteArrayType>().write_batch(&values, Some(levels), None)?;
             }
@@ -233,12 +244,11 @@ impl ColumnBuffer {
 fn file_schema(columns: &[Column]) -> Result<Type, String> {
     let mut fields = Vec::new();
     for Column { name, kind, .. } in columns {
+        if name.eq_ignore_ascii_case(PARTITION_KEY) {
+            return Err(format!("readers take {name} from the directory; rename it in `columns`"));
+        }
+
         let (physical, logical) = match kind {
-            _ if name.eq_ignore_ascii_case(PARTITION_KEY) => {
-                return Err(format!(
-                    "readers take {name} from the directory; rename it in `columns`"
-                ));
-            }
             None => return Err(format!("column {name} has no type; add it to `types`")),
             Some(ColumnType::Boolean) => (PhysicalType::BOOLEAN, None),
             Some(ColumnType::Long) => (PhysicalType::INT64, None),
@@ -247,13 +257,15 @@ fn file_schema(columns: &[Column]) -> Result<Type, String> {
             Some(ColumnType::Json) => (PhysicalType::BYTE_ARRAY, Some(LogicalType::Json)),
             Some(ColumnType::Bytes) => (PhysicalType::BYTE_ARRAY, None),
             Some(ColumnType::Timestamp { .. }) => {
-                (PhysicalType::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)))
+                let is_utc = true;
+                (PhysicalType::INT64, Some(LogicalType::timestamp(is_utc, TimeUnit::MICROS)))
             }
         };
         let field = Type::primitive_type_builder(name, physical).with_logical_type(logical);
         let field = field.with_repetition(Repetition::OPTIONAL).build();
         fields.push(Arc::new(field.map_err(|error| error.to_string())?));
     }
+
     Type::group_type_builder("schema")
         .with_fields(fields)
         .build()

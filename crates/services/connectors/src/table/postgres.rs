@@ -74,7 +74,7 @@ struct Database<'a> {
 }
 
 impl<'a> PostgresSink<'a> {
-    /// Connects and checks the table.
+    /// Connects and checks the table. `key` has the columns of an upsert, and is otherwise empty.
     pub(super) async fn connect(
         remote: &'a Remote,
         id: String,
@@ -83,17 +83,21 @@ impl<'a> PostgresSink<'a> {
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
         let (client, connection) = remote.within_timeout(Box::pin(log_in(remote))).await?;
+        // The schema includes its dot, so that it can precede the name of any table.
         let (schema, name) = match table.split_once('.') {
             Some((schema, name)) => (quote(schema) + ".", quote(name)),
             None => (String::new(), quote(table)),
         };
+
         let mut fillable = None;
         if mapper.has_wildcard() {
             let names = fillable_columns(remote, &client, table).await?;
             mapper = mapper.expand(&Vec::from_iter(names.keys().cloned()))?;
             fillable = Some(names);
         }
-        let columns = Vec::from_iter(mapper.columns.iter().map(|one| quote(&one.name))).join(", ");
+
+        let columns =
+            Vec::from_iter(mapper.columns.iter().map(|column| quote(&column.name))).join(", ");
         let copy = format!("COPY {schema}{name} ({columns}) FROM STDIN");
         let select = format!("SELECT {columns} FROM {schema}{name}");
         let mut database = Database {
@@ -107,6 +111,7 @@ impl<'a> PostgresSink<'a> {
             versions: (!key.is_empty()).then(|| format!("{schema}robustmq_versions")),
             is_in_transaction: false,
         };
+
         let types = database.types().await?;
         database.upsert = upsert::statement(
             &format!("{schema}{name}"),
@@ -117,8 +122,10 @@ impl<'a> PostgresSink<'a> {
             fillable.as_ref(),
         );
         database.examine().await?;
+
         mapper.assign_types(|index| types.get(index).map(column_type));
-        let arrays = types.iter().map(|one| matches!(one.kind(), Kind::Array(_))).collect();
+        let arrays =
+            types.iter().map(|sql_type| matches!(sql_type.kind(), Kind::Array(_))).collect();
         let positions = format!("{schema}robustmq_positions");
         Ok(Self { database, mapper, types, arrays, fillable, positions, id, commits: 0 })
     }
@@ -136,6 +143,7 @@ impl<'a> PostgresSink<'a> {
                 None => Ok(None),
             }
         };
+
         let operation = format!("read or create table {positions}");
         let Some((commits, position)) = database.run(&operation, read).await? else {
             return Ok(None);
@@ -181,7 +189,7 @@ impl Database<'_> {
         // A statement that is only prepared needs no permission to read.
         let prepare = self.client.prepare(&self.select);
         let statement = self.run(&format!("open table {}", self.table), prepare).await?;
-        Ok(statement.columns().iter().map(|one| one.type_().clone()).collect())
+        Ok(statement.columns().iter().map(|column| column.type_().clone()).collect())
     }
 
     /// Checks that the table accepts the statement, and ends the transaction.
@@ -199,9 +207,11 @@ impl Database<'_> {
     /// Begins a transaction unless one is open. The timeouts release the locks of a server that has
     /// stopped. All settings are local to the transaction, as a connection pooler requires.
     async fn begin(&mut self) -> Result<(), TaskError> {
-        if std::mem::replace(&mut self.is_in_transaction, true) {
+        if self.is_in_transaction {
             return Ok(());
         }
+        self.is_in_transaction = true;
+
         let timeout = self.remote.timeout.as_millis();
         let begin = format!(
             "BEGIN; SET LOCAL statement_timeout = {timeout}; \
@@ -241,20 +251,24 @@ impl Insert for Database<'_> {
 impl Sink for PostgresSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let Self { database, mapper, types, arrays, fillable, .. } = self;
+        // `undo` returns to the savepoint `batch`, and a refused insert to `accepted`. Both must
+        // follow the rows that the open transaction already has.
         if database.is_in_transaction {
             let next = "RELEASE batch; SAVEPOINT batch; SAVEPOINT accepted";
             database.run("set a savepoint", database.client.batch_execute(next)).await?;
         }
+
         let mut has_changed = database.types().await? != *types;
         if let Some(names) = fillable {
-            has_changed |= fillable_columns(database.remote, &database.client, database.table)
-                .await?
-                != *names;
+            let current =
+                fillable_columns(database.remote, &database.client, database.table).await?;
+            has_changed |= current != *names;
         }
         if has_changed {
             let operation = format!("copy rows into table {}", database.table);
             return Err(database_error(database.remote, &operation, TYPES_CHANGED));
         }
+
         let has_versions = database.versions.is_some();
         lines::deliver(database, mapper, batch, |line, row, record| {
             format_row(line, row, arrays)?;
@@ -291,6 +305,7 @@ impl ExactlyOnce for PostgresSink<'_> {
     async fn store(&mut self, position: &ReadPosition) -> Result<(), TaskError> {
         self.database.begin().await?;
         let Self { database, positions, id, .. } = &*self;
+        // Either statement returns no row if another writer has stored a position in the meantime.
         let statement = match self.commits {
             0 => format!(
                 "INSERT INTO {positions} (connector, commits, position) VALUES ($1, $2 + 1, $3) \
@@ -301,6 +316,7 @@ impl ExactlyOnce for PostgresSink<'_> {
                  WHERE connector = $1 AND commits = $2 RETURNING 1"
             ),
         };
+
         let commits = self.commits.cast_signed();
         let position = serde_json::json!(position).to_string();
         let requests = async {
@@ -311,8 +327,10 @@ impl ExactlyOnce for PostgresSink<'_> {
             let end = if is_current { "COMMIT" } else { "ROLLBACK" };
             client.batch_execute(end).await.map(|()| is_current)
         };
+
         let operation = format!("store the position in table {positions}");
-        if !database.run(&operation, requests).await? {
+        let is_stored = database.run(&operation, requests).await?;
+        if !is_stored {
             return Err(database_error(database.remote, &operation, FENCED));
         }
         self.commits += 1;
@@ -332,6 +350,7 @@ async fn fillable_columns(
                  WHERE attrelid = $1::regclass AND attnum > 0 AND NOT attisdropped \
                  AND attgenerated = '' AND attidentity = '' \
                  AND COALESCE(pg_get_expr(adbin, adrelid), '') !~ 'nextval|uuid'";
+
     let quoted = Vec::from_iter(table.splitn(2, '.').map(quote)).join(".");
     let failed =
         |error: Error| database_error(remote, &format!("open table {table}"), &describe(&error));
@@ -346,6 +365,7 @@ async fn log_in(remote: &Remote) -> Result<(Client, JoinSet<Result<(), Error>>),
     let failed = |cause: String| TaskError::failed(format!("connect to {remote}"), cause);
     let stream = open_stream(remote).await.map_err(|error| failed(error.to_string()))?;
     let mut config = Config::new();
+    // The stream already has TLS if it needs it, so the library must not negotiate it again.
     config.ssl_mode(SslMode::Disable).application_name("RobustMQ").dbname(&remote.path);
     if let Some(login) = &remote.login {
         config.user(&login.user).password(&login.password);
@@ -390,6 +410,10 @@ fn refusal(error: &Error) -> Option<Answer> {
     let is_in_row = error.as_db_error()?.where_().is_some_and(|place| place.starts_with("COPY "));
     let is_row_error = ROW_ERRORS.iter().any(|prefix| code.code().starts_with(prefix))
         || (is_in_row && INPUT_ERRORS.contains(code));
+    if !is_row_error {
+        return None;
+    }
+
     // Only the message of a violated constraint quotes no value.
     let rejection = if code.code().starts_with("23") {
         Rejection::refused(format!("PostgreSQL refused the row: {}", describe(error)))
@@ -397,7 +421,7 @@ fn refusal(error: &Error) -> Option<Answer> {
         let reason = format!("PostgreSQL refused the row with SQLSTATE {}", code.code());
         Rejection::Refused { reason, detail: Some(error.as_db_error()?.message().to_owned()) }
     };
-    is_row_error.then_some(Answer::Refused(rejection))
+    Some(Answer::Refused(rejection))
 }
 
 /// The database parses the text of all other types.

@@ -39,29 +39,47 @@ pub(super) fn statement(
     let mut names = Vec::new();
     let mut values = Vec::new();
     let mut updates = Vec::new();
-    let mut distinct = Vec::new();
+    let mut key_values = Vec::new();
     for (index, (column, kind)) in columns.iter().zip(types).enumerate() {
         let name = quote(&column.name);
         let kind = format!("{}.{}", quote(kind.schema()), quote(kind.name()));
-        let default =
-            fillable.filter(|_| column.is_implied).and_then(|all| all.get(&column.name)?.as_ref());
+        let default = match fillable {
+            Some(defaults) if column.is_implied => {
+                defaults.get(&column.name).and_then(Option::as_ref)
+            }
+            Some(_) | None => None,
+        };
         has_defaults |= default.is_some();
-        values.push(match default {
+        let value = match default {
             Some(default) => format!("COALESCE((cells->>{index})::{kind}, ({default})::{kind})"),
             None => format!("(cells->>{index})::{kind}"),
-        });
+        };
+
+        if key.contains(&column.name) {
+            key_values.push(value.clone());
+        }
+        values.push(value);
         updates.push(format!("{name} = EXCLUDED.{name}"));
-        distinct.extend(key.contains(&column.name).then(|| values[index].clone()));
         names.push(name);
     }
-    let key = key.iter().map(|name| quote(name)).collect();
-    let [names, values, updates, distinct, key] =
-        [names, values, updates, distinct, key].map(|list: Vec<String>| list.join(", "));
+
+    let names = names.join(", ");
+    let values = values.join(", ");
     let rows = "jsonb_array_elements($1::jsonb) WITH ORDINALITY AS batch (cells, line)";
+    // Only a sink with a key has a table of versions.
     let Some(versions) = versions else {
-        return has_defaults
-            .then(|| format!("INSERT INTO {table} ({names}) SELECT {values} FROM {rows}"));
+        if !has_defaults {
+            return None;
+        }
+        return Some(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {rows}"));
     };
+
+    let updates = updates.join(", ");
+    let distinct = key_values.join(", ");
+    let key = Vec::from_iter(key.iter().map(|name| quote(name))).join(", ");
+    // `keyed` gives each row its key and the two cells of `append_version`. `latest` drops the
+    // replayed rows that are older than the stored version, and keeps one row of each key. `noted`
+    // stores the versions of these rows.
     Some(format!(
         "WITH keyed AS (SELECT *, ROW($2::text, {distinct})::text AS key, \
            (cells->>(-2))::bigint[] AS version, (cells->>(-1))::bool AS replayed FROM {rows}), \
@@ -88,6 +106,7 @@ pub(super) fn parameter(lines: &[u8]) -> String {
         }
         if text == "\\N" { "null".to_owned() } else { format!("\"{json}\"") }
     };
+
     let row = |line: &str| format!("[{}]", Vec::from_iter(line.split('\t').map(cell)).join(","));
     let lines = String::from_utf8_lossy(lines);
     format!("[{}]", Vec::from_iter(lines.lines().map(row)).join(","))

@@ -13,6 +13,8 @@ use crate::requests::stable_hash;
 /// Maximum number of records of a pull request and of a write. A pull request asks for fewer if the
 /// previous records were large.
 const BATCH_RECORDS_MAX: u64 = 1_024;
+/// The number of records by which each received record enlarges the next pull request.
+const WINDOW_GROWTH: u64 = 3;
 
 /// The output of a consumer that is stored in one step.
 pub(super) struct Batch<R> {
@@ -80,33 +82,45 @@ impl<'a, R: Reader> Consumer<'a, R> {
                 (ConsumerKind::Temporary, name, connection.inbox("records")?)
             }
         };
-        let start = match position.copied.next {
-            next @ 1.. if kind == ConsumerKind::Temporary => ConsumerStart::Offset(next),
-            _ => position.start(&plan.source),
+
+        // A temporary consumer is new in each attempt, so it starts after the copied records.
+        let start = if kind == ConsumerKind::Temporary && position.copied.next > 0 {
+            ConsumerStart::Offset(position.copied.next)
+        } else {
+            position.start(&plan.source)
         };
         let state = ConsumerState { sequence: 0, backlog: 0, next: 0 };
-        let mut own = Self { reader, name, kind, start, inbox, state, credit: 0, window: 1 };
+        let mut consumer = Self { reader, name, kind, start, inbox, state, credit: 0, window: 1 };
         if kind != ConsumerKind::Push {
-            own.state = own.create().await?;
+            consumer.state = consumer.create().await?;
         }
+
         // Records that an earlier attempt received but did not store must be delivered first.
-        let is_used = own.state.sequence > 0;
+        let is_used = consumer.state.sequence > 0;
         if kind == ConsumerKind::Push || is_used {
-            own.state = reader.reset(&own.name, None).await?;
+            consumer.state = reader.reset(&consumer.name, None).await?;
         }
+
         // A restored copy has lost records that it had acknowledged. An earlier nats-server cannot
         // reset a consumer, so it is not asked to reset an unused one.
         if kind == ConsumerKind::Stored && (is_used || origin.has_epochs) {
-            let lowest = if let ConsumerStart::Offset(offset) = start { offset } else { 0 };
-            let next = position.copied.next.max(lowest);
-            // A consumer that has started at a time cannot move back.
-            if next < own.state.next && !matches!(start, ConsumerStart::Time(_)) {
-                own.state = reader.reset(&own.name, Some(next)).await?;
-            }
+            consumer.rewind_to(position.copied.next).await?;
         }
+
         origin.update(reader.describe().await?)?;
-        connection.subscribe(0, &own.inbox).await?;
-        Ok(own)
+        connection.subscribe(0, &consumer.inbox).await?;
+        Ok(consumer)
+    }
+
+    /// Moves the consumer back to an offset that it has passed, but not before its start.
+    async fn rewind_to(&mut self, offset: u64) -> Result<(), CopyError> {
+        let lowest = if let ConsumerStart::Offset(start) = self.start { start } else { 0 };
+        let next = offset.max(lowest);
+        // A consumer that has started at a time cannot move back.
+        if next < self.state.next && !matches!(self.start, ConsumerStart::Time(_)) {
+            self.state = self.reader.reset(&self.name, Some(next)).await?;
+        }
+        Ok(())
     }
 
     /// Creates the pull consumer unless it exists, and returns its state.
@@ -129,6 +143,7 @@ impl<'a, R: Reader> Consumer<'a, R> {
     pub(super) async fn receive(&mut self) -> Result<Batch<R::Receipt>, CopyError> {
         let client = &self.reader.connection().client;
         self.pull().await?;
+
         let mut batch = Batch { records: Vec::new(), receipts: Vec::new(), has_expired: false };
         let mut event = client.next().await;
         let mut bytes = 0;
@@ -136,7 +151,10 @@ impl<'a, R: Reader> Consumer<'a, R> {
             bytes += self.on_event(event, &mut batch)?;
             let is_full =
                 batch.records.len() as u64 >= BATCH_RECORDS_MAX || bytes >= BATCH_BYTES_MAX;
-            let Some(next) = (!is_full).then(|| client.try_next()).flatten() else { break };
+            if is_full {
+                break;
+            }
+            let Some(next) = client.try_next() else { break };
             event = next;
         }
         Ok(batch)
@@ -161,29 +179,35 @@ impl<'a, R: Reader> Consumer<'a, R> {
             let is_harmless = matches!(event, LocalEvent::Notice(Notice::PublishingBlocked(_)));
             return if is_harmless { Ok(0) } else { Err(CopyError::Interrupted) };
         };
+
         match self.reader.decode(&delivery.message) {
             Output::Record(record, state, receipt) => {
+                // The consumer numbers its deliveries, so a gap shows that one was lost.
                 if state.sequence != self.state.sequence.wrapping_add(1) {
                     return Err(CopyError::Interrupted);
                 }
-                (self.state, self.credit) = (state, self.credit.saturating_sub(1));
-                batch.receipts.extend((self.kind != ConsumerKind::Temporary).then_some(receipt));
+                self.state = state;
+                self.credit = self.credit.saturating_sub(1);
+                if self.kind != ConsumerKind::Temporary {
+                    batch.receipts.push(receipt);
+                }
+
                 let bytes = record.record.size();
                 let fitting = ((BATCH_BYTES_MAX / bytes.max(1)) as u64).clamp(1, BATCH_RECORDS_MAX);
-                self.window = (self.window + 3).min(fitting);
+                self.window = (self.window + WINDOW_GROWTH).min(fitting);
                 batch.records.push(record);
                 return Ok(bytes);
             }
             Output::Heartbeat(Some(sequence), _) if sequence != self.state.sequence => {
                 return Err(CopyError::Interrupted);
             }
-            Output::Heartbeat(_, receipt) => batch.receipts.extend(receipt),
+            Output::Heartbeat(_, Some(receipt)) => batch.receipts.push(receipt),
             Output::Expired => {
                 self.credit = 0;
                 batch.has_expired = true;
             }
             Output::Failed(error) => return Err(error),
-            Output::Ignored => {}
+            Output::Heartbeat(_, None) | Output::Ignored => {}
         }
         Ok(0)
     }

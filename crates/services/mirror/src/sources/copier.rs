@@ -33,7 +33,8 @@ const EVENT_BUFFER_BYTES: usize = 8 << 20;
 /// The approximate memory of an idle copier with its two clients, in bytes.
 const IDLE_BYTES: usize = 16 << 10;
 /// The first and the longest delay before another attempt.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const FIRST_RETRY: Duration = Duration::from_millis(20);
+const LONGEST_RETRY: Duration = Duration::from_secs(1);
 /// The number of timeouts for which a response can wait behind records. They take five minutes.
 const DESCRIBE_ATTEMPTS: u32 = 60;
 /// The minimum interval at which a local origin is described again.
@@ -64,15 +65,16 @@ impl Copier {
     }
 
     async fn repeat_attempts(&self) {
-        let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
+        let mut retries = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
             let Err(error) = Box::pin(self.attempt(&mut retries)).await;
             if error == CopyError::TargetDeleted {
                 return;
             }
+
             // An interruption is an error only if it repeats.
             let delay = retries.next_delay();
-            if error != CopyError::Interrupted || delay == RETRY_DELAYS.1 {
+            if error != CopyError::Interrupted || delay == LONGEST_RETRY {
                 let before = lock(&self.state.progress).error.replace(error.clone());
                 if before.as_ref() != Some(&error) {
                     tracing::warn!("{} has stopped, and is retried: {error}", self.plan);
@@ -103,6 +105,7 @@ impl Copier {
             CopyError::other("the user who added the source cannot connect; enable that user")
         })?;
         client.set_event_buffer(EVENT_BUFFER_BYTES);
+
         let mut token = [0; 16];
         getrandom::fill(&mut token).map_err(CopyError::other)?;
         let token = format!("{:032x}", u128::from_be_bytes(token));
@@ -143,6 +146,7 @@ impl Copier {
         let mut memory = context.memory(&plan.tenant).ok_or(CopyError::TargetDeleted)?;
         let writer = Box::pin(Writer::open(plan, &self.state, client)).await?;
         memory.try_add(IDLE_BYTES).map_err(CopyError::other)?;
+
         match plan.source.is_local() {
             true => self.copy_from(&LocalReader(self.connect()?), writer, retries).await,
             false => self.copy_from(&RemoteReader(self.connect()?), writer, retries).await,
@@ -172,6 +176,8 @@ impl Copier {
         std::future::pending().await
     }
 
+    /// Notes the subjects of the origin's records until an error. Returns at once if the filters
+    /// select every record.
     async fn follow_origin(&self) -> Result<(), CopyError> {
         let Plan { tenant, source, target, .. } = &self.plan;
         let client = self.context.connect_privileged(tenant, SOURCES_SERVICE);
@@ -183,11 +189,14 @@ impl Copier {
         if selects_all(&source.filters, &details.declaration) {
             return Ok(());
         }
+
         let position = Position::read(&client, target, source).await?.value;
-        let mut from = details.contents.end;
-        if position.origin == format!("{:032x}", u128::from_be_bytes(id)) {
-            from = position.copied.common_end(&details.contents.into());
-        }
+        let is_same_origin = position.origin == format!("{:032x}", u128::from_be_bytes(id));
+        let from = if is_same_origin {
+            position.copied.common_end(&details.contents.into())
+        } else {
+            details.contents.end
+        };
         let origin = PartitionRef { stream: StreamRef::Id(id), partition };
         let error = self.state.seen.follow(&client, origin, &source.filters, from).await;
         Err(CopyError::of("read the origin")(error))
@@ -249,13 +258,16 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             Box::pin(writer.on_missing_origin()).await?;
         }
         let mut origin = described?;
+
         let is_new = writer.stored.value.origin.is_empty();
         let can_be_lost = is_new && copier.context.checkpoints_lost_at_ms().is_some();
         Box::pin(writer.resume(&origin, can_be_lost)).await?;
+        // While its attempts fail, the position does not pass the records that the origin removes.
         let has_failed = lock(&copier.state.progress).error.is_some();
         if has_failed && copier.plan.counts_removals() {
             Box::pin(writer.count_ahead(&origin)).await?;
         }
+
         // A work queue rejects overlapping consumers. An interest stream would lose its records instead
         // if the former consumers went before the new one exists.
         if origin.is_work_queue {
@@ -266,7 +278,9 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         if origin.needs_acks {
             writer.former_consumers.drain(..).for_each(|name| reader.delete(&name));
         }
+
         lock(&copier.state.progress).lag = consumer.state.backlog;
+        // Without a backlog, no delivery is due that would count removals or clear the last error.
         if consumer.state.backlog == 0 {
             if is_new {
                 writer.gaps.exclude(0..writer.stored.value.initial_end.unwrap_or(0));
@@ -277,6 +291,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             let active = Some(Instant::now());
             *lock(&copier.state.progress) = Progress { active, ..Progress::default() };
         }
+
         Ok(Self {
             opened_end: origin.history.end,
             idle_end: origin.history.end,
@@ -300,38 +315,33 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
     /// Waits for the next delivery, and decides whether the offsets that it skips count as losses.
     async fn receive(&mut self) -> Result<(), CopyError> {
-        let plan = self.writer.plan;
         let was_behind = self.consumer.state.backlog > 0;
         let is_filtered =
             !self.origin.is_selected_whole && self.writer.can_count_gaps(&self.origin);
-        let pause = self.origin.watch_pause.filter(|_| is_filtered && plan.source.is_local());
-        let batch = tokio::select! {
-            biased;
-            batch = self.consumer.receive() => batch,
-            error = Box::pin(self.copier.detect_silence(R::SILENCE_MAX)) => Err(error),
-            Err(error) = Box::pin(self.writer.watch(pause)) => Err(error),
-        };
-        let has_backlog = self.consumer.state.backlog > 0;
-        let Batch { mut records, receipts, has_expired } = batch?;
+        let can_watch = is_filtered && self.writer.plan.source.is_local();
+        let watch_pause = if can_watch { self.origin.watch_pause } else { None };
+        let Batch { mut records, receipts, has_expired } = self.next_batch(watch_pause).await?;
         if has_expired {
             self.writer.check_target().await?;
         }
-        let is_temporary = self.consumer.kind == ConsumerKind::Temporary;
-        let is_idle = has_expired && records.is_empty() && is_temporary;
+
         // Without a watch, a consumer that keeps up is taken to skip only unselected records.
+        let keeps_up = !was_behind && self.consumer.state.backlog == 0;
         let mut counts_gaps = self.writer.can_count_gaps(&self.origin)
-            && (self.origin.is_selected_whole || was_behind || has_backlog || pause.is_some());
+            && (self.origin.is_selected_whole || !keeps_up || watch_pause.is_some());
         let is_burst = is_filtered && self.origin.watch_pause.is_some() && records.len() > 1;
+
+        // The origin is described again only if this delivery depends on its current history.
         let from = self.writer.stored.value.copied.next;
         let end = records.last().map_or(from, |last| last.offset.saturating_add(1));
         let has_gap = end.saturating_sub(from) > records.len() as u64;
-        // A temporary consumer ends with its server, so at most one epoch begins while it exists.
-        let knows_epochs = !self.origin.has_epochs
-            || end <= self.origin.history.end
-            || (is_temporary && self.origin.history.end > self.opened_end);
-        if !knows_epochs || is_idle || ((counts_gaps || is_burst) && has_gap) {
+        let can_have_losses = has_gap && (counts_gaps || is_burst);
+        let seems_idle =
+            has_expired && records.is_empty() && self.consumer.kind == ConsumerKind::Temporary;
+        if !self.knows_epochs_before(end) || seems_idle || can_have_losses {
             self.describe().await?;
         }
+
         // An origin that needs acknowledgements removes records in any order.
         if self.origin.is_selected_whole && self.origin.needs_acks && !self.origin.has_subject_limit
         {
@@ -339,17 +349,43 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         }
         // A burst that begins with the oldest record of the origin has overtaken the consumer.
         counts_gaps |= is_burst && records[0].offset <= self.origin.history.first;
+
         // A request also expires while the origin cannot read its records.
-        let is_idle = is_idle && self.consumer.read_backlog().await? == 0;
+        let is_idle = seems_idle && self.consumer.read_backlog().await? == 0;
         lock(&self.copier.state.progress).lag = self.consumer.state.backlog + records.len() as u64;
         // The origin sends the next batch while this one is being stored.
         self.consumer.pull().await?;
+
         // A record is delivered again if its acknowledgement was lost.
-        records.drain(..records.iter().take_while(|record| record.offset < from).count());
+        let repeated = records.iter().take_while(|record| record.offset < from).count();
+        records.drain(..repeated);
         let chunk_records_max = usize::MAX;
         self.delivery =
             Delivery { records, receipts, chunk_records_max, counts_gaps, was_behind, is_idle };
         Ok(())
+    }
+
+    /// Waits for output of the consumer, and runs [`Writer::watch`] in the meantime.
+    async fn next_batch(
+        &mut self,
+        watch_pause: Option<Duration>,
+    ) -> Result<Batch<R::Receipt>, CopyError> {
+        tokio::select! {
+            biased;
+            batch = self.consumer.receive() => batch,
+            error = Box::pin(self.copier.detect_silence(R::SILENCE_MAX)) => Err(error),
+            Err(error) = Box::pin(self.writer.watch(watch_pause)) => Err(error),
+        }
+    }
+
+    /// Returns `true` if the last description of the origin gives the epoch of every offset before
+    /// `end`, or if the origin has no epochs.
+    fn knows_epochs_before(&self, end: u64) -> bool {
+        let described_end = self.origin.history.end;
+        // A temporary consumer ends with its server, so at most one epoch begins while it exists.
+        let knows_last_epoch =
+            self.consumer.kind == ConsumerKind::Temporary && described_end > self.opened_end;
+        !self.origin.has_epochs || end <= described_end || knows_last_epoch
     }
 
     /// Brings the state of the origin up to date.
@@ -371,18 +407,20 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             let end = std::mem::replace(&mut self.idle_end, self.origin.history.end);
             self.writer.skip_to(&self.origin, end, self.delivery.counts_gaps).await?;
         }
+
         self.retries.reset();
         let active = Some(Instant::now());
         *lock(&self.copier.state.progress) = Progress { lag, active, error: None };
         for receipt in std::mem::take(&mut self.delivery.receipts) {
             self.reader.settle(&self.consumer.name, receipt);
         }
-        if plan.counts_removals()
-            && (self.delivery.is_idle || (self.delivery.was_behind && lag == 0))
-        {
+
+        let has_caught_up = self.delivery.is_idle || (self.delivery.was_behind && lag == 0);
+        if plan.counts_removals() && has_caught_up {
             self.describe().await?;
             self.writer.count_last_removals(&self.origin).await?;
         }
+
         // This fails if the origin has gained partitions, whose records would not be copied.
         if plan.source.is_local() && self.described_at.elapsed() >= DESCRIBE_INTERVAL {
             self.described_at = Instant::now();
@@ -401,6 +439,7 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
             self.receive().await?;
         }
         let [_, rest @ ..] = &self.delivery.records[..] else { return Ok(Chunk::default()) };
+
         // A rollup replaces only the records of earlier writes, so it begins a write.
         let allow_rollup = self.copier.plan.allow_rollup;
         let plain =
@@ -420,31 +459,36 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         let origin = &self.origin;
         let originals = &self.delivery.records[..chunk.records];
         let Some(last) = originals.last().map(|last| last.offset) else { return Ok(None) };
+
         chunk.position = self.writer.stored.value.clone();
         let position = &mut chunk.position;
         let next = last.saturating_add(1);
         chunk.missed =
             self.writer.pass(position, origin, next, originals, self.delivery.counts_gaps).await?;
+
         let mut records = self.writer.copies_of(originals, origin, position);
+        // The position passes a record that the stream cannot store, and counts it as dropped.
         if chunk.rejection.is_some() {
             position.count_drops(plan, origin.epoch_of(last), 1);
             records.clear();
         }
-        let is_local = plan.source.is_local();
+
+        let copy_origin = if plan.source.is_local() {
+            CopyOrigin::LocalSource
+        } else {
+            CopyOrigin::ExternalSource
+        };
         Ok(Some(Commit {
             // The permissions of the source's creator apply.
             client: &self.reader.connection().client,
             slot: &mut self.writer.stored.slot,
-            origin: Some(if is_local {
-                CopyOrigin::LocalSource
-            } else {
-                CopyOrigin::ExternalSource
-            }),
+            origin: Some(copy_origin),
             records,
             position: encode_position(&chunk.position)?,
         }))
     }
 
+    /// Adapts a rejected chunk for its next write, or fails if no change can help.
     async fn on_rejection(
         &mut self,
         chunk: &mut Chunk,
@@ -453,9 +497,11 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         let first = self.delivery.records[0].offset;
         let shift = &mut self.writer.stored.value.shift;
         let is_unstorable = matches!(error, RequestError::TooLarge(_)) || error == TOO_MANY_HEADERS;
+
         if let RequestError::Stream(StreamViolation::WrongEnd(end)) = error
             && end > first.saturating_add(*shift)
         {
+            // The mirror is ahead of its origin, so the copies continue at the mirror's end.
             let plan = &self.copier.plan;
             tracing::warn!("{plan} continues with higher sequences than those of its origin");
             *shift = end - first;
@@ -463,6 +509,7 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
             chunk.records /= 2;
             self.delivery.chunk_records_max = chunk.records;
         } else if is_unstorable && chunk.rejection.is_none() {
+            // A single record is at fault. The next write stores only the position after it.
             chunk.rejection = Some(error);
         } else {
             return Err(CopyError::of_commit(error));
@@ -479,8 +526,10 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
             tracing::warn!("{plan} skips the message with sequence {sequence}: {error}");
         } else {
             counters.copied.fetch_add(chunk.records as u64, Ordering::Relaxed);
+            // The limit grows again after `on_rejection` has halved it.
             self.delivery.chunk_records_max = self.delivery.chunk_records_max.saturating_mul(2);
         }
+
         if chunk.records > 0 {
             self.writer.stored.value = chunk.position;
             self.writer.report_position(chunk.missed);

@@ -37,17 +37,18 @@ pub(super) fn origin_text(source: &StreamSource, copied: &OriginRecord) -> Strin
     if let Some(prefix) = &source.api_prefix {
         name = format!("{name}:{:08x}", stable_hash(prefix.as_bytes()) & 0xffff_ffff);
     }
+
     let filter = source.filters.iter().find(|filter| filter.matches(&copied.subject));
     let filter = filter.and_then(|filter| filter.to_nats().ok()).unwrap_or_else(|| ">".into());
     let transform =
         source.transforms.iter().find(|transform| transform.source().matches(&copied.subject));
+    let destination = transform.map_or(">", |transform| transform.destination_text());
+
     format!(
         "{name} {} {} {} {}",
         sequence(copied.offset),
         String::from_utf8_lossy(&filter),
-        transform
-            .map_or(">", |transform| transform.destination_text())
-            .replace(char::is_whitespace, ""),
+        destination.replace(char::is_whitespace, ""),
         String::from_utf8_lossy(&render::nats::to_bytes(&copied.subject)),
     )
 }
@@ -58,6 +59,7 @@ pub(super) fn set_origin(record: &mut Record, text: String) {
     if let Some(raw) = record.properties.as_mut().and_then(|properties| properties.raw.as_mut())
         && raw.protocol == SourceProtocol::Nats
     {
+        // The empty line that ends the block is removed too, and follows the new header.
         let is_kept = |line: &&[u8]| {
             !line.trim_ascii().is_empty()
                 && line.split(|byte| *byte == b':').next() != Some(SOURCE_HEADER.as_bytes())
@@ -67,6 +69,7 @@ pub(super) fn set_origin(record: &mut Record, text: String) {
         block.extend_from_slice(format!("{SOURCE_HEADER}: {text}\r\n\r\n").as_bytes());
         raw.block = block.into();
     }
+
     record.headers.retain(|header| header.name != SOURCE_HEADER);
     record.headers.push(header(SOURCE_HEADER, text));
 }

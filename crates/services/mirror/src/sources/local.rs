@@ -78,6 +78,7 @@ impl Reader for LocalReader<'_> {
                 "the origin has several partitions; use a source or a mirror of NAME:N for each",
             ));
         }
+
         let id = u128::from_be_bytes(stream_id(client, &source.stream).await?);
         let options = &details.declaration.options;
         let records = details.contents.records;
@@ -128,14 +129,14 @@ impl Reader for LocalReader<'_> {
     }
 
     fn decode(&self, message: &Message) -> Output<Receipt> {
-        let is_own = |envelope: &&broker_api::ConsumerEnvelope| {
-            let source = self.0.source;
-            envelope.consumer.stream == source.stream
-                && source.consumer.as_ref().is_none_or(|(name, _)| envelope.consumer.name == *name)
-        };
-        let Some(envelope) = message.envelope.as_deref().filter(is_own) else {
+        let Some(envelope) = message.envelope.as_deref() else { return Output::Ignored };
+        let source = self.0.source;
+        let is_from_source = envelope.consumer.stream == source.stream
+            && source.consumer.as_ref().is_none_or(|(name, _)| envelope.consumer.name == *name);
+        if !is_from_source {
             return Output::Ignored;
-        };
+        }
+
         match &envelope.output {
             ConsumerOutput::Record(delivery) => Output::Record(
                 OriginRecord {

@@ -132,33 +132,39 @@ impl Plan {
         let OriginRecord { offset, mut subject, mut record } = original.clone();
         let renamed = self.source.transforms.iter().find_map(|transform| transform.apply(&subject));
         subject = renamed.unwrap_or(subject);
-        subject = self
-            .transform
-            .as_ref()
-            .and_then(|transform| transform.apply(&subject))
-            .unwrap_or(subject);
+        if let Some(transform) = &self.transform {
+            subject = transform.apply(&subject).unwrap_or(subject);
+        }
+
         let mut write = StreamWrite::default();
         if self.allow_rollup {
             write.rollup = rollup_of(&record);
         }
+
         if !self.is_mirror {
             let mut text = origin_text(&self.source, original);
+            // An upload names its range in the origin, which identifies it even if a restored site
+            // copies it again. The range starts after the previous record of its filter.
             if self.is_upload()
                 && let Some(epoch) = origin.epoch_of(offset)
-                && let Some(filter) = self.source.filters.iter().find(|own| own.matches(&subject))
+                && let Some(filter) =
+                    self.source.filters.iter().find(|filter| filter.matches(&subject))
             {
                 let key = self.filter_key(filter);
                 let end = offset.saturating_add(1);
-                let start = position.record_ends.insert(key, end).unwrap_or(offset).min(offset);
+                let previous_end = position.record_ends.insert(key, end);
+                let start = previous_end.unwrap_or(offset).min(offset);
                 text += &OriginRange(key ^ epoch, start..end).to_suffix();
             }
             set_origin(&mut record, text);
         }
+
         // A site uploads every record that its streams have accepted, and two streams can use one id.
         if !self.is_mirror && !broker_api::is_site_stream(&self.target_name) {
             write.message_id =
                 record.properties.as_ref().and_then(|properties| properties.message_id.clone());
         }
+
         let exchange = if subject.is_private() { self.private.clone() } else { Exchange::SHARED };
         NewRecord {
             offset: self.is_mirror.then(|| offset.saturating_add(position.shift)),
@@ -315,7 +321,7 @@ pub(crate) async fn expect_all_records(
     let origin = find_partition(client, StreamRef::Name(source.stream.clone()), 0).await?;
     let target = PartitionRef { stream: buffer, partition: 0 };
     let mut stored = Position::read(client, &target, source).await?;
-    if stored.exists() || origin.is_none_or(|own| own.created_ms < now_ms() - NEW_STREAM_MS) {
+    if stored.exists() || origin.is_none_or(|origin| origin.created_ms < now_ms() - NEW_STREAM_MS) {
         return Ok(());
     }
     stored.save(client, Position { origin: MISSING_ORIGIN.into(), ..Position::default() }).await

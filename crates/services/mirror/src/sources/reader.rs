@@ -123,6 +123,7 @@ impl NewConsumer<'_> {
             "description": "Reads the stream for a mirror or a source",
             "deliver_policy": "all",
         });
+
         if self.is_stored {
             config["durable_name"] = self.name.into();
             config["ack_policy"] = "explicit".into();
@@ -134,6 +135,7 @@ impl NewConsumer<'_> {
             config["num_replicas"] = 1.into();
             config["inactive_threshold"] = (INACTIVE_TIME.as_secs() * 1_000_000_000).into();
         }
+
         if let ConsumerStart::Offset(offset) = self.start {
             config["deliver_policy"] = "by_start_sequence".into();
             config["opt_start_seq"] = sequence(offset).into();
@@ -141,11 +143,12 @@ impl NewConsumer<'_> {
             config["deliver_policy"] = "by_start_time".into();
             config["opt_start_time"] = Timestamp(ms).to_string().into();
         }
+
         let text = |filter: &Filter| Some(String::from_utf8_lossy(&filter.to_nats().ok()?).into());
         let filters: Vec<String> = source.filters.iter().filter_map(text).collect();
         match &filters[..] {
             [] => {}
-            [one] => config["filter_subject"] = one.as_str().into(),
+            [filter] => config["filter_subject"] = filter.as_str().into(),
             _ => config["filter_subjects"] = filters.into(),
         }
         config

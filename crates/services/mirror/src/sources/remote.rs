@@ -64,13 +64,19 @@ impl RemoteReader<'_> {
         let prefix = source.api_prefix.as_ref().map(render::nats::to_bytes).unwrap_or_default();
         let stream = StreamName { stream: source.stream.clone(), suffix: source.partition };
         let mut name = format!("{}.{operation}.{stream}", String::from_utf8_lossy(&prefix));
-        name.extend(consumer.into_iter().flat_map(|consumer| [".", consumer]));
+        if let Some(consumer) = consumer {
+            name.push('.');
+            name.push_str(consumer);
+        }
         let to = render::nats::parse(name.as_bytes()).map_err(CopyError::other)?;
+
         let payload = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         let mut record = Record { value: Some(payload), ..Record::default() };
         record.properties_mut().reply_to =
             Some(Address::Subject(self.0.exchange_of(reply), reply.clone()));
-        record.headers.extend((operation == STREAM_INFO).then(|| header(EPOCHS_HEADER, "true")));
+        if operation == STREAM_INFO {
+            record.headers.push(header(EPOCHS_HEADER, "true"));
+        }
         Ok(self.publish(to, record))
     }
 
@@ -85,6 +91,7 @@ impl RemoteReader<'_> {
         let inbox = self.0.inbox("api")?;
         self.0.subscribe(1, &inbox).await?;
         delivered(self.call(operation, consumer, body, &inbox)?).await?;
+
         let event = timeout(REQUEST_TIMEOUT, self.0.client.next()).await;
         let LocalEvent::Delivery(delivery) = event.map_err(|_| CopyError::Timeout)? else {
             return Err(CopyError::Interrupted);
@@ -93,6 +100,7 @@ impl RemoteReader<'_> {
         if status_of(record).is_some() {
             return Err(CopyError::Unreachable);
         }
+
         model::json_memory::check_keys(&record.payload()).map_err(CopyError::other)?;
         let response: Value = serde_json::from_slice(&record.payload()).map_err(|error| {
             CopyError::other(format_args!("the response of the other server is invalid: {error}"))
@@ -141,19 +149,23 @@ fn state_of(info: &Value) -> Result<ConsumerState, CopyError> {
 /// ```
 fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
     // The names can contain an at sign, but they end before the seventh dot.
-    let names_end = reply.strip_prefix("$JS.ACK.").and(reply.match_indices('.').nth(6))?.0;
-    let at = names_end + reply[names_end..].find('@')?;
-    let ack = &reply[..at];
-    let subject = &reply[at + 1..];
+    let (names_end, _) = reply.strip_prefix("$JS.ACK.").and(reply.match_indices('.').nth(6))?;
+    let at_sign = names_end + reply[names_end..].find('@')?;
+    let ack = &reply[..at_sign];
+    let subject = &reply[at_sign + 1..];
+
     let tokens: Vec<&str> = ack.split('.').collect();
-    let numbers = tokens.get(if tokens.len() == 9 { 5..9 } else { 7..11 })?;
+    let is_short_form = tokens.len() == 9;
+    let numbers = tokens.get(if is_short_form { 5..9 } else { 7..11 })?;
     let numbers: Vec<u64> = numbers.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
     let [stream_sequence, sequence, nanos, backlog] = numbers[..] else { return None };
+
     let mut record = record.clone();
     record.timestamp_ms = i64::try_from(nanos / 1_000_000).ok()?;
     let properties = record.properties_mut();
     properties.reply_to = None;
     properties.forwarded = None;
+
     let subject = render::nats::parse(subject.as_bytes()).ok()?;
     Some(Output::Record(
         OriginRecord { offset: offset(stream_sequence)?, subject, record },
@@ -188,9 +200,17 @@ impl Reader for RemoteReader<'_> {
         let state = info["created"].as_str().zip(info["state"]["last_seq"].as_u64());
         let (created, end) = state
             .ok_or_else(|| CopyError::other("the other server did not describe the stream"))?;
-        let needs_acks = info["config"]["retention"] != "limits";
+
         let first = info["state"]["first_seq"].as_u64().and_then(offset).unwrap_or(0).min(end);
         let epochs = Vec::deserialize(&info["epochs"]).ok();
+        let has_epochs = epochs.is_some();
+        let epochs = epochs.unwrap_or_default();
+        let lost = Vec::deserialize(&info["lost_offsets"]).unwrap_or_default();
+        let gap_mark = info["gap_mark"].as_u64().unwrap_or(0);
+        let mut skipped = Vec::deserialize(&info["skipped_offsets"]).unwrap_or_default();
+        skipped.drain(..skipped.len().saturating_sub(SKIPPED_RANGES_MAX));
+        let history = History { first, end, epochs, lost, skipped, gap_mark };
+
         let limit = |name: &str| info["config"][name].as_u64().filter(|max| *max > 0);
         let retention = Retention {
             max_records: limit("max_msgs"),
@@ -198,25 +218,19 @@ impl Reader for RemoteReader<'_> {
             discard_new: info["config"]["discard"] == "new",
             ..Retention::default()
         };
-        let has_epochs = epochs.is_some();
-        let lost = Vec::deserialize(&info["lost_offsets"]).unwrap_or_default();
-        let gap_mark = info["gap_mark"].as_u64().unwrap_or(0);
-        let epochs = epochs.unwrap_or_default();
-        let mut skipped = Vec::deserialize(&info["skipped_offsets"]).unwrap_or_default();
-        skipped.drain(..skipped.len().saturating_sub(SKIPPED_RANGES_MAX));
-        let history = History { first, end, epochs, lost, skipped, gap_mark };
-        let configured = limit("first_seq").and_then(offset).unwrap_or(0);
+        let configured_start = limit("first_seq").and_then(offset).unwrap_or(0);
+
         Ok(Origin {
             identity: format!("{created:.64}"),
             has_epochs,
-            start: if has_epochs { history.start() } else { configured },
+            start: if has_epochs { history.start() } else { configured_start },
             partitions: 1,
             is_work_queue: info["config"]["retention"] == "workqueue",
             holes: 0,
             is_in_memory: false,
             history,
             is_selected_whole: self.0.source.filters.is_empty(),
-            needs_acks,
+            needs_acks: info["config"]["retention"] != "limits",
             watch_pause: Gaps::pause_for(&retention),
             has_subject_limit: limit("max_msgs_per_subject").is_some(),
         })
@@ -249,12 +263,14 @@ impl Reader for RemoteReader<'_> {
                 Some(Address::Queue(_)) | None => None,
             };
         let reply = reply.as_deref().and_then(|reply| std::str::from_utf8(reply).ok());
+
         if let Some(reply) = reply.filter(|reply| reply.starts_with("$JS.ACK.")) {
             return decode_record(reply, record).unwrap_or_else(|| {
                 let text = format!("the other server sent an invalid reply subject: {reply:.200}");
                 Output::Failed(CopyError::Other(text))
             });
         }
+
         match status_of(record) {
             None => Output::Ignored,
             Some(status) if status.starts_with("100") => decode_heartbeat(reply, record),

@@ -120,11 +120,17 @@ impl<'a> Writer<'a> {
             let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
-        let gaps = Gaps::default();
-        let former = Vec::new();
-        let former_consumers = Vec::new();
-        let writer =
-            Self { plan, state, client, stored, gaps, former, former_gaps: None, former_consumers };
+
+        let writer = Self {
+            plan,
+            state,
+            client,
+            stored,
+            gaps: Gaps::default(),
+            former: Vec::new(),
+            former_gaps: None,
+            former_consumers: Vec::new(),
+        };
         writer.report_position(0);
         Ok(writer)
     }
@@ -165,7 +171,8 @@ impl<'a> Writer<'a> {
         let plan = self.plan;
         let progress = &self.state.progress;
         if plan.is_upload() {
-            let (mut position, lag) = (self.stored.value.clone(), lock(progress).lag);
+            let mut position = self.stored.value.clone();
+            let lag = lock(progress).lag;
             position.count_drops(plan, None, lag);
             self.save(position, lag).await?;
             lock(progress).lag = 0;
@@ -182,18 +189,25 @@ impl<'a> Writer<'a> {
         drops: &mut DropCounts,
     ) -> Result<Option<u64>, CopyError> {
         let Plan { source, target, .. } = self.plan;
-        let other = Priority::opposite_of(&self.plan.target_name);
-        let Some(other) = other.filter(|_| !source.filters.is_empty()) else { return Ok(None) };
+        let Some(other_priority) = Priority::opposite_of(&self.plan.target_name) else {
+            // The target is not the buffer of a site.
+            return Ok(None);
+        };
+        if source.filters.is_empty() {
+            return Ok(None);
+        }
+
         // The subjects can have had the other priority, whose buffer reports its own drops.
-        let other = PartitionRef { stream: other.buffer(), partition: 0 };
-        let mut all = Vec::new();
+        let other_buffer = PartitionRef { stream: other_priority.buffer(), partition: 0 };
+        let mut predecessors = Vec::new();
         for filters in former_filters(&self.client, target, &source.filters).await? {
-            all.push((target, filters));
+            predecessors.push((target, filters));
         }
-        for filters in abandoned_filters(&self.client, &other, &source.filters).await? {
-            all.push((&other, filters));
+        for filters in abandoned_filters(&self.client, &other_buffer, &source.filters).await? {
+            predecessors.push((&other_buffer, filters));
         }
-        for (buffer, filters) in all {
+
+        for (buffer, filters) in predecessors {
             let former = StreamSource { filters, ..source.clone() };
             let position = Position::read(&self.client, buffer, &former).await?.value;
             if buffer == target {
@@ -202,19 +216,28 @@ impl<'a> Writer<'a> {
             if position.origin == origin.identity {
                 let end = position.copied.common_end(&origin.history);
                 self.former_gaps = self.former_gaps.max(Some(position.copied.origin_gaps));
-                let consumer = self.plan.stored_consumer(&former);
-                self.former_consumers.extend((buffer == target).then_some(consumer));
+                if buffer == target {
+                    self.former_consumers.push(self.plan.stored_consumer(&former));
+                }
                 self.former.extend(former.filters.into_iter().map(|filter| (filter, end)));
             }
         }
-        let first = StreamSource { partition: None, ..source.clone() };
-        let partitions =
-            Position::read(&self.client, target, &first).await?.value.initial_partitions;
-        let is_added = partitions.is_some_and(|count| source.partition >= Some(count));
-        let end_of = |own: &Filter| {
-            self.former.iter().filter(|(filter, _)| filter.overlaps(own)).map(|(_, end)| *end).max()
-        };
-        Ok(source.filters.iter().filter_map(end_of).min().or(is_added.then_some(origin.start)))
+
+        let first_partition = StreamSource { partition: None, ..source.clone() };
+        let initial_partitions =
+            Position::read(&self.client, target, &first_partition).await?.value.initial_partitions;
+        let is_added_partition =
+            initial_partitions.is_some_and(|count| source.partition >= Some(count));
+        match source.filters.iter().filter_map(|filter| self.former_end(filter)).min() {
+            // All records of a partition that was added after the first read are wanted.
+            None if is_added_partition => Ok(Some(origin.start)),
+            lowest_end => Ok(lowest_end),
+        }
+    }
+
+    /// Returns the highest offset that was reached with a former filter that overlaps this one.
+    fn former_end(&self, filter: &Filter) -> Option<u64> {
+        self.former.iter().filter(|(former, _)| former.overlaps(filter)).map(|(_, end)| *end).max()
     }
 
     /// Returns the offset below which former sources have copied or counted the records of all filters.
@@ -247,54 +270,52 @@ impl<'a> Writer<'a> {
             wanted_from = Some(origin.start);
             self.drop_backlog().await?;
         }
+
         let mut position = self.stored.value.clone();
         position.drops.merge(&former_drops);
         position.drops.shorten();
+
         // Without epochs, a restore shows only while the origin is shorter than the position.
         let is_shorter = !(is_known && origin.has_epochs) && position.copied.next > history.end;
         if is_replaced || is_shorter {
-            if position.copied.next > 0 {
-                tracing::warn!("{plan} starts again, because its origin was replaced");
-                position.is_replacement = true;
-            }
-            position.copied = CopyPosition::default();
-            position.initial_end = None;
-            position.initial_holes = None;
-            position.origin_end = None;
-            position.counted_ahead.clear();
-            lock(&self.state.excluded).clear();
+            self.restart(&mut position);
         }
+
         // The records of a former source can still wait in a buffer, so no range may include them.
         for (filter, end) in &self.former {
-            let own = position.record_ends.entry(plan.filter_key(filter));
-            own.and_modify(|own| *own = (*end).max(*own));
+            if let Some(record_end) = position.record_ends.get_mut(&plan.filter_key(filter)) {
+                *record_end = (*end).max(*record_end);
+            }
         }
         position.origin.clone_from(&origin.identity);
-        let own_gaps = is_known.then_some(self.stored.value.copied.origin_gaps);
-        // A former position is never stored again, so it can be from before a restore.
-        let former_gaps = self.former_gaps.filter(|gaps| *gaps <= history.gap_mark);
-        // The gaps before the first read are not losses.
-        let counted = own_gaps.or(is_replaced.then_some(0)).max(former_gaps);
-        position.copied.origin_gaps = counted.unwrap_or(history.gap_mark);
+        position.copied.origin_gaps = self.counted_gaps(origin);
         let new_gaps = position.copied.rewind(history, plan);
+
         // The records that were removed before the first read are losses if they were wanted already.
-        let wanted_from = wanted_from.filter(|_| !is_known);
+        if is_known {
+            wanted_from = None;
+        }
         let was_wanted = wanted_from.is_some() || (is_known && !is_shorter);
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
         let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
+
+        // A lost position can have been among the removed records, which is one more gap.
         let can_have_skipped = can_be_lost && !was_wanted && history.first > origin.start;
-        let all_gaps = new_gaps.saturating_add(can_have_skipped.into());
+        let all_gaps = if can_have_skipped { new_gaps.saturating_add(1) } else { new_gaps };
         position.gaps = position.gaps.saturating_add(all_gaps);
+
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
         let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
         if plan.is_upload() {
             position.initial_partitions.get_or_insert(origin.partitions);
-            position.initial_holes =
-                position.initial_holes.or((!was_wanted).then_some(origin.holes));
+            if !was_wanted {
+                position.initial_holes.get_or_insert(origin.holes);
+            }
         }
         self.save(position, missed).await?;
+
         if new_gaps > 0 {
             log_origin_gap(plan);
         }
@@ -305,6 +326,40 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Forgets the offsets of an origin that was replaced or restored. The counted losses stay.
+    fn restart(&self, position: &mut Position) {
+        let plan = self.plan;
+        if position.copied.next > 0 {
+            tracing::warn!("{plan} starts again, because its origin was replaced");
+            position.is_replacement = true;
+        }
+
+        position.copied = CopyPosition::default();
+        position.initial_end = None;
+        position.initial_holes = None;
+        position.origin_end = None;
+        position.counted_ahead.clear();
+        lock(&self.state.excluded).clear();
+    }
+
+    /// Returns the gap mark of the origin up to which its gaps are counted or are not losses.
+    fn counted_gaps(&self, origin: &Origin) -> u64 {
+        let stored = &self.stored.value;
+        let own_gaps = if stored.origin == origin.identity {
+            Some(stored.copied.origin_gaps)
+        } else if stored.origin.is_empty() {
+            None
+        } else {
+            // The origin was replaced, so all its gaps are new.
+            Some(0)
+        };
+
+        // A former position is never stored again, so it can be from before a restore.
+        let former_gaps = self.former_gaps.filter(|gaps| *gaps <= origin.history.gap_mark);
+        // The gaps before the first read are not losses.
+        own_gaps.max(former_gaps).unwrap_or(origin.history.gap_mark)
+    }
+
     /// Counts the records that a local origin has removed after the position. A full buffer does not reach
     /// their offsets until the site is online, and the origin can be deleted before that.
     pub(super) async fn count_ahead(&mut self, origin: &Origin) -> Result<(), CopyError> {
@@ -312,6 +367,7 @@ impl<'a> Writer<'a> {
         let history = &origin.history;
         let mut missed = 0;
         position.origin_end = origin.is_in_memory.then_some(history.end);
+
         let ahead = position.copied.next..history.end;
         let examined = (history.first, origin.holes);
         if origin.holes > 0 && *lock(&self.state.examined) != examined {
@@ -324,6 +380,7 @@ impl<'a> Writer<'a> {
                 missed += position.count_ahead(self.plan, &span, removed.await?.dropped);
             }
         }
+
         self.save(position, missed).await?;
         *lock(&self.state.examined) = examined;
         Ok(())
@@ -350,7 +407,8 @@ impl<'a> Writer<'a> {
         received: &[u64],
         counts_gaps: bool,
     ) -> Result<Missed, CopyError> {
-        let (at, excluded) = (self.plan.origin(), lock(&self.state.excluded).clone());
+        let partition = self.plan.origin();
+        let excluded = lock(&self.state.excluded).clone();
         let mut rules = RemovalRules {
             gaps: &self.gaps,
             excluded: &excluded,
@@ -360,7 +418,8 @@ impl<'a> Writer<'a> {
             initial_end: position.initial_end.unwrap_or(0),
             initial_holes: &mut position.initial_holes,
         };
-        let missed = count_removals(&self.client, &at, offsets, received, &mut rules).await;
+
+        let missed = count_removals(&self.client, &partition, offsets, received, &mut rules).await;
         missed.map_err(CopyError::of(READ))
     }
 
@@ -380,19 +439,21 @@ impl<'a> Writer<'a> {
     /// delivery would reveal them.
     pub(super) async fn count_last_removals(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let mut position = self.stored.value.clone();
-        let at = self.plan.origin();
+        let PartitionRef { stream, partition } = self.plan.origin();
         let next = position.copied.next;
         let end = origin.history.end;
         if next >= end {
             return Ok(());
         }
+
         for filter in &self.plan.source.filters {
-            let found =
-                calls::has_record(&self.client, at.stream.clone(), at.partition, filter, next);
-            if found.await.map_err(CopyError::of(READ))? {
+            let has_record =
+                calls::has_record(&self.client, stream.clone(), partition, filter, next);
+            if has_record.await.map_err(CopyError::of(READ))? {
                 return Ok(());
             }
         }
+
         let missed = self.skip(&mut position, origin, end, self.can_count_gaps(origin)).await?;
         // Other subjects alone are not worth a write.
         if missed == 0 && position.gaps == self.stored.value.gaps {
@@ -401,6 +462,7 @@ impl<'a> Writer<'a> {
         self.save(position, missed).await
     }
 
+    /// Advances a started position to at least `end`, and returns the number of missed records.
     async fn skip(
         &self,
         position: &mut Position,
@@ -427,8 +489,9 @@ impl<'a> Writer<'a> {
     ) -> Result<u64, CopyError> {
         let plan = self.plan;
         let history = &origin.history;
-        let before = position.dropped;
+        let dropped_before = position.dropped;
         let received: Vec<u64> = records.iter().map(|record| record.offset).collect();
+
         let start = if position.has_started(&plan.source) { position.copied.next } else { next };
         let spans: Vec<Span> = history.spans(start..next).collect();
         for span in spans {
@@ -439,7 +502,9 @@ impl<'a> Writer<'a> {
                 let missed =
                     self.count_removals(position, origin, offsets, &received, counts_gaps).await?;
                 let missed = position.without_counted(&span, missed);
-                position.gaps += u64::from(missed.uncertain > 0);
+                if missed.uncertain > 0 {
+                    position.gaps += 1;
+                }
                 dropped = missed.dropped;
             } else {
                 // The expected offsets include the lost ones.
@@ -452,8 +517,9 @@ impl<'a> Writer<'a> {
             }
             position.count_drops(plan, epoch, dropped);
         }
+
         position.copied.advance(history, next, 1);
-        Ok(position.dropped - before)
+        Ok(position.dropped - dropped_before)
     }
 
     /// Builds the copies of some records, without those that a former filter has copied.
@@ -463,23 +529,36 @@ impl<'a> Writer<'a> {
         origin: &Origin,
         position: &mut Position,
     ) -> Vec<NewRecord> {
-        let selected = records.iter().filter(|OriginRecord { offset, subject, .. }| {
-            let has = |(filter, end): &(Filter, u64)| offset < end && filter.matches(subject);
-            self.plan.selects(subject) && !self.former.iter().any(has)
-        });
-        let mut from = 0;
-        let copy_of = |record: &OriginRecord| {
+        let mut copies = Vec::new();
+        let mut previous_offset = 0;
+        for record in records {
+            if !self.plan.selects(&record.subject) || self.was_copied_before(record) {
+                continue;
+            }
             let mut copy = self.plan.copy_of(record, origin, position);
+
             // A mirror keeps the offsets of its origin, so its own copiers must know the skipped ones.
-            let passed = std::mem::replace(&mut from, record.offset)..=record.offset;
-            let is_passed =
-                |range: &&Range<u64>| self.plan.is_mirror && passed.contains(&range.end);
-            let shifted = |at: u64| at.saturating_add(position.shift);
-            let skipped = origin.history.skipped.iter().filter(is_passed);
-            copy.skipped = skipped.map(|range| shifted(range.start)..shifted(range.end)).collect();
-            copy
-        };
-        selected.map(copy_of).collect()
+            let passed = previous_offset..=record.offset;
+            let shifted = |offset: u64| offset.saturating_add(position.shift);
+            copy.skipped = origin
+                .history
+                .skipped
+                .iter()
+                .filter(|range| self.plan.is_mirror && passed.contains(&range.end))
+                .map(|range| shifted(range.start)..shifted(range.end))
+                .collect();
+
+            previous_offset = record.offset;
+            copies.push(copy);
+        }
+        copies
+    }
+
+    /// Returns `true` if the buffer has got a record through a former filter.
+    fn was_copied_before(&self, record: &OriginRecord) -> bool {
+        self.former
+            .iter()
+            .any(|(filter, end)| record.offset < *end && filter.matches(&record.subject))
     }
 
     /// Stores a position that has passed `missed` removed records, if it has changed.
@@ -501,6 +580,7 @@ impl<'a> Writer<'a> {
         dropped.store(position.dropped, Ordering::Relaxed);
         gaps.store(position.gaps, Ordering::Relaxed);
         counters.missed.fetch_add(missed, Ordering::Relaxed);
+
         if missed > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(
                 "{plan} missed up to {missed} records that were removed before it read them; \

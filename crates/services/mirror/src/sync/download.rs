@@ -52,20 +52,25 @@ impl DownloadCheckpoint {
 
     /// Returns the checkpoint for the position of a response, and the number of new gaps of unknown size.
     fn after(&self, mut position: DownloadPosition) -> (Self, u64) {
-        let known = self.copied.iter().filter(|_| position.stream == self.position.stream);
-        let mut known: BTreeMap<_, _> = known.cloned().collect();
+        let mut known = BTreeMap::new();
+        if position.stream == self.position.stream {
+            known.extend(self.copied.iter().cloned());
+        }
         let mut histories: BTreeMap<_, _> = position.histories.drain(..).collect();
+
+        let mut copied = Vec::new();
         let mut gaps = 0_u64;
-        let advance = |&(partition, next): &(u32, u64)| {
-            let mut copied = known.remove(&partition).unwrap_or_default();
+        for &(partition, next) in &position.offsets {
+            let mut advanced: CopyPosition = known.remove(&partition).unwrap_or_default();
             let history = histories.remove(&partition);
             if let Some(history) = &history {
-                gaps = gaps.saturating_add(copied.count_gaps(history));
+                gaps = gaps.saturating_add(advanced.count_gaps(history));
             }
-            copied.advance(&history.unwrap_or_default(), next, position.offsets.len());
-            (!copied.epochs.is_empty() || copied.origin_gaps > 0).then_some((partition, copied))
-        };
-        let copied = position.offsets.iter().filter_map(advance).collect();
+            advanced.advance(&history.unwrap_or_default(), next, position.offsets.len());
+            if !advanced.epochs.is_empty() || advanced.origin_gaps > 0 {
+                copied.push((partition, advanced));
+            }
+        }
         (Self { position, copied, losses: self.losses, receipts: Vec::new() }, gaps)
     }
 }
@@ -81,6 +86,7 @@ pub(super) async fn download(
     let (partition, captured) = find_target(client, filter).await?;
     let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
     let (former, former_gaps) = Box::pin(find_former(uplink, &partition, filter)).await?;
+
     let copied = Some(stored.value.copied.clone());
     let on_progress = &mut on_progress;
     let can_be_lost = former.is_empty() && context.checkpoints_lost_at_ms().is_some();
@@ -136,6 +142,35 @@ struct DownloadTask<'a> {
     on_progress: &'a mut (dyn FnMut(Losses) + Send),
 }
 
+impl DownloadTask<'_> {
+    /// Builds the request for the records after the stored position.
+    fn next_request(&mut self) -> Download {
+        let from = self.stored.value.position.clone();
+        let former =
+            self.former.iter().filter(|former| former.is_ahead_of(&from)).cloned().collect();
+        Download {
+            filter: self.filter.to_bytes().to_vec(),
+            former,
+            from,
+            copied: self.copied.take(),
+            receipts: self.stored.value.receipts.clone(),
+            frame_bytes: self.uplink.frame_bytes,
+        }
+    }
+
+    /// Moves the first position of a download back to that of its former filters. The records that
+    /// were removed since their last download then count as losses.
+    fn rewind_to_former(&self, position: &mut DownloadPosition) {
+        for (partition, next) in &mut position.offsets {
+            if let Some(end) =
+                self.former.iter().filter_map(|former| former.end_of(*partition)).max()
+            {
+                *next = end.min(*next);
+            }
+        }
+    }
+}
+
 /// The records of one response, and the position after them.
 struct DownloadBatch {
     entries: Vec<Entry>,
@@ -155,27 +190,13 @@ impl CopyTask for DownloadTask<'_> {
     async fn read(&mut self) -> Result<DownloadBatch, CopyError> {
         let uplink = self.uplink;
         let filter = self.filter;
-        let from = self.stored.value.position.clone();
-        let is_new = from.stream.is_empty();
-        let request = Download {
-            filter: filter.to_bytes().to_vec(),
-            former: self
-                .former
-                .iter()
-                .filter(|former| former.is_ahead_of(&from))
-                .cloned()
-                .collect(),
-            from,
-            copied: self.copied.take(),
-            receipts: self.stored.value.receipts.clone(),
-            frame_bytes: uplink.frame_bytes,
-        };
-        let response = uplink
-            .request(uplink.encode(Operation::Download(request), []), 2 * DOWNLOAD_WAIT)
-            .await?;
+        let is_new = self.stored.value.position.stream.is_empty();
+        let request = uplink.encode(Operation::Download(self.next_request()), []);
+        let response = uplink.request(request, 2 * DOWNLOAD_WAIT).await?;
         let (ResponseHead::Records(mut position, mut losses), records) = response else {
             return Err(CopyError::unexpected_response());
         };
+
         let mut entries = records.decode().map_err(CopyError::other)?;
         // The site publishes with all permissions, so the hub must not choose other subjects.
         if !entries.iter().all(|(subject, _)| filter.matches(subject)) {
@@ -185,20 +206,24 @@ impl CopyTask for DownloadTask<'_> {
         let received = entries.len();
         entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
         losses.add(Losses { records: (received - entries.len()) as u64, gaps: 0 });
+
         self.former.retain(|former| former.stream == position.stream);
-        // The records that were removed after the last download of a former filter are losses.
-        for (partition, next) in position.offsets.iter_mut().filter(|_| is_new) {
-            let end = self.former.iter().filter_map(|former| former.end_of(*partition)).max();
-            *next = end.map_or(*next, |end| end.min(*next));
+        if is_new {
+            self.rewind_to_former(&mut position);
         }
-        let has_removed = position.histories.iter().any(|(_, own)| own.first > own.start());
+        let has_removed =
+            position.histories.iter().any(|(_, history)| history.first > history.start());
         let can_have_skipped = is_new && self.can_be_lost && has_removed;
         let (checkpoint, gaps) = self.stored.value.after(position);
+
         // The gaps before the first download are not losses.
         let origin_gaps = if is_new { self.former_gaps } else { gaps };
-        losses
-            .add(Losses { records: 0, gaps: origin_gaps.saturating_add(can_have_skipped.into()) });
+        losses.add(Losses { records: 0, gaps: origin_gaps });
+        if can_have_skipped {
+            losses.add(Losses { records: 0, gaps: 1 });
+        }
         losses.add(checkpoint.losses);
+
         Ok(DownloadBatch {
             entries,
             limits: RecordLimits::NONE,
@@ -220,11 +245,14 @@ impl CopyTask for DownloadTask<'_> {
         losses.add(batch.losses);
         let current = records.iter().filter(|new| !new.record.is_expired(service::now_ms()));
         *receipts = current.filter_map(|new| receipt_id(&new.record)).map(str::to_owned).collect();
+
         if batch.checkpoint == self.stored.value {
             return Ok(None);
         }
+
         let client = &self.uplink.client;
         let slot = &mut self.stored.slot;
+        // Only the first attempt for a batch stores its retained messages.
         if batch.limits == RecordLimits::NONE {
             set_retained(client, &batch.entries).await?;
         }
@@ -262,17 +290,18 @@ async fn find_former(
     filter: &Filter,
 ) -> Result<(Vec<FormerFilter>, u64), CopyError> {
     let client = &uplink.client;
-    let mut found = Vec::new();
-    let mut total = 0;
+    let mut positions = Vec::new();
+    let mut offset_count = 0;
     let mut gaps = Vec::new();
     let former = former_filters(client, partition, std::slice::from_ref(filter)).await?.concat();
     for other in former.iter().rev().take(FORMER_MAX) {
         let stored = DownloadCheckpoint::read(client, partition, other).await?.value;
         let DownloadCheckpoint { position: from, copied, .. } = stored.clone();
-        total += from.offsets.len();
-        if from.offsets.is_empty() || total > FORMER_OFFSETS_MAX {
+        offset_count += from.offsets.len();
+        if from.offsets.is_empty() || offset_count > FORMER_OFFSETS_MAX {
             continue;
         }
+
         let request = Download {
             filter: filter.to_bytes().to_vec(),
             from,
@@ -287,11 +316,12 @@ async fn find_former(
         let (ResponseHead::Records(position, _), _) = response else {
             return Err(CopyError::unexpected_response());
         };
+
         let (resumed, new_gaps) = stored.after(position);
         gaps.push(new_gaps);
         let DownloadPosition { stream, mut offsets, .. } = resumed.position;
         offsets.sort_unstable();
-        found.push(FormerFilter { filter: other.to_bytes().to_vec(), stream, offsets });
+        positions.push(FormerFilter { filter: other.to_bytes().to_vec(), stream, offsets });
     }
-    Ok((found, gaps.into_iter().min().unwrap_or(0)))
+    Ok((positions, gaps.into_iter().min().unwrap_or(0)))
 }

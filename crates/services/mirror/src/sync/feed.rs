@@ -48,6 +48,7 @@ impl Feed {
                 "no stream captures all subjects of {filter}; create one at the hub"
             ))
         })?;
+
         let id = stream_id(&lookup, &stream.name).await?;
         let is_selected_whole = selects_all(std::slice::from_ref(&filter), &stream);
         let partitions = stream.partitions;
@@ -64,6 +65,7 @@ impl Feed {
         if self.is_selected_whole {
             return Ok(self);
         }
+
         self.selections = Some(selections.clone());
         if (0..self.partitions).any(|partition| self.selection(partition).is_none()) {
             // This request checks the permissions of the site.
@@ -88,9 +90,14 @@ impl Feed {
         from.offsets.retain(|(partition, _)| from.stream == stream && *partition < self.partitions);
         from.offsets.truncate(self.partitions as usize);
         from.offsets.shrink_to_fit();
-        let is_initial = from.offsets.iter().any(|(at, next)| *next < from.initial_end(*at));
-        let initial_ends =
-            (0..self.partitions).filter(|_| is_initial).map(|at| from.initial_end(at)).collect();
+
+        let is_initial =
+            from.offsets.iter().any(|(partition, next)| *next < from.initial_end(*partition));
+        let initial_ends = if is_initial {
+            (0..self.partitions).map(|partition| from.initial_end(partition)).collect()
+        } else {
+            Vec::new()
+        };
         DownloadPosition { stream, offsets: from.offsets, initial_ends, histories: Vec::new() }
     }
 
@@ -130,6 +137,7 @@ impl Feed {
             position.offsets = first;
             copied = BTreeMap::new();
         }
+
         for (partition, next) in &mut position.offsets {
             let history = self.history(*partition).await?;
             if is_replaced {
@@ -137,11 +145,14 @@ impl Feed {
             } else if is_new && let Some(end) = position.initial_ends.get_mut(*partition as usize) {
                 *end = history.end;
             }
-            let mut own =
+
+            let mut resumed =
                 CopyPosition { next: *next, ..copied.remove(partition).unwrap_or_default() };
-            own.rewind(&history, format_args!("the download of {} by site {site}", self.filter));
-            *next = own.next;
-            let mut passed = history.excerpt(0..own.next);
+            resumed
+                .rewind(&history, format_args!("the download of {} by site {site}", self.filter));
+            *next = resumed.next;
+
+            let mut passed = history.excerpt(0..resumed.next);
             passed.shorten(self.partitions as usize);
             position.histories.push((*partition, passed));
         }
@@ -158,30 +169,26 @@ impl Feed {
         let from: BTreeMap<u32, u64> = position.offsets.iter().copied().collect();
         let batch = &mut self.next_batch(&position).await?;
         position.offsets = offsets_of(batch);
-        let read: Vec<_> = batch.messages.iter().map(|(at, _)| *at).collect();
+        let read_offsets: Vec<_> = batch.messages.iter().map(|(offset, _)| *offset).collect();
         for &(partition, next) in &position.offsets {
             if let Some(&start) = from.get(&partition).filter(|start| **start < next) {
                 let history = self.history(partition).await?.excerpt(start..next);
                 position.histories.push((partition, history));
             }
         }
-        for former in former {
-            let filter =
-                Filter::from_bytes(&former.filter.clone().into()).map_err(CopyError::other)?;
-            batch.messages.retain(|(at, message)| {
-                former.end_of(at.partition) <= Some(at.offset)
-                    || !message.subject().is_some_and(|subject| filter.matches(subject))
-            });
-        }
+        remove_downloaded(batch, former)?;
+
+        // The losses are not known yet, so the head is measured with the largest numbers.
         let largest = Losses { records: u64::MAX, gaps: u64::MAX };
         let head = frame::encode(&ResponseHead::Records(position.clone(), largest), []);
         let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
         let (records, skipped) = fitting_records(batch, &mut position.offsets, room);
+
         // The records that did not fit can have moved the end of the response back.
         let mut losses = Losses { records: skipped, gaps: 0 };
         for &(partition, next) in &position.offsets {
             let passed = from.get(&partition).map_or(next, |start| *start)..next;
-            losses.add(self.losses(&position, partition, passed, &read).await?);
+            losses.add(self.losses(&position, partition, passed, &read_offsets).await?);
         }
         Ok(frame::encode(&ResponseHead::Records(position, losses), records))
     }
@@ -193,14 +200,17 @@ impl Feed {
         let offsets: Vec<_> = from.offsets.iter().map(offset).collect();
         // This request checks the permissions of the site.
         self.tail(StartPosition::First).await?;
+
         let skipped = self.skip_unselected(offsets.clone()).await?;
         for (&(partition, next), (_, end)) in from.offsets.iter().zip(offsets_of(&skipped)) {
-            let compared = self.selection(partition).map_or(0, |own| own.compared.start);
+            let compared_from =
+                self.selection(partition).map_or(0, |selection| selection.compared.start);
             let losses = self.losses(from, partition, next..end, &[]).await?;
-            if next < compared.min(end) || losses != Losses::default() {
+            if next < compared_from.min(end) || losses != Losses::default() {
                 return Ok(skipped);
             }
         }
+
         let tail = self.tail(StartPosition::Offsets(offsets.clone()));
         match tokio::time::timeout(DOWNLOAD_WAIT, tail).await {
             Ok(batch) => batch,
@@ -219,6 +229,7 @@ impl Feed {
         if passed.is_empty() {
             return Ok(Losses::default());
         }
+
         let history = self.history(partition).await?;
         let Selection { compared, selected } = self.selection(partition).unwrap_or_default();
         let seen = SeenOffsets::new(selected, &compared);
@@ -231,13 +242,19 @@ impl Feed {
             initial_end: position.initial_end(partition),
             initial_holes: &mut None,
         };
+
         let read: Vec<_> =
             read.iter().filter(|at| at.partition == partition).map(|at| at.offset).collect();
         let origin = PartitionRef { stream: StreamRef::Id(self.id), partition };
         let missed = count_removals(&self.lookup, &origin, passed.clone(), &read, &mut rules).await;
         let mut missed = missed.map_err(CopyError::of(READ))?;
-        let lost = if self.is_selected_whole { &mut missed.dropped } else { &mut missed.uncertain };
-        *lost += history.lost_in(passed);
+
+        if self.is_selected_whole {
+            missed.dropped += history.lost_in(passed);
+        } else {
+            // The subject of a lost record is unknown, so the filter may not have selected it.
+            missed.uncertain += history.lost_in(passed);
+        }
         Ok(Losses { records: missed.dropped, gaps: missed.uncertain.min(1) })
     }
 
@@ -274,6 +291,21 @@ fn offsets_of(batch: &TailBatch) -> Vec<(u32, u64)> {
     batch.next_offsets.iter().map(|position| (position.partition, position.offset)).collect()
 }
 
+/// Removes the records that the site has downloaded with its former filters.
+fn remove_downloaded(
+    batch: &mut TailBatch,
+    former_filters: &[FormerFilter],
+) -> Result<(), CopyError> {
+    for former in former_filters {
+        let filter = Filter::from_bytes(&former.filter.clone().into()).map_err(CopyError::other)?;
+        batch.messages.retain(|(position, message)| {
+            former.end_of(position.partition).is_none_or(|end| end <= position.offset)
+                || !message.subject().is_some_and(|subject| filter.matches(subject))
+        });
+    }
+    Ok(())
+}
+
 /// Returns the records that fit in `room` bytes, and the number of those that no frame can hold. The
 /// offsets move back to the first records that are left out.
 fn fitting_records<'a>(
@@ -287,22 +319,30 @@ fn fitting_records<'a>(
     let mut headers = 0;
     let mut is_full = false;
     let mut receipts = 0;
-    for (at, message) in &batch.messages {
-        let (Some(subject), record) = (message.subject(), &message.record) else { continue };
+
+    for (position, message) in &batch.messages {
+        let Some(subject) = message.subject() else { continue };
+        let record = &message.record;
         let size = frame::size_bound(subject, record);
-        let count = record.headers.len();
-        if !is_full && (size > room || count > frame::HEADERS_MAX) {
+        let exceeds_any_frame = size > room || record.headers.len() > frame::HEADERS_MAX;
+        if !is_full && exceeds_any_frame {
             skipped += 1;
             continue;
         }
+
         bytes += size;
-        headers += count;
-        receipts += usize::from(frame::receipt_id(record).is_some());
+        headers += record.headers.len();
+        if frame::receipt_id(record).is_some() {
+            receipts += 1;
+        }
         is_full |= receipts > frame::RECEIPTS_MAX || bytes > room || headers > frame::HEADERS_MAX;
+
         if !is_full {
             records.push((subject, record));
-        } else if let Some((_, next)) = offsets.iter_mut().find(|entry| entry.0 == at.partition) {
-            *next = at.offset.min(*next);
+        } else if let Some((_, next)) =
+            offsets.iter_mut().find(|(partition, _)| *partition == position.partition)
+        {
+            *next = position.offset.min(*next);
         }
     }
     (records, skipped)

@@ -74,6 +74,7 @@ pub(super) async fn publish_fitting<T: Serialize>(
     position: impl Fn(u64) -> T,
 ) -> Result<u64, CopyError> {
     set_retained(client, entries).await?;
+
     let mut limits = RecordLimits::NONE;
     loop {
         let records = limits.records(entries);
@@ -82,11 +83,13 @@ pub(super) async fn publish_fitting<T: Serialize>(
         let slot = &mut stored.slot;
         let position = encode_position(&value)?;
         let commit = Commit { client, slot, origin: None, records, position };
-        let Err(error) = commit.execute().await else {
-            stored.value = value;
-            return Ok(skipped);
-        };
-        limits.lower(entries, error)?;
+        match commit.execute().await {
+            Ok(()) => {
+                stored.value = value;
+                return Ok(skipped);
+            }
+            Err(error) => limits.lower(entries, error)?,
+        }
         tokio::task::yield_now().await;
     }
 }

@@ -48,6 +48,10 @@ pub(super) const HEADERS_MAX: usize = 65_536;
 /// Maximum length of the name of a site in bytes.
 const SITE_NAME_BYTES_MAX: usize = 64;
 
+/// Maximum length of the id of an installation or a receipt, in bytes.
+const ID_BYTES_MAX: usize = 64;
+
+const GUARANTEE_MASK: u64 = 0b11;
 /// The flags of a record, above the two bits of its delivery guarantee.
 const IS_TEXT: u64 = 1 << 2;
 const HAS_EXPIRY: u64 = 1 << 3;
@@ -121,7 +125,7 @@ pub(super) struct Download {
 /// Returns the id with which the sender of a record has asked for a receipt.
 pub(super) fn receipt_id(record: &Record) -> Option<&str> {
     let header = record.headers.iter().find(|header| header.name == "Sync-Receipt")?;
-    str::from_utf8(header.value.as_ref()?).ok().filter(|id| id.len() <= 64)
+    str::from_utf8(header.value.as_ref()?).ok().filter(|id| id.len() <= ID_BYTES_MAX)
 }
 
 impl Operation {
@@ -132,7 +136,7 @@ impl Operation {
             Self::Attach {} => true,
             Self::Status { history, former, .. } => is_short(history) && former.len() <= FORMER_MAX,
             Self::Upload(Upload { installation, position, lineage, .. }) => {
-                installation.len() <= 64
+                installation.len() <= ID_BYTES_MAX
                     && position.backlog.len() <= BACKLOG_RANGES_MAX
                     && is_short(&lineage.history)
                     && lineage.offsets.len() <= RUNS_MAX
@@ -359,23 +363,16 @@ pub(super) fn encode<'a>(
 ) -> Bytes {
     let mut out = vec![VERSION];
     put_bytes(&mut out, &serde_json::to_vec(head).unwrap_or_default());
+
     let plain = Properties::default();
     let mut previous_ms = 0_i64;
     for (subject, record) in records {
         let properties = record.properties.as_deref().unwrap_or(&plain);
-        let guarantee = match record.guarantee {
-            DeliveryGuarantee::AtMostOnce => 0,
-            DeliveryGuarantee::AtLeastOnce => 1,
-            DeliveryGuarantee::ExactlyOnce => 2,
-        };
-        let flags = (u64::from(properties.text) * IS_TEXT)
-            | (u64::from(record.retain) * IS_RETAINED)
-            | (u64::from(properties.expires_at_ms.is_some()) * HAS_EXPIRY)
-            | (u64::from(properties.priority.is_some()) * HAS_PRIORITY);
-        put_number(&mut out, guarantee | flags);
+        put_number(&mut out, flags_of(record, properties));
         put_bytes(&mut out, subject.as_bytes());
         put_number(&mut out, record.timestamp_ms.wrapping_sub(previous_ms).cast_unsigned());
         previous_ms = record.timestamp_ms;
+
         for field in [
             &record.key,
             &record.value,
@@ -385,9 +382,13 @@ pub(super) fn encode<'a>(
         ] {
             put_optional(&mut out, field.as_deref());
         }
-        let numbers =
-            [properties.expires_at_ms.map(i64::cast_unsigned), properties.priority.map(u64::from)];
-        numbers.into_iter().flatten().for_each(|number| put_number(&mut out, number));
+        if let Some(expires_at_ms) = properties.expires_at_ms {
+            put_number(&mut out, expires_at_ms.cast_unsigned());
+        }
+        if let Some(priority) = properties.priority {
+            put_number(&mut out, priority.into());
+        }
+
         put_number(&mut out, record.headers.len() as u64);
         for header in &record.headers {
             put_bytes(&mut out, &header.name);
@@ -395,6 +396,21 @@ pub(super) fn encode<'a>(
         }
     }
     out.into()
+}
+
+#[inline]
+fn flags_of(record: &Record, properties: &Properties) -> u64 {
+    let guarantee: u64 = match record.guarantee {
+        DeliveryGuarantee::AtMostOnce => 0,
+        DeliveryGuarantee::AtLeastOnce => 1,
+        DeliveryGuarantee::ExactlyOnce => 2,
+    };
+    let flag_if = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
+    guarantee
+        | flag_if(properties.text, IS_TEXT)
+        | flag_if(record.retain, IS_RETAINED)
+        | flag_if(properties.expires_at_ms.is_some(), HAS_EXPIRY)
+        | flag_if(properties.priority.is_some(), HAS_PRIORITY)
 }
 
 fn put_number(out: &mut Vec<u8>, mut number: u64) {
@@ -421,7 +437,10 @@ pub(super) fn decode<H: DeserializeOwned>(frame: Bytes) -> Result<(H, Records), 
     if rest.0.try_get_u8().ok() != Some(VERSION) {
         return Err(Malformed);
     }
-    let head = Some(rest.bytes()?).filter(|head| head.len() <= HEAD_BYTES_MAX).ok_or(Malformed)?;
+    let head = rest.bytes()?;
+    if head.len() > HEAD_BYTES_MAX {
+        return Err(Malformed);
+    }
     Ok((serde_json::from_slice(&head).map_err(|_| Malformed)?, rest))
 }
 
@@ -444,9 +463,10 @@ impl Records {
         Ok(entries)
     }
 
+    /// Decodes the next record, and subtracts its headers from those that the frame may still have.
     fn entry(&mut self, previous_ms: i64, headers_left: &mut usize) -> Result<Entry, Malformed> {
         let flags = self.number()?;
-        let guarantee = match flags & 3 {
+        let guarantee = match flags & GUARANTEE_MASK {
             0 => DeliveryGuarantee::AtMostOnce,
             1 => DeliveryGuarantee::AtLeastOnce,
             _ => DeliveryGuarantee::ExactlyOnce,
@@ -455,6 +475,7 @@ impl Records {
         let timestamp_ms = previous_ms.wrapping_add(self.number()?.cast_signed());
         let key = self.optional()?;
         let value = self.optional()?;
+
         let mut properties = Properties {
             content_type: self.optional()?,
             correlation: self.optional()?,
@@ -468,11 +489,13 @@ impl Records {
         if flags & HAS_PRIORITY != 0 {
             properties.priority = Some(u8::try_from(self.number()?).map_err(|_| Malformed)?);
         }
+
         let mut headers = Vec::new();
         for _ in 0..self.number()? {
             *headers_left = headers_left.checked_sub(1).ok_or(Malformed)?;
             headers.push(Header { name: self.bytes()?, value: self.optional()? });
         }
+
         let properties = (properties != Properties::default()).then(|| Box::new(properties));
         let retain = flags & IS_RETAINED != 0;
         let record = Record { key, value, headers, timestamp_ms, guarantee, retain, properties };

@@ -137,25 +137,31 @@ impl Groups {
         if sites.is_empty() {
             sites = old.map_or_else(|| vec![name.to_owned()], |old| old.sites);
         }
+        self.check_new_group(name, &sites).map_err(GroupError::Invalid)?;
+
+        self.last_version += 1;
+        let group =
+            SiteGroup { name: name.to_owned(), sites, settings, version: self.last_version };
+        self.by_name.insert(name.to_owned(), group);
+        Ok(self)
+    }
+
+    /// Fails with the reason if a group cannot be added to these groups.
+    fn check_new_group(&self, name: &str, sites: &[String]) -> Result<(), String> {
         let others: Vec<_> = self.by_name.values().flat_map(|group| &group.sites).collect();
-        let reason = if others.len() + sites.len() > PATTERNS_MAX || self.bytes() > BYTES_MAX {
-            format!(
+        if others.len() + sites.len() > PATTERNS_MAX || self.bytes() > BYTES_MAX {
+            return Err(format!(
                 "the groups can have {PATTERNS_MAX} names of sites and {BYTES_MAX} bytes; use `*`"
-            )
-        } else if !is_site_name(name)
-            || !sites.iter().all(|site| is_site_name(&site.replace('*', "_")))
-        {
-            "the name of a group or a site has 1 to 64 letters, digits, '-' and '_'".to_owned()
-        } else if let Some(site) = sites.iter().find(|site| others.contains(site)) {
-            format!("another group has the sites {site}; remove them there first")
-        } else {
-            self.last_version += 1;
-            let group =
-                SiteGroup { name: name.to_owned(), sites, settings, version: self.last_version };
-            self.by_name.insert(name.to_owned(), group);
-            return Ok(self);
-        };
-        Err(GroupError::Invalid(reason))
+            ));
+        }
+        if !is_site_name(name) || !sites.iter().all(|site| is_site_name(&site.replace('*', "_"))) {
+            let reason = "the name of a group or a site has 1 to 64 letters, digits, '-' and '_'";
+            return Err(reason.to_owned());
+        }
+        if let Some(site) = sites.iter().find(|site| others.contains(site)) {
+            return Err(format!("another group has the sites {site}; remove them there first"));
+        }
+        Ok(())
     }
 }
 

@@ -51,18 +51,16 @@ impl Health {
             Some(report) if report.offered != wanted => (SettingsState::Pending, None),
             Some(SettingsReport { error: None, .. }) => (SettingsState::Applied, None),
             Some(report) => (SettingsState::Rejected, report.error.clone()),
+            // A site without a version has not sent a report yet.
             None if group.is_none() || self.version.is_none() => (SettingsState::Pending, None),
             None => {
                 let reason = "the site accepts no settings; set sync.managed in its file";
                 (SettingsState::Rejected, Some(reason.to_owned()))
             }
         };
-        (group.is_some() || version > 0 || error.is_some()).then_some(SiteSettingsStatus {
-            group,
-            state,
-            version,
-            error,
-        })
+
+        let is_relevant = group.is_some() || version > 0 || error.is_some();
+        is_relevant.then_some(SiteSettingsStatus { group, state, version, error })
     }
 
     /// Completes the status of a site, which so far describes only its uploads.
@@ -74,6 +72,7 @@ impl Health {
             gaps: site.gaps,
             error: site.error.or_else(|| self.upload_error.clone()),
         };
+
         let Losses { records, gaps } = self.losses;
         site.download = SiteDirection {
             lag: None,
@@ -81,6 +80,8 @@ impl Health {
             gaps,
             error: self.download_error.clone(),
         };
+
+        // The fields of the site itself cover both directions.
         site.dropped_records = site.dropped_records.saturating_add(records);
         site.gaps = site.gaps.saturating_add(gaps);
         site.error = site.upload.error.clone().or_else(|| self.download_error.clone());

@@ -96,7 +96,10 @@ impl SiteCheckpoint {
         let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
         let before = self.received(&upload.installation);
         let is_normal = Priority::of_installation(&upload.installation) == Priority::Normal;
-        next.installations += u64::from(before.progress.uploads == 0 && is_normal);
+        if is_normal && before.progress.uploads == 0 {
+            next.installations += 1;
+        }
+
         next.recent.retain(|(id, _)| *id != upload.installation);
         next.recent.push((upload.installation.clone(), before.after(upload, records - skipped)));
         while next.recent.len() > INSTALLATIONS_MIN
@@ -105,6 +108,7 @@ impl SiteCheckpoint {
         {
             next.recent.remove(0);
         }
+
         next.uploaded += records - skipped;
         next.dropped.merge(&upload.dropped);
         next.dropped.records = next.dropped.records.saturating_add(skipped);
@@ -141,10 +145,28 @@ struct ListedSite {
 impl ListedSite {
     /// Records the outcome of a request for one buffer, and shows the state of both.
     fn note_outcome(&mut self, priority: Priority, report: Report, error: Option<String>) {
-        let own = &mut self.buffers[priority as usize];
-        *own = (if error.is_none() { report } else { own.0 }, error);
-        let [normal, urgent] = self.buffers.clone();
-        (self.summary.report, self.error) = (normal.0.with(urgent.0), urgent.1.or(normal.1));
+        let (last_report, last_error) = &mut self.buffers[priority as usize];
+        if error.is_none() {
+            *last_report = report;
+        }
+        *last_error = error;
+
+        let [(normal_report, normal_error), (urgent_report, urgent_error)] = self.buffers.clone();
+        self.summary.report = normal_report.with(urgent_report);
+        self.error = urgent_error.or(normal_error);
+    }
+
+    /// Returns the most important problem of the uploads.
+    fn upload_error(&self) -> Option<String> {
+        if self.error.is_some() {
+            self.error.clone()
+        } else if is_recent(self.duplicated_at) {
+            Some("several servers use this name; give each its own sync.site".to_owned())
+        } else if self.summary.report.has_stopped_source {
+            Some("the buffer cannot read a stream; see `robust-ctl site list` there".to_owned())
+        } else {
+            None
+        }
     }
 
     /// Records the sender of a request. A restarted server never returns as its former process.
@@ -260,13 +282,17 @@ impl Hub {
             for (site, listed) in lock(&directory.sites).iter() {
                 let name =
                     || if tenant.is_empty() { site.clone() } else { format!("{tenant}/{site}") };
-                let has_drops =
-                    is_recent(listed.dropped_at) || listed.summary.report.unreported > 0;
-                alarms.dropping.extend(has_drops.then(name));
-                let is_long =
+                if is_recent(listed.dropped_at) || listed.summary.report.unreported > 0 {
+                    alarms.dropping.push(name());
+                }
+                let is_overdue =
                     self.silent_after.is_some_and(|time| listed.unlinked_at.elapsed() >= time);
-                alarms.silent.extend((listed.links == 0 && is_long).then(name));
-                alarms.duplicated.extend(is_recent(listed.duplicated_at).then(name));
+                if listed.links == 0 && is_overdue {
+                    alarms.silent.push(name());
+                }
+                if is_recent(listed.duplicated_at) {
+                    alarms.duplicated.push(name());
+                }
             }
         }
         alarms
@@ -284,6 +310,7 @@ impl Hub {
             Some(0) => {}
             Some(_) => return Err(RemoveError::Online),
         }
+
         let client = &tenant.client;
         Location::read(client, site).await?.delete(&target_of(client, site).await?).await?;
         lock(&tenant.directory.sites).remove(site);
@@ -299,48 +326,64 @@ impl Hub {
             return Err(CopyError::TargetDeleted);
         };
         let id = stream_id(&client, &"_default".into()).await?;
+
         let _loading = self.loading.lock().await;
-        let known = lock(&self.directories).get(name).filter(|known| known.0 == id).cloned();
+        let known =
+            lock(&self.directories).get(name).filter(|(known_id, _)| *known_id == id).cloned();
         let is_loaded = known.is_some();
         let directory = known.map(|(_, directory)| directory).unwrap_or_default();
         let tenant = Tenant { name: name.clone(), client, directory };
         if !is_loaded {
-            self.set_groups(&tenant, Groups::read(&tenant.client).await?.value);
-            let sites = read_index(&tenant.client).await?.value;
-            for site in &sites {
-                let target = target_of(&tenant.client, site).await?;
-                let location = Location::read(&tenant.client, site).await?;
-                self.list(&tenant, site, Some(Member::read(&tenant.client, site).await?.value))?;
-                if let Some(stored) = Box::pin(location.find::<SiteCheckpoint>(&target)).await? {
-                    tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
-                }
-                tokio::task::consume_budget().await;
-            }
-            for (key, filter, selection) in Selections::read(&tenant.client).await?.value {
-                let filter = Filter::from_bytes(&filter.into()).map_err(CopyError::other)?;
-                tenant.directory.selections.add(&self.context, name, key, &filter, selection);
-            }
+            self.load_directory(&tenant).await?;
             lock(&self.directories).insert(name.clone(), (id, tenant.directory.clone()));
         }
         Ok(tenant)
     }
 
-    /// Adds a site to the directory, unless it is listed.
+    /// Fills the directory of a tenant with its stored groups, sites and selections.
+    async fn load_directory(&self, tenant: &Tenant) -> Result<(), CopyError> {
+        let Tenant { name, client, directory } = tenant;
+        self.set_groups(tenant, Groups::read(client).await?.value);
+
+        let sites = read_index(client).await?.value;
+        for site in &sites {
+            let target = target_of(client, site).await?;
+            let location = Location::read(client, site).await?;
+            self.list(tenant, site, Some(Member::read(client, site).await?.value))?;
+            if let Some(stored) = Box::pin(location.find::<SiteCheckpoint>(&target)).await? {
+                tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
+            }
+            tokio::task::consume_budget().await;
+        }
+
+        for (key, filter, selection) in Selections::read(client).await?.value {
+            let filter = Filter::from_bytes(&filter.into()).map_err(CopyError::other)?;
+            directory.selections.add(&self.context, name, key, &filter, selection);
+        }
+        Ok(())
+    }
+
+    /// Adds a site to the directory, unless it is listed. `stored` is `None` for a new site.
     fn list(&self, tenant: &Tenant, site: &str, stored: Option<Member>) -> Result<(), CopyError> {
         let mut sites = lock(&tenant.directory.sites);
         if sites.contains_key(site) {
             return Ok(());
         }
+
         let mut memory = self.context.memory(&tenant.name).ok_or(CopyError::TargetDeleted)?;
         let is_new = stored.is_none();
-        match is_new {
-            true => memory.try_add(SITE_BYTES).map_err(CopyError::other)?,
-            false => memory.set(SITE_BYTES),
+        if is_new {
+            memory.try_add(SITE_BYTES).map_err(CopyError::other)?;
+        } else {
+            // A stored site is listed even if that exceeds the memory budget.
+            memory.set(SITE_BYTES);
         }
+
         let summary = SiteCheckpoint::default();
         let mut member = stored.unwrap_or_default();
         let unlinked_at = member.offline_since().unwrap_or_else(Instant::now);
         member.join(tenant.directory.groups.borrow().of_site(site));
+
         tenant.directory.watcher.get_or_init(|| {
             let directory = Arc::downgrade(&tenant.directory);
             self.context.spawn(Directory::watch(
@@ -349,6 +392,7 @@ impl Hub {
                 tenant.name.clone(),
             ))
         });
+
         sites.insert(
             site.to_owned(),
             ListedSite {
@@ -380,29 +424,38 @@ impl Hub {
             listed.member.seen_ms = Some(now_ms());
             return Ok(Bytes::new());
         }
+
         let (RequestHead { site, process, operation }, records) =
             frame::decode(request).map_err(CopyError::other)?;
         self.authorize(caller, &probe_subject(&site)?)?;
         operation.check_limits().map_err(CopyError::other)?;
+
         let tenant = self.open(&caller.tenant).await?;
         self.list(&tenant, &site, None)?;
+        // A download can wait for minutes, so it does not take the lock of the site.
         if let Operation::Download(request) = operation {
             return Box::pin(self.download(caller, tenant, &site, request)).await;
         }
+
         let mut busy = Arc::default();
         tenant.update(&site, |listed| {
-            process.into_iter().for_each(|process| listed.note_process(process));
+            if let Some(process) = process {
+                listed.note_process(process);
+            }
             busy = listed.busy.clone();
         });
         let guard = busy.lock().await;
         Box::pin(tenant.index(&site)).await;
-        let (priority, reported);
+
+        let priority;
+        let reported;
         let progress = match operation {
             Operation::Health(health) => {
                 Box::pin(tenant.set_health(&site, health)).await;
                 return Ok(frame::encode(&ResponseHead::Progress(Progress::default(), 0), []));
             }
             Operation::Attach {} | Operation::Download(_) => {
+                // This request lasts as long as the link, so it releases the client and the lock.
                 let Tenant { directory, client, .. } = tenant;
                 drop((client, guard));
                 lock(&self.attached).insert(link.clone(), (directory.clone(), site.clone()));
@@ -422,13 +475,11 @@ impl Hub {
                 Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
             }
         };
+
+        let error = progress.as_ref().err().map(ToString::to_string);
         tenant.update(&site, |listed| {
             listed.summary.seen_ms = Some(now_ms());
-            listed.note_outcome(
-                priority,
-                reported,
-                progress.as_ref().err().map(ToString::to_string),
-            );
+            listed.note_outcome(priority, reported, error);
         });
         Ok(frame::encode(&ResponseHead::Progress(progress?, self.frame_bytes), []))
     }
@@ -461,6 +512,7 @@ impl Hub {
         if let Some(progress) = received.conflict(&upload) {
             return Ok(progress);
         }
+
         let mut entries = records.decode().map_err(CopyError::other)?;
         let mut memory = MemoryCharge::new(caller.memory.clone());
         let bytes: usize =
@@ -468,50 +520,38 @@ impl Hub {
         memory.try_add(2 * bytes).map_err(CopyError::other)?;
         let total = entries.len() as u64;
         let offsets = self.prefix_entries(caller, site, &mut entries, &upload)?;
-        // Only the broker knows the queues and exchanges that a subject is routed to.
-        let has_route_denies = [ResourceKind::Queue, ResourceKind::Exchange]
-            .into_iter()
-            .any(|kind| caller.permissions.has_deny(Action::Publish, kind));
-        // A retained message is delivered only while its publisher has the permission.
-        let own = entries
-            .iter()
-            .any(|(_, record)| has_route_denies || record.retain)
-            .then(|| self.connect(caller))
-            .transpose()?;
-        let client = own.as_ref().unwrap_or(&tenant.client);
+
         let mut skipped = total - entries.len() as u64;
-        let after = |more| before.after(&upload, total, skipped + more);
-        let mut written = publish_fitting(client, &mut stored, &entries, after).await;
-        if written.as_ref().is_err_and(|error| error.is(&WRONG_STREAM)) {
-            let mut parts = parts::split(&tenant.client, offsets.into_iter().zip(entries)).await?;
-            let last = parts.remove(stored.slot.partition()).unwrap_or_default();
-            let last: Vec<Entry> = last.into_iter().map(|(_, entry)| entry).collect();
+
+        let caller_client =
+            if must_publish_as(caller, &entries) { Some(self.connect(caller)?) } else { None };
+        let publisher = caller_client.as_ref().unwrap_or(&tenant.client);
+        let checkpoint = |left_out| before.after(&upload, total, skipped + left_out);
+        let mut outcome = publish_fitting(publisher, &mut stored, &entries, checkpoint).await;
+
+        // If other streams capture some records, their parts are written before the checkpoint.
+        if outcome.as_ref().is_err_and(|error| error.is(&WRONG_STREAM)) {
             let reader = &tenant.client;
-            let upload = &upload;
-            let received = &received;
-            let writer = PartWriter { reader, publisher: client, site, upload, received };
+            let mut parts = parts::split(reader, offsets.into_iter().zip(entries)).await?;
+            let last_part = parts.remove(stored.slot.partition()).unwrap_or_default();
+            let last_part: Vec<Entry> = last_part.into_iter().map(|(_, entry)| entry).collect();
+            let writer =
+                PartWriter { reader, publisher, site, upload: &upload, received: &received };
             for (partition, part) in parts {
                 skipped += writer.write(partition, part).await?;
             }
-            let after = |more| before.after(upload, total, skipped + more);
-            let client = if last.is_empty() { reader } else { client };
-            written = publish_fitting(client, &mut stored, &last, after).await;
+
+            let checkpoint = |left_out| before.after(&upload, total, skipped + left_out);
+            let client = if last_part.is_empty() { reader } else { publisher };
+            outcome = publish_fitting(client, &mut stored, &last_part, checkpoint).await;
         }
-        skipped += written?;
-        let has_drops = skipped > 0 || !upload.dropped.is_empty();
-        if has_drops {
-            tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
-        }
+        skipped += outcome?;
+
         if stored.value.installations > before.installations.max(1) {
             tracing::info!("site {site} was installed again, and uploads a new buffer");
         }
-        if has_drops && WARNINGS.admit(now_ms()).is_some() {
-            let Drops { records, ranges } = &upload.dropped;
-            tracing::warn!(
-                "site {site} lost {records} records before their upload, at offsets {:?}, and \
-                 {skipped} records that exceed the limits of the hub",
-                &ranges[..ranges.len().min(8)]
-            );
+        if skipped > 0 || !upload.dropped.is_empty() {
+            tenant.report_drops(site, &upload.dropped, skipped);
         }
         tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
         Ok(stored.value.received(&upload.installation).progress)
@@ -526,25 +566,28 @@ impl Hub {
         entries: &mut Vec<Entry>,
         upload: &Upload,
     ) -> Result<Vec<Option<u64>>, CopyError> {
-        let mut sent = upload.lineage.offsets.iter().cloned().flatten();
+        let mut sent_offsets = upload.lineage.offsets.iter().cloned().flatten();
         let mut offsets = Vec::with_capacity(entries.len());
         let now_ms = now_ms();
-        let count = entries.len();
+        let backlog_start = entries.len().saturating_sub(upload.from_backlog);
         let mut prefixed = Vec::with_capacity(entries.len());
+
         for (index, (subject, mut record)) in entries.drain(..).enumerate() {
-            let offset = sent.next();
+            let offset = sent_offsets.next();
             let name = [PREFIX.as_bytes(), site.as_bytes(), subject.as_bytes()].join(&b'/');
             let Ok(subject) = Subject::from_canonical(name.into()) else { continue };
             self.authorize(caller, &subject)?;
-            if count - index <= upload.from_backlog {
+
+            if index >= backlog_start {
                 record.headers.push(header(BACKLOG_HEADER, "true"));
             }
             // A read by time starts at the first record that is late enough. A record from the
             // future would be that one for all later reads, whichever site they are about.
             if record.timestamp_ms > now_ms + CLOCK_TOLERANCE_MS {
-                let own_ms = std::mem::replace(&mut record.timestamp_ms, now_ms);
-                record.headers.push(header(TIMESTAMP_HEADER, own_ms.to_string()));
+                let site_ms = std::mem::replace(&mut record.timestamp_ms, now_ms);
+                record.headers.push(header(TIMESTAMP_HEADER, site_ms.to_string()));
             }
+
             offsets.push(offset);
             prefixed.push((subject, record));
         }
@@ -562,6 +605,18 @@ impl Tenant {
     fn update(&self, site: &str, change: impl FnOnce(&mut ListedSite)) {
         if let Some(listed) = lock(&self.directory.sites).get_mut(site) {
             change(listed);
+        }
+    }
+
+    /// Raises the alarm and warns about the records that a site has dropped or the hub has skipped.
+    fn report_drops(&self, site: &str, Drops { records, ranges }: &Drops, skipped: u64) {
+        self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
+        if WARNINGS.admit(now_ms()).is_some() {
+            tracing::warn!(
+                "site {site} lost {records} records before their upload, at offsets {:?}, and \
+                 {skipped} records that exceed the limits of the hub",
+                &ranges[..ranges.len().min(8)]
+            );
         }
     }
 
@@ -594,7 +649,7 @@ impl Tenant {
         former: &[String],
     ) -> Result<Progress, CopyError> {
         let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
-        // A restore takes back the number of the site or that of the hub.
+        // The site or the hub can have been restored to a lower count, so the higher one applies.
         let gaps = slot.value.gaps.saturating_add(new_gaps).max(report.gaps);
         let stored = SiteCheckpoint { gaps, report, ..slot.value.clone() };
         if gaps > slot.value.gaps {
@@ -606,11 +661,13 @@ impl Tenant {
                 );
             }
         }
+
         let mut is_duplicated = false;
-        self.update(site, |status| {
-            status.summary = summary_of(&stored);
-            is_duplicated = is_recent(status.duplicated_at);
+        self.update(site, |listed| {
+            listed.summary = summary_of(&stored);
+            is_duplicated = is_recent(listed.duplicated_at);
         });
+
         let received = stored.received(installation);
         let progress = received.progress_in(&history, 0);
         let before = received.progress.position.live;
@@ -621,13 +678,16 @@ impl Tenant {
                  restored or cloned"
             );
         }
+
         if progress.uploads == 0 {
             // Servers that displace each other's positions would send their buffers again and again.
             let known = stored.count_like(installation);
             let is_displaced = is_duplicated && stored.installations > known;
             if is_displaced || (was_deleted && known == 0) {
+                // Without a ledger, the site continues at its own copy of the position.
                 return Ok(progress);
             }
+
             if !former.is_empty()
                 && let Some(Received { progress, sourced, .. }) =
                     self.received_as(former, installation, &history).await?
@@ -637,10 +697,14 @@ impl Tenant {
                 return Ok(Progress { inherited, ledger, ..Progress::default() });
             }
         }
+
         // A restored site can copy a record into another buffer than before.
         let mut ledger = received.sourced;
-        ledger.origins.0 =
-            stored.recent.into_iter().flat_map(|(_, own)| own.sourced.origins.0).collect();
+        ledger.origins.0 = stored
+            .recent
+            .into_iter()
+            .flat_map(|(_, received)| received.sourced.origins.0)
+            .collect();
         Ok(Progress { ledger: Some(ledger), ..progress })
     }
 
@@ -658,6 +722,7 @@ impl Tenant {
             let Some(stored) = location.find::<SiteCheckpoint>(&target).await? else {
                 return Ok(None);
             };
+
             let mut received = stored.value.received(installation);
             if received.progress.uploads > 0 {
                 received.progress = received.progress_in(history, 0);
@@ -675,20 +740,8 @@ impl Tenant {
     async fn checkpoint_of(&self, site: &str) -> Result<(Stored<SiteCheckpoint>, bool), CopyError> {
         let mut target = target_of(&self.client, site).await?;
         if target.is_default {
-            let filter = Filter::mqtt(&format!("{PREFIX}/#").into()).map_err(CopyError::other)?;
-            let declaration = StreamDeclaration {
-                name: PREFIX.into(),
-                filters: vec![filter],
-                partitions: 1,
-                retention: Retention::default(),
-                durability: Durability::Durable,
-                options: StreamOptions::default(),
-                dry_run: false,
-            };
-            let created = self
-                .client
-                .send(Request::Stream(StreamRequest::Declare(Box::new(declaration))))
-                .await;
+            let declare = StreamRequest::Declare(Box::new(sites_stream()?));
+            let created = self.client.send(Request::Stream(declare)).await;
             target = target_of(&self.client, site).await?;
             // Streams for some kinds of records leave the others to the default stream.
             if let Err(error) = created
@@ -701,6 +754,8 @@ impl Tenant {
                 )));
             }
         }
+
+        // If the stream with the checkpoint was deleted, the counters in memory take its place.
         let counters = || {
             let mut kept = SiteCheckpoint::default();
             self.update(site, |listed| kept = listed.summary.clone());
@@ -712,15 +767,43 @@ impl Tenant {
     }
 }
 
+/// Returns `true` if an upload must be published with the identity of its site.
+fn must_publish_as(caller: &Caller, entries: &[Entry]) -> bool {
+    // Only the broker knows the queues and exchanges that a subject is routed to.
+    let has_route_denies = [ResourceKind::Queue, ResourceKind::Exchange]
+        .into_iter()
+        .any(|kind| caller.permissions.has_deny(Action::Publish, kind));
+    // A retained message is delivered only while its publisher has the permission.
+    entries.iter().any(|(_, record)| has_route_denies || record.retain)
+}
+
+/// Returns the declaration of the stream that captures the subjects of all sites.
+fn sites_stream() -> Result<StreamDeclaration, CopyError> {
+    let filter = Filter::mqtt(&format!("{PREFIX}/#").into()).map_err(CopyError::other)?;
+    Ok(StreamDeclaration {
+        name: PREFIX.into(),
+        filters: vec![filter],
+        partitions: 1,
+        retention: Retention::default(),
+        durability: Durability::Durable,
+        options: StreamOptions::default(),
+        dry_run: false,
+    })
+}
+
 /// Shows a site as online until the link of the caller closes.
 async fn attach(directory: &Directory, site: &str, caller: &Caller) {
     let count = |change: isize| {
         if let Some(listed) = lock(&directory.sites).get_mut(site) {
             listed.links = listed.links.saturating_add_signed(change);
-            listed.member.seen_ms = listed.member.seen_ms.max((change > 0).then(now_ms));
-            (listed.member.has_attached, listed.unlinked_at) = (true, Instant::now());
+            if change > 0 {
+                listed.member.seen_ms = listed.member.seen_ms.max(Some(now_ms()));
+            }
+            listed.member.has_attached = true;
+            listed.unlinked_at = Instant::now();
         }
     };
+
     count(1);
     caller.disconnected().await;
     count(-1);
@@ -741,6 +824,7 @@ async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, 
     if !target.is_default {
         return Ok(target);
     }
+
     // The checkpoints stay in the stream of the sites when its filters are narrowed.
     match calls::inspect_partition(client, StreamRef::Name(PREFIX.into()), 0).await {
         Ok(_) => {
@@ -797,17 +881,7 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,
-        error: listed
-            .error
-            .clone()
-            .or_else(|| {
-                let text = "several servers use this name; give each its own sync.site";
-                is_recent(listed.duplicated_at).then(|| text.to_owned())
-            })
-            .or_else(|| {
-                let text = "the buffer cannot read a stream; see `robust-ctl site list` there";
-                report.has_stopped_source.then(|| text.to_owned())
-            }),
+        error: listed.upload_error(),
         ..admin_api::Site::default()
     })
 }

@@ -64,6 +64,7 @@ impl<'a> Location<'a> {
         if self.entry.value.partition == partition {
             return Ok(stored);
         }
+
         let mut old = None;
         let mut was_deleted = self.was_deleted();
         if self.entry.value.partition.is_some() {
@@ -72,6 +73,8 @@ impl<'a> Location<'a> {
             let value = old.as_ref().map_or_else(replacement, |old| old.value.clone());
             stored.save(client, value).await?;
         }
+
+        // The location changes after the copy is stored, and before the original is deleted.
         self.entry.save(client, Entry { partition, was_deleted }).await?;
         if let Some(old) = old.filter(Stored::exists)
             && let Err(error) = old.delete(client).await

@@ -83,26 +83,36 @@ impl PartWriter<'_> {
     ) -> Result<u64, CopyError> {
         let Upload { installation, lineage, after, .. } = self.upload;
         let mut stored = PartCheckpoint::read(self.reader, partition, self.site).await?;
-        let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
-        let count = part.len();
+        let PartCheckpoint { mut spans, skipped: (skipped_records, skipped_after) } =
+            std::mem::take(&mut stored.value);
         let is_complete = self.received.completeness();
         spans.retain(|(id, span)| id != installation || !is_complete(span));
-        let own = spans.iter().filter(|(id, _)| id == installation);
-        let known: Vec<_> = own.map(|(_, span)| lineage.history.own_part(span)).collect();
+
+        // A failed attempt can have stored some of the records.
+        let own_spans = spans.iter().filter(|(id, _)| id == installation);
+        let known: Vec<_> = own_spans.map(|(_, span)| lineage.history.own_part(span)).collect();
         let is_known = |offset| known.iter().any(|range| range.contains(&offset));
+        let sent_records = part.len();
         part.retain(|(offset, _)| !offset.is_some_and(is_known));
-        let new = lineage.offsets.iter().flat_map(|run| lineage.history.spans(run.clone()));
-        spans.extend(new.map(|span| (installation.clone(), span)));
+        let repeated_records = (sent_records - part.len()) as u64;
+
+        let new_spans = lineage.offsets.iter().flat_map(|run| lineage.history.spans(run.clone()));
+        spans.extend(new_spans.map(|span| (installation.clone(), span)));
         spans.drain(..spans.len().saturating_sub(SPANS_MAX));
-        // The checkpoint of the site has not counted what the failed attempt has skipped.
-        let earlier =
-            if skipped.1 == *after { skipped.0.min((count - part.len()) as u64) } else { 0 };
+
+        // The checkpoint of the site has not counted the records that such an attempt has skipped.
+        let skipped_earlier =
+            if skipped_after == *after { skipped_records.min(repeated_records) } else { 0 };
         if part.is_empty() {
-            return Ok(earlier);
+            return Ok(skipped_earlier);
         }
+
         let entries: Vec<Entry> = part.into_iter().map(|(_, entry)| entry).collect();
-        let checkpoint =
-            |skipped| PartCheckpoint { spans: spans.clone(), skipped: (earlier + skipped, *after) };
-        Ok(earlier + publish_fitting(self.publisher, &mut stored, &entries, checkpoint).await?)
+        let checkpoint = |skipped| PartCheckpoint {
+            spans: spans.clone(),
+            skipped: (skipped_earlier + skipped, *after),
+        };
+        let skipped = publish_fitting(self.publisher, &mut stored, &entries, checkpoint).await?;
+        Ok(skipped_earlier + skipped)
     }
 }

@@ -32,6 +32,8 @@ impl Received {
         let live = self.passed.common_end(history);
         let own = self.deferred.iter().map(|span| own_part(history, span, floor..live));
         let mut backlog: Vec<_> = own.filter(|range| !range.is_empty()).collect();
+
+        // A position has ascending ranges that neither overlap nor touch.
         backlog.sort_by_key(|range| range.start);
         backlog.dedup_by(|next, last| {
             let is_joined = next.start <= last.end;
@@ -40,6 +42,7 @@ impl Received {
             }
             is_joined
         });
+
         Progress {
             position: Position { live, backlog },
             ledger: None,
@@ -74,20 +77,23 @@ impl Received {
         let position = &upload.position;
         let mut passed = self.passed.clone();
         passed.advance(history, position.live, 1);
+
         // The upload replaces the backlog of its own history, and leaves that of the clones.
         let mut deferred = Vec::new();
         for span in self.deferred.iter().cloned() {
-            let own = own_part(history, &span, from.lowest()..from.live);
-            let Span { epoch, offsets } = span;
-            let rest = match own.is_empty() {
-                true => [offsets, own],
-                false => [offsets.start..own.start, own.end..offsets.end],
-            };
-            deferred.extend(rest.map(|offsets| Span { epoch, offsets }));
+            let replaced = own_part(history, &span, from.lowest()..from.live);
+            if replaced.is_empty() {
+                deferred.push(span);
+            } else {
+                let Span { epoch, offsets } = span;
+                deferred.push(Span { epoch, offsets: offsets.start..replaced.start });
+                deferred.push(Span { epoch, offsets: replaced.end..offsets.end });
+            }
         }
         deferred.retain(|span| !span.offsets.is_empty());
         deferred.extend(position.backlog.iter().flat_map(|range| history.spans(range.clone())));
         deferred.drain(..deferred.len().saturating_sub(DEFERRED_MAX));
+
         let progress = Progress {
             uploads: self.progress.uploads + 1,
             records: self.progress.records + records,
@@ -95,6 +101,7 @@ impl Received {
             ledger: None,
             inherited: None,
         };
+
         let mut sourced = self.sourced.clone();
         sourced.drops.merge(drops);
         sourced.drops.shorten();
@@ -103,6 +110,7 @@ impl Received {
     }
 }
 
+/// Returns the offsets of a span that belong to a history and lie within a range.
 fn own_part(history: &History, span: &Span, within: Range<u64>) -> Range<u64> {
     let own = history.own_part(span);
     own.start.max(within.start)..own.end.min(within.end)

@@ -57,6 +57,7 @@ async fn has_newer(
         };
         let reply = client.send(Call::get_records(get)).await;
         let found = reply.map_err(CopyError::of("read the sync buffer"))?;
+
         let Some(last) = found.records.last() else { return Ok(false) };
         if found.records.iter().any(|newer| newer.record.retain) {
             return Ok(true);

@@ -40,15 +40,17 @@ impl Schedule {
     }
 }
 
+/// Returns the start of a window after midnight UTC, and its length, in milliseconds.
 fn parse_window(text: &str) -> Option<(i64, i64)> {
     let (start, rest) = text.split_once('-')?;
-    let (end, zone) = rest.split_at_checked(5)?;
+    let (end, zone) = rest.split_at_checked("HH:MM".len())?;
     let zone = match zone.split_at_checked(1) {
         None if zone.is_empty() => 0,
         Some(("+", zone)) => parse_time(zone)?,
         Some(("-", zone)) => -parse_time(zone)?,
         _ => return None,
     };
+
     let start = parse_time(start)?;
     let end = parse_time(end)?;
     let length = if end > start { end - start } else { end - start + DAY_MS };
@@ -57,7 +59,10 @@ fn parse_window(text: &str) -> Option<(i64, i64)> {
 
 /// Parses `HH:MM`, up to `24:00`.
 fn parse_time(text: &str) -> Option<i64> {
-    let (hours, minutes) = text.split_once(':').filter(|_| text.len() == 5)?;
+    if text.len() != "HH:MM".len() {
+        return None;
+    }
+    let (hours, minutes) = text.split_once(':')?;
     let hours = hours.parse::<u8>().ok()?;
     let minutes = minutes.parse::<u8>().ok()?;
     let ms = (i64::from(hours) * 60 + i64::from(minutes)) * MINUTE_MS;

@@ -73,6 +73,7 @@ impl Selections {
         if !self.is_changed.swap(false, Ordering::Relaxed) {
             return Duration::ZERO;
         }
+
         let mut all = Snapshot::new();
         let mut pause = Duration::ZERO;
         for (key, followed) in lock(&self.partitions).iter() {
@@ -81,6 +82,7 @@ impl Selections {
                 pause += PAUSE_PER_FILTER;
             }
         }
+
         if let Err(error) = async { Self::read(client).await?.save(client, all).await }.await {
             tracing::debug!("the stored selections of the downloads are out of date: {error}");
         }
@@ -102,47 +104,57 @@ impl Selections {
     ) {
         let client = context.connect_privileged(tenant, SYNC_SERVICE);
         let Some((client, memory)) = client.zip(context.memory(tenant)) else { return };
-        let (mut partitions, end) = (lock(&self.partitions), selection.compared.end);
+
+        let mut partitions = lock(&self.partitions);
+        let end = selection.compared.end;
         let PartitionSelections { next, filters, memory } =
             partitions.entry(key).or_insert_with(|| {
-                let own = self.clone();
+                let selections = self.clone();
                 context.spawn(async move {
-                    let Err(error) = own.follow(&client, key, end).await;
+                    let Err(error) = selections.follow(&client, key, end).await;
                     tracing::debug!("the hub no longer follows a stream of its downloads: {error}");
-                    lock(&own.partitions).remove(&key);
+                    lock(&selections.partitions).remove(&key);
                 });
                 PartitionSelections { next: end, filters: BTreeMap::new(), memory }
             });
+
         let bytes = filter.to_bytes().len() + 2 * RANGES_MAX * size_of::<Range<u64>>();
-        if filters.len() < FILTERS_MAX
-            && !filters.contains_key(filter)
-            && memory.try_add(bytes).is_ok()
-        {
-            if end != *next {
-                selection.compared = *next..*next;
-            }
-            filters.insert(filter.clone(), selection);
-            self.is_changed.store(true, Ordering::Relaxed);
+        if filters.len() >= FILTERS_MAX || filters.contains_key(filter) {
+            return;
         }
+        let Ok(()) = memory.try_add(bytes) else { return };
+
+        // The compared offsets must be contiguous, so they start again if the task is elsewhere.
+        if end != *next {
+            selection.compared = *next..*next;
+        }
+        filters.insert(filter.clone(), selection);
+        self.is_changed.store(true, Ordering::Relaxed);
     }
 
+    /// Compares each record of a partition from `next` on with all filters, until a read fails.
     async fn follow(
         &self,
         client: &LocalClient,
         key: PartitionKey,
         mut next: u64,
     ) -> Result<Infallible, RequestError> {
-        let origin = PartitionRef { stream: StreamRef::Id(key.0), partition: key.1 };
+        let (stream_id, partition) = key;
+        let origin = PartitionRef { stream: StreamRef::Id(stream_id), partition };
         loop {
             let batch = calls::tail_partition(client, 0, origin.clone(), next).await?;
             let end = batch.next_offsets.first().map_or(next, |at| at.offset);
             let start = batch.messages.first().map_or(end, |(at, _)| at.offset);
+
+            // If records were removed before this read, the selections are complete only after
+            // them.
             let mut is_overtaken = false;
             if start > next {
                 let details =
-                    calls::inspect_partition(client, origin.stream.clone(), key.1).await?;
+                    calls::inspect_partition(client, origin.stream.clone(), partition).await?;
                 is_overtaken = History::from(details.contents).missed(next..start) > 0;
             }
+
             next = end;
             if let Some(followed) = lock(&self.partitions).get_mut(&key) {
                 followed.next = end;

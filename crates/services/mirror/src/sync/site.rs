@@ -162,6 +162,7 @@ impl Site {
         });
         lock(&site.downloads).settings = settings.is_managed.then(SettingsReport::default);
         site.uploads.iter().for_each(|status| lock(status).bandwidth = settings.bandwidth);
+
         let uplink = site.connect()?;
         let buffers = Box::pin(prepare_streams(&uplink.client, &settings)).await?;
         site.start_tasks(settings, buffers)?;
@@ -180,6 +181,7 @@ impl Site {
         if lock(&self.tasks).filters == Some(filters) {
             return Ok(());
         }
+
         lock(&self.tasks).filters = None;
         let watchers = std::mem::take(&mut lock(&self.tasks).watchers);
         // A watcher would restore the previous filters.
@@ -197,14 +199,17 @@ impl Site {
         let overlaps_partly = |old: &Filter| {
             !is_covered(old) && uploads().any(|new| old.overlaps(new) && !old.covers(new))
         };
+
         // A new filter that must wait for such an upload can cover others, so they all continue.
         if !up.iter().chain(&urgent).any(overlaps_partly) {
             up.retain(|old| !is_covered(old));
             urgent.retain(|old| !is_covered(old));
         }
-        settings.down.retain(|new| !up.iter().chain(&urgent).any(|old| old.overlaps(new)));
+
+        let overlaps_kept = |new: &Filter| up.iter().chain(&urgent).any(|old| old.overlaps(new));
+        settings.down.retain(|new| !overlaps_kept(new));
         for (filters, kept) in [(&mut settings.up, &up), (&mut settings.urgent, &urgent)] {
-            filters.retain(|new| !up.iter().chain(&urgent).any(|old| old.overlaps(new)));
+            filters.retain(|new| !overlaps_kept(new));
             filters.extend_from_slice(kept);
         }
         settings
@@ -216,21 +221,28 @@ impl Site {
         Uplink::new(&self.context, &self.name, self.process, self.message_bytes, link, ids)
     }
 
+    /// Starts the downloads, and for each buffer a watcher and, unless it has one, an uploader.
     fn start_tasks(
         self: &Arc<Self>,
         settings: SiteSettings,
         buffers: Vec<(Priority, Vec<StreamSource>)>,
     ) -> Result<(), CopyError> {
-        let (context, mut tasks) = (&self.context, lock(&self.tasks));
+        let context = &self.context;
+        let mut tasks = lock(&self.tasks);
         for (priority, sources) in buffers {
             let status = self.uploads[priority as usize].clone();
             if !tasks.uploading.contains(&priority) {
-                let own = settings.for_uploads(priority, self.process);
-                context.spawn(
-                    Uploader::new(context.clone(), self.connect()?, own, status.clone()).run(),
+                let upload_settings = settings.for_uploads(priority, self.process);
+                let uploader = Uploader::new(
+                    context.clone(),
+                    self.connect()?,
+                    upload_settings,
+                    status.clone(),
                 );
+                context.spawn(uploader.run());
                 tasks.uploading.push(priority);
             }
+
             let watcher = SourceWatcher {
                 uplink: self.connect()?,
                 settings: settings.clone(),
@@ -244,6 +256,7 @@ impl Site {
             };
             tasks.watchers.push(context.spawn(watcher.run()));
         }
+
         self.set_downloads(&settings.down)?;
         tasks.filters = Some([settings.up, settings.urgent, settings.down]);
         Ok(())
@@ -282,6 +295,7 @@ impl Site {
         } = self.upload_status();
         let health = self.health(None);
         let offered = health.settings.as_ref().map_or("", |report| &report.offered);
+
         health.complete(admin_api::Site {
             name: self.name.clone(),
             local: true,
@@ -334,13 +348,17 @@ impl SourceWatcher {
         if let Err(error) = Box::pin(self.adapt()).await {
             tracing::debug!("failed to examine the sources of the sync buffer: {error}");
         }
+
         loop {
             tokio::time::sleep(SOURCES_INTERVAL).await;
             let adapted = Box::pin(self.adapt()).await;
             let state = adapted.and(self.refresh().await);
             let (lag, error) = state.unwrap_or_else(|error| (0, Some(error.to_string())));
+
             let mut status = lock(&self.status);
-            if let Some(text) = error.as_ref().filter(|_| error != status.source_error) {
+            if let Some(text) = &error
+                && error != status.source_error
+            {
                 tracing::warn!("records do not reach the sync buffer: {text}");
             }
             status.source_lag = lag;
@@ -355,13 +373,18 @@ impl SourceWatcher {
         let ends = default_ends(client).await?;
         let (captured, sources) = find_uploads(client, filters, &self.unfinished).await?;
         let buffer = find_partition(client, self.priority.buffer(), 0).await?;
-        let before = buffer.map(|buffer| buffer.declaration.filters).unwrap_or_default();
+        let captured_before = buffer.map(|buffer| buffer.declaration.filters).unwrap_or_default();
+
+        // A stream is missing if the buffer must now capture a filter that a source has copied.
         let is_sourced = |filter| self.sources.iter().any(|source| source.filters.contains(filter));
-        let is_missing = captured.iter().any(|own| is_sourced(own) && !before.contains(own));
+        let is_missing =
+            captured.iter().any(|filter| is_sourced(filter) && !captured_before.contains(filter));
         // A client that deletes its stream in order to create it again gets one interval for that.
-        if is_missing && !std::mem::replace(&mut self.was_missing, true) {
+        if is_missing && !self.was_missing {
+            self.was_missing = true;
             return Ok(());
         }
+
         for source in &sources {
             if self.sources.iter().all(|known| known.stream != source.stream) {
                 expect_all_records(client, self.priority.buffer(), source).await?;
@@ -371,14 +394,14 @@ impl SourceWatcher {
             self.sources =
                 prepare_buffer(client, &self.settings, self.priority, &self.unfinished).await?;
         }
-        let mut ids = Vec::new();
-        for source in &find_uploads(client, filters, &[]).await?.1 {
-            if source.partition.unwrap_or(0) == 0 {
-                ids.push(stream_id(client, &source.stream).await?);
-            }
-        }
-        let since = if ids == self.ids { &[] } else { &self.default_ends[..] };
-        let uncaptured = count_uncaptured(client, filters, since).await?;
+
+        // While a stream was deleted or replaced, its messages went to the default stream.
+        let ids = source_stream_ids(client, filters).await?;
+        let uncaptured = if ids == self.ids {
+            0
+        } else {
+            count_uncaptured(client, filters, &self.default_ends).await?
+        };
         if uncaptured > 0 {
             lock(&self.status).uncaptured += uncaptured;
             tracing::warn!(
@@ -386,6 +409,7 @@ impl SourceWatcher {
                  in the default stream"
             );
         }
+
         self.ids = ids;
         self.default_ends = ends;
         self.was_missing = false;
@@ -404,12 +428,17 @@ impl SourceWatcher {
         let record = reply.await.map_err(CopyError::of("start the sources"))?;
         let [states]: [Vec<Value>; 1] =
             serde_json::from_slice(&record.payload()).map_err(CopyError::other)?;
+
         let lag = states.iter().filter_map(|state| state["lag"].as_u64()).sum();
         let error = states.iter().zip(&self.sources).find_map(|(state, source)| {
             // A source that waits for room in the buffer has only a lag.
-            let text = state["error"]["text"].as_str().filter(|_| state["is_full"] != true)?;
+            if state["is_full"] == true {
+                return None;
+            }
+            let text = state["error"]["text"].as_str()?;
             Some(format!("upload from stream {}: {text}", String::from_utf8_lossy(&source.stream)))
         });
+
         let target = PartitionRef { stream: self.priority.buffer(), partition: 0 };
         let mut unfinished = Vec::new();
         for (index, source) in self.sources.iter().enumerate() {
@@ -425,6 +454,21 @@ impl SourceWatcher {
         self.unfinished = unfinished;
         Ok((lag, error))
     }
+}
+
+/// Returns the ids of the streams from which a buffer with these filters must copy.
+async fn source_stream_ids(
+    client: &LocalClient,
+    filters: &[Filter],
+) -> Result<Vec<[u8; 16]>, CopyError> {
+    let (_, sources) = find_uploads(client, filters, &[]).await?;
+    let mut ids = Vec::new();
+    for source in &sources {
+        if source.partition.unwrap_or(0) == 0 {
+            ids.push(stream_id(client, &source.stream).await?);
+        }
+    }
+    Ok(ids)
 }
 
 /// Returns the number of messages that the default stream has stored for some filters since an
@@ -476,10 +520,11 @@ async fn previous_sources(
     priority: Priority,
 ) -> Result<Vec<StreamSource>, CopyError> {
     let buffer = find_partition(client, priority.buffer(), 0).await?;
-    let all = buffer.and_then(|buffer| buffer.declaration.options.sources);
+    let declared = buffer.and_then(|buffer| buffer.declaration.options.sources);
+
     let mut sources = Vec::new();
     for StreamSource { stream, partition, mut filters, .. } in
-        all.into_iter().flat_map(|all| all.sources)
+        declared.into_iter().flat_map(|declared| declared.sources)
     {
         filters.retain(|filter| settings.filters(priority).contains(filter));
         if !filters.is_empty()
@@ -499,42 +544,49 @@ async fn find_uploads(
     filters: &[Filter],
     unfinished: &[StreamSource],
 ) -> Result<(Vec<Filter>, Vec<StreamSource>), CopyError> {
-    let mut up = Vec::new();
+    let mut captured = Vec::new();
     let mut sources = Vec::new();
     for filter in filters {
         let page =
             StreamSelector::Page { overlapping: Some(filter.clone()), skip: 0, limit: 1_024 };
         let mut others = inspect(client, page).await?.partitions;
         others.retain(|other| !broker_api::is_site_stream(&other.declaration.name));
-        if !others
+
+        let is_covered = others
             .iter()
             .flat_map(|other| &other.declaration.filters)
-            .any(|own| covers(own, filter))
-        {
-            up.push(filter.clone());
+            .any(|other_filter| covers(other_filter, filter));
+        if !is_covered {
+            captured.push(filter.clone());
         }
         sources.extend(others.into_iter().map(|other| StreamSource {
-            partition: Some(other.partition).filter(|_| other.declaration.partitions > 1),
+            partition: (other.declaration.partitions > 1).then_some(other.partition),
             stream: other.declaration.name,
             filters: vec![filter.clone()],
             ..StreamSource::default()
         }));
     }
+
+    Ok((captured, merge_sources(sources.into_iter().chain(unfinished.iter().cloned()))))
+}
+
+/// Combines the sources that read the same partition.
+fn merge_sources(sources: impl Iterator<Item = StreamSource>) -> Vec<StreamSource> {
     let mut merged: Vec<StreamSource> = Vec::new();
-    for source in sources.into_iter().chain(unfinished.iter().cloned()) {
+    for source in sources {
         let partition = source.partition.unwrap_or(0);
-        let is_same = |own: &&mut StreamSource| {
-            own.stream == source.stream && own.partition.unwrap_or(0) == partition
-        };
-        let Some(own) = merged.iter_mut().find(is_same) else {
+        let existing = merged.iter_mut().find(|known| {
+            known.stream == source.stream && known.partition.unwrap_or(0) == partition
+        });
+        if let Some(existing) = existing {
+            existing.filters.extend(source.filters);
+            existing.filters.sort();
+            existing.filters.dedup();
+        } else {
             merged.push(source);
-            continue;
-        };
-        own.filters.extend(source.filters);
-        own.filters.sort();
-        own.filters.dedup();
+        }
     }
-    Ok((up, merged))
+    merged
 }
 
 /// Makes a buffer hold the subjects of its priority, and returns its sources.
@@ -574,6 +626,7 @@ async fn prepare_buffers(
         prepare_buffer(client, &both, Priority::Urgent, &unfinished).await?;
         priorities.push(Priority::Urgent);
     }
+
     let mut buffers = Vec::new();
     for priority in priorities {
         let unfinished = previous_sources(client, settings, priority).await?;
@@ -601,6 +654,7 @@ async fn prepare_streams(
             }
         }
     }
+
     let first_limits = |stream: &mut StreamDeclaration, is_new: bool| {
         if is_new {
             stream.retention.max_bytes = Some(DOWNLOAD_STREAM_BYTES);
@@ -625,21 +679,13 @@ async fn put_stream(
 ) -> Result<(), CopyError> {
     let old = find_partition(client, StreamRef::Name(name.into()), 0).await?;
     let is_new = old.is_none();
-    let mut new = old.map(|old| old.declaration).unwrap_or_else(|| StreamDeclaration {
-        name: name.into(),
-        filters: Vec::new(),
-        partitions: 1,
-        retention: Retention::default(),
-        // Other streams can reuse the offsets of lost records, which the hub would then skip.
-        durability: Durability::Durable,
-        options: StreamOptions::default(),
-        dry_run: false,
-    });
+    let mut new = old.map_or_else(|| default_declaration(name), |old| old.declaration);
     if new.partitions != 1 || new.durability != Durability::Durable {
         return Err(CopyError::other(format_args!(
             "the stream {name} must be durable and have one partition; delete it"
         )));
     }
+
     let old = new.clone();
     set_limits(&mut new, is_new);
     if new.options.dedup_window_ms == 0 {
@@ -648,34 +694,32 @@ async fn put_stream(
     new.options.no_capture = filters.is_empty();
     new.options.sources = (!sources.is_empty())
         .then(|| Box::new(StreamSources { sources, ..StreamSources::default() }));
+
     // A site must be able to start with a full disk, so an unchanged stream is not written.
-    let keys = |declaration: &StreamDeclaration| {
-        let sources = declaration.options.sources.iter().flat_map(|sources| &sources.sources);
-        sources.map(StreamSource::key).collect::<Vec<_>>()
-    };
     let is_usable = !is_new
         && filters == old.filters
         && new.retention == old.retention
         && new.options.flush_interval_ms == old.options.flush_interval_ms
-        && keys(&new) == keys(&old);
+        && has_same_sources(&new, &old);
     if is_usable && new.options.dedup_window_ms == old.options.dedup_window_ms {
         return Ok(());
     }
-    let request = match is_new {
-        true => {
-            Request::Stream(StreamRequest::Declare(Box::new(StreamDeclaration { filters, ..new })))
-        }
-        false => Request::Stream(StreamRequest::Alter(Box::new(Alter {
+
+    let request = if is_new {
+        StreamRequest::Declare(Box::new(StreamDeclaration { filters, ..new }))
+    } else {
+        StreamRequest::Alter(Box::new(Alter {
             stream: StreamRef::Name(name.into()),
             retention: new.retention,
             filters: (filters != new.filters).then_some(filters),
             options: Some(new.options),
             dry_run: false,
-        }))),
+        }))
     };
+
     // The change takes effect at once, and a rejection is answered before a later read. Its commit is
     // not awaited, because the workers of a single node are not running yet.
-    let reply = client.send(request);
+    let reply = client.send(Request::Stream(request));
     find_partition(client, StreamRef::Name(name.into()), 0).await?;
     match reply.now_or_never() {
         Some(Err(error)) if is_usable => {
@@ -687,4 +731,26 @@ async fn put_stream(
         }
         Some(Ok(_)) | None => Ok(()),
     }
+}
+
+/// Returns the declaration of a stream of the site, without filters and limits.
+fn default_declaration(name: &'static str) -> StreamDeclaration {
+    StreamDeclaration {
+        name: name.into(),
+        filters: Vec::new(),
+        partitions: 1,
+        retention: Retention::default(),
+        // Other streams can reuse the offsets of lost records, which the hub would then skip.
+        durability: Durability::Durable,
+        options: StreamOptions::default(),
+        dry_run: false,
+    }
+}
+
+fn has_same_sources(new: &StreamDeclaration, old: &StreamDeclaration) -> bool {
+    let keys = |declaration: &StreamDeclaration| {
+        let sources = declaration.options.sources.iter().flat_map(|sources| &sources.sources);
+        sources.map(StreamSource::key).collect::<Vec<_>>()
+    };
+    keys(new) == keys(old)
 }

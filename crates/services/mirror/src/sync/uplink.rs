@@ -84,6 +84,7 @@ impl Uplink {
         let exchange = Exchange::named(SYNC_EXCHANGE);
         let response = subject(SYNC_RESPONSE)?;
         subscribe(&self.client, 0, exchange.clone(), Filter::literal(&response)).await?;
+
         let to = Address::Subject(exchange, subject(SYNC_REQUEST)?);
         let publish = Publish::new(to, Record { value: Some(frame), ..Record::default() });
         let reply = self.client.send(Call::publish(publish)).await;
@@ -98,6 +99,7 @@ impl Uplink {
         limit: Duration,
     ) -> Result<(ResponseHead, Records), CopyError> {
         let subject = self.send(frame).await?;
+
         let response = async {
             loop {
                 if let LocalEvent::Delivery(delivery) = self.client.next().await
@@ -114,6 +116,7 @@ impl Uplink {
             response = response => response,
             () = tokio::time::sleep(limit) => return Err(CopyError::Timeout),
         };
+
         if response.is_empty() {
             return Err(CopyError::other("the hub is out of memory, or does not support sync"));
         }

@@ -132,7 +132,9 @@ impl Totals {
             self.position = progress.position.clone();
             self.uploaded = progress.records;
         }
+
         let Some(ledger) = &progress.ledger else { return };
+        // The ledger changes which drops count as reported, but not their total.
         let total = self.dropped.records.saturating_add(self.unreported());
         if let Some(inherited) = &progress.inherited {
             let live = inherited.live.max(self.baseline.start);
@@ -144,6 +146,7 @@ impl Totals {
         }
         self.reported.merge(&ledger.drops);
         self.dropped.records = total.saturating_sub(self.unreported());
+
         if progress.uploads == 0 {
             // The hub is new or restored, so the upload begins again and finds all drops again.
             self.position = self.baseline.position.clone();
@@ -248,6 +251,15 @@ struct Sourced {
     received: OriginRanges,
 }
 
+impl Sourced {
+    /// Returns the place of a record in the stream from which the buffer has copied it, if any.
+    #[inline]
+    fn origin_of(&self, found: &FoundRecord) -> Option<OriginRange> {
+        let origin = OriginRange::of(&found.record)?;
+        self.filters.iter().any(|filter| filter.matches(&found.subject)).then_some(origin)
+    }
+}
+
 /// The records of one upload, and the position after them.
 #[derive(Debug, Default)]
 struct Batch {
@@ -278,21 +290,18 @@ impl Batch {
 
     /// Adds the records that were read from the start of `range`, up to its end and up to a total
     /// of `bytes_max`. Returns the offset at which to continue.
-    fn extend(&mut self, found: FoundRecords, range: Range<u64>, bytes_max: usize) -> u64 {
-        // The read has skipped every offset up to here that has no record.
+    fn extend(&mut self, read: FoundRecords, range: Range<u64>, bytes_max: usize) -> u64 {
         let mut next = range.start;
-        let mut covered = found.end.min(range.end);
-        let has_more = found.remaining > 0;
-        let mut records = found.records.into_iter().peekable();
+        let mut records = read.records.into_iter().peekable();
         while let Some(mut found) = records.next_if(|found| found.offset < range.end) {
-            let Sourced { filters, received } = &*self.sourced;
-            let origin = OriginRange::of(&found.record)
-                .filter(|_| filters.iter().any(|filter| filter.matches(&found.subject)));
-            if origin.as_ref().is_some_and(|origin| received.has_record(origin)) {
+            let origin = self.sourced.origin_of(&found);
+            if origin.as_ref().is_some_and(|origin| self.sourced.received.has_record(origin)) {
+                // The hub already has this record.
                 self.add_dropped(next..found.offset);
                 next = found.offset + 1;
                 continue;
             }
+
             found.record.headers.retain(|header| header.name != SOURCE_HEADER);
             let bytes = found.record.size() + found.subject.as_bytes().len() + RECORD_OVERHEAD;
             let bound = size_bound(&found.subject, &found.record);
@@ -302,6 +311,7 @@ impl Batch {
                 next = found.offset + 1;
                 continue;
             }
+
             let headers = self.headers + found.record.headers.len();
             let is_full = self.bytes + bytes > bytes_max
                 || self.bound + bound + self.origins.0.len() * ENTRY_BYTES > self.room
@@ -312,21 +322,25 @@ impl Batch {
             if is_full && !self.records.is_empty() {
                 return next;
             }
+
             self.add_dropped(next..found.offset);
             next = found.offset + 1;
             self.bytes += bytes;
             self.headers = headers;
             self.bound += bound;
-            origin.into_iter().for_each(|origin| self.origins.add(origin));
+            if let Some(origin) = origin {
+                self.origins.add(origin);
+            }
             match self.offsets.last_mut() {
                 Some(run) if run.end == found.offset => run.end = next,
                 Some(_) | None => self.offsets.push(found.offset..next),
             }
             self.records.push(found);
         }
-        if has_more && records.peek().is_none() {
-            covered = next;
-        }
+
+        // The rest of the range has no records, unless the read has stopped at its size limit.
+        let is_truncated = read.remaining > 0 && records.peek().is_none();
+        let covered = if is_truncated { next } else { read.end.min(range.end) };
         self.add_dropped(next..covered);
         next.max(covered)
     }
@@ -352,6 +366,26 @@ struct Session {
     drained_at: Option<Instant>,
     /// The last report that the hub has received, and its time.
     reported: (Report, Instant),
+}
+
+impl Session {
+    /// Returns a batch without records that starts at a position.
+    fn empty_batch(&self, position: &Position) -> Batch {
+        Batch {
+            position: position.clone(),
+            room: self.room,
+            sourced: self.sourced.clone(),
+            skipped: self.skipped.clone(),
+            ..Batch::default()
+        }
+    }
+}
+
+/// Whether the site can upload at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UploadState {
+    Running,
+    Stopped,
 }
 
 /// The task that uploads the buffer.
@@ -387,15 +421,17 @@ impl Uploader {
             let link = self.uplink.observe();
             let Err(error) =
                 Box::pin(self.upload_while_connected(link.is_up, link.generation)).await;
+
             let is_offline = error == CopyError::Unreachable;
-            let before = {
+            let previous_error = {
                 let mut status = lock(&self.status);
                 status.is_online = link.is_up && !is_offline;
                 std::mem::replace(&mut status.error, (!is_offline).then(|| error.clone()))
             };
-            if !is_offline && before.as_ref() != Some(&error) {
+            if !is_offline && previous_error.as_ref() != Some(&error) {
                 tracing::warn!("the upload to the hub has stopped, and is retried: {error}");
             }
+
             let delay = if link.is_up { self.backoff.next_delay() } else { CHECK_INTERVAL };
             Box::pin(self.pause(delay)).await;
         }
@@ -405,7 +441,7 @@ impl Uploader {
     async fn pause(&mut self, mut rest: Duration) {
         while timeout(rest.min(REPORT_INTERVAL), self.uplink.changed()).await.is_err() {
             rest = rest.saturating_sub(REPORT_INTERVAL);
-            if rest.is_zero() || self.maintain(true).await.is_err() {
+            if rest.is_zero() || self.maintain(UploadState::Stopped).await.is_err() {
                 return;
             }
         }
@@ -418,16 +454,18 @@ impl Uploader {
         generation: u64,
     ) -> Result<Infallible, CopyError> {
         let id = self.load().await?;
-        self.maintain(true).await?;
+        self.maintain(UploadState::Stopped).await?;
         if !is_up {
             return Err(CopyError::Unreachable);
         }
+
         let session = self.open(id).await?;
-        if self.settings.priority == Priority::Normal
-            && self.attached.replace(generation) != Some(generation)
-        {
+        // A site attaches once per link, although it can have two buffers.
+        if self.settings.priority == Priority::Normal && self.attached != Some(generation) {
+            self.attached = Some(generation);
             self.uplink.send(self.uplink.encode(Operation::Attach {}, [])).await?;
         }
+
         let memory = self.context.memory("");
         let mut task = UploadTask { uploader: self, session };
         copy(&mut task, memory).await
@@ -445,21 +483,28 @@ impl Uploader {
             {
                 return Ok(pending);
             }
+
             lock(&self.status).error = None;
-            let report = self.maintain(closed_for.is_some()).await?;
-            let (reported, at) = session.reported;
-            let has_news = report.is_paused && report != reported;
-            if report.is_paused != reported.is_paused
-                || report.has_stopped_source != reported.has_stopped_source
-                || report.gaps > self.totals.reported_gaps
-                || report.unreported.min(1) != reported.unreported.min(1)
-                || (has_news && at.elapsed() >= REPORT_INTERVAL)
-            {
+            let state =
+                if closed_for.is_some() { UploadState::Stopped } else { UploadState::Running };
+            let report = self.maintain(state).await?;
+            if self.is_status_due(session, report) {
                 self.send_status(&session.installation, report).await?;
                 session.reported = (report, Instant::now());
             }
             self.wait(closed_for.or(delay)).await?;
         }
+    }
+
+    /// Returns `true` if the hub must get a report although there is no upload to carry it.
+    fn is_status_due(&self, session: &Session, report: Report) -> bool {
+        let (reported, reported_at) = session.reported;
+        let has_changed_while_paused = report.is_paused && report != reported;
+        report.is_paused != reported.is_paused
+            || report.has_stopped_source != reported.has_stopped_source
+            || report.gaps > self.totals.reported_gaps
+            || (report.unreported > 0) != (reported.unreported > 0)
+            || (has_changed_while_paused && reported_at.elapsed() >= REPORT_INTERVAL)
     }
 
     /// Returns the time for which new records still wait for others. They do not wait once they fill a
@@ -501,9 +546,11 @@ impl Uploader {
     /// Asks the hub for its position.
     async fn open(&mut self, id: [u8; 16]) -> Result<Session, CopyError> {
         let installation = self.settings.priority.installation(id);
-        let (report, started) = (lock(&self.status).report, Instant::now());
+        let report = lock(&self.status).report;
+        let started = Instant::now();
         let (progress, frame_bytes) = self.send_status(&installation, report).await?;
         self.totals.follow(&progress);
+
         let buffer = self.buffer().await?;
         let filters = buffer.declaration.options.copied_filters;
         let received = progress.ledger.unwrap_or_default().origins;
@@ -525,6 +572,7 @@ impl Uploader {
             drained_at: None,
             reported,
         };
+
         // A hub that knows no position has not compared that of the site with the history.
         let Position { live, mut backlog } = std::mem::take(&mut self.totals.position);
         let mut checked = CopyPosition::at(live);
@@ -532,6 +580,8 @@ impl Uploader {
         backlog.iter_mut().for_each(|range| range.end = range.end.min(checked.next));
         backlog.retain(|range| !range.is_empty());
         self.totals.position = Position { live: checked.next, backlog };
+
+        // The first report was based on the site's copy of the position, which can be behind.
         let current = self.report(&self.totals.position).await?;
         if current.pending < report.pending {
             self.send_status(&session.installation, current).await?;
@@ -542,20 +592,23 @@ impl Uploader {
     /// Updates the counts of the dropped records that never had an offset in the buffer.
     async fn collect_drops(&mut self, buffer: &StreamDetails) -> Result<(), CopyError> {
         let target = PartitionRef { stream: self.buffer_ref(), partition: 0 };
-        if let Some(all) = &buffer.declaration.options.sources {
-            for source in &all.sources {
+        if let Some(declared) = &buffer.declaration.options.sources {
+            for source in &declared.sources {
                 let drops = dropped_by(&self.uplink.client, &target, source).await?;
                 self.totals.sourced.merge(&drops.dropped);
                 self.totals.gaps.merge(&drops.gaps);
             }
         }
+
         // A repair can leave a gap of unknown size in the buffer itself.
-        let own_gaps = (buffer.contents.gap_mark, buffer.contents.gap_mark.min(1));
-        self.totals.gaps.merge(&DropCounts(vec![own_gaps]));
+        let gap_mark = buffer.contents.gap_mark;
+        let gap_count = gap_mark.min(1);
+        self.totals.gaps.merge(&DropCounts(vec![(gap_mark, gap_count)]));
         if self.settings.priority == Priority::Normal && self.context.take_sync_gap() {
             tracing::warn!("a crash can have lost the messages of the last sync.flush_interval");
             self.totals.gaps.add(CRASHES_KEY, 1);
         }
+
         let rejected = match self.settings.priority {
             Priority::Normal => self.context.take_sync_rejections(),
             Priority::Urgent => 0,
@@ -572,13 +625,14 @@ impl Uploader {
 
     /// Stores the totals. A failure must not stop the uploads, which are the way to free a full disk.
     async fn save_totals(&mut self) {
-        let Some((stored, at)) = &mut self.saved else { return };
-        *at = Instant::now();
+        let Some((stored, saved_at)) = &mut self.saved else { return };
+        *saved_at = Instant::now();
         if let Err(error) = stored.save(&self.uplink.client, self.totals.clone()).await {
             tracing::debug!("the site's copy of the sync position is out of date: {error}");
         }
     }
 
+    /// Sends a report, and returns the progress and the frame size with which the hub answers.
     async fn send_status(
         &mut self,
         installation: &str,
@@ -590,13 +644,14 @@ impl Uploader {
         let new_gaps = report.gaps.saturating_sub(self.totals.reported_gaps);
         let status = Operation::Status { installation, report, history, former, new_gaps };
         let response = self.exchange(self.uplink.encode(status, [])).await?;
+
         if new_gaps > 0 {
             tracing::warn!("the upload has {new_gaps} new gaps, at which records can be missing");
             self.totals.reported_gaps = report.gaps;
             {
                 let mut status = lock(&self.status);
-                (status.totals.reported_gaps, status.dropped_at) =
-                    (report.gaps, Some(Instant::now()));
+                status.totals.reported_gaps = report.gaps;
+                status.dropped_at = Some(Instant::now());
             }
             Box::pin(self.save_totals()).await;
         }
@@ -612,7 +667,8 @@ impl Uploader {
             return Err(CopyError::unexpected_response());
         };
         let mut status = lock(&self.status);
-        (status.is_online, status.last_seen_ms) = (true, Some(now_ms()));
+        status.is_online = true;
+        status.last_seen_ms = Some(now_ms());
         Ok((progress, frame_bytes))
     }
 
@@ -624,21 +680,23 @@ impl Uploader {
         let (batch, buffer) = loop {
             let batch = self.next_batch(session).await?;
             let buffer = self.buffer().await?;
-            let mut filters = buffer.declaration.options.copied_filters.clone();
-            filters.retain(|filter| !session.sourced.filters.contains(filter));
-            if filters.is_empty() {
+            let mut new_filters = buffer.declaration.options.copied_filters.clone();
+            new_filters.retain(|filter| !session.sourced.filters.contains(filter));
+            if new_filters.is_empty() {
                 break (batch, buffer);
             }
             // The batch can have records of a new source, whose origins it has ignored.
-            Arc::make_mut(&mut session.sourced).filters.extend(filters);
+            Arc::make_mut(&mut session.sourced).filters.extend(new_filters);
         };
+
         self.collect_drops(&buffer).await?;
         let drops = self.totals.next_report();
         // A hub whose position was deleted gets a new one at once, so that its backups have one.
-        let is_known = session.uploads > 0 || batch.position.live == 0;
-        if batch.position == self.totals.position && drops.is_empty() && is_known {
+        let hub_has_position = session.uploads > 0 || batch.position.live == 0;
+        if batch.position == self.totals.position && drops.is_empty() && hub_has_position {
             return Ok(None);
         }
+
         let Batch { records, offsets, origins, from_backlog, position, mut dropped, bytes, .. } =
             batch;
         dropped.records = dropped.records.saturating_add(drops.beyond(&self.totals.reported));
@@ -646,9 +704,11 @@ impl Uploader {
         let lowest = if session.has_sent_history { from.lowest() } else { 0 };
         let history = History::from(buffer.contents).excerpt(lowest..position.live);
         let report = self.report(&position).await?;
+        // The hub counts new gaps only from a status.
         if report.gaps > self.totals.reported_gaps {
             Box::pin(self.send_status(&session.installation, report)).await?;
         }
+
         let upload = Upload {
             installation: session.installation.clone(),
             after: session.uploads,
@@ -668,17 +728,8 @@ impl Uploader {
         session.sizer.set_bandwidth(lock(&self.status).bandwidth);
         let before = &self.totals.position;
         let bytes_max = session.sizer.bytes;
-        let room = session.room;
-        let sourced = session.sourced.clone();
-        let skipped = session.skipped.clone();
-        let empty = || Batch {
-            position: before.clone(),
-            room,
-            sourced: sourced.clone(),
-            skipped: skipped.clone(),
-            ..Batch::default()
-        };
-        let mut batch = empty();
+        let mut batch = session.empty_batch(before);
+
         // While no further range can be deferred, the backlog must shrink even under overload.
         let live_max = if before.can_defer() { bytes_max } else { bytes_max / 2 };
         let found = self.read(RecordBound::Offset(before.live), live_max).await?;
@@ -690,11 +741,13 @@ impl Uploader {
             && before.can_defer()
             && session.caught_up.is_none_or(|at| at.elapsed() > LIVE_LAG_MAX + self.settings.delay)
         {
-            batch = empty();
+            // The live records are too far behind, so they become a part of the backlog.
+            batch = session.empty_batch(before);
             batch.position.defer(end);
             session.caught_up = Some(Instant::now());
         }
-        let live = batch.records.len();
+
+        let live_count = batch.records.len();
         if let Some(range) = batch.position.backlog.first().cloned()
             && batch.bytes < bytes_max
         {
@@ -703,11 +756,12 @@ impl Uploader {
             let next = batch.extend(found, range, bytes_max);
             batch.position.advance_backlog(next);
         }
-        unmark_superseded(&self.uplink.client, &self.buffer_ref(), &mut batch.records[live..])
-            .await?;
+        let backlog = &mut batch.records[live_count..];
+        unmark_superseded(&self.uplink.client, &self.buffer_ref(), backlog).await?;
+
         let is_last = batch.position.lowest() >= end && !batch.records.is_empty();
         session.drained_at = is_last.then(Instant::now);
-        batch.from_backlog = batch.records.len() - live;
+        batch.from_backlog = batch.records.len() - live_count;
         Ok(batch)
     }
 
@@ -761,18 +815,19 @@ impl Uploader {
     }
 
     /// Updates the status, stores the position when that is due, and makes room in the buffer.
-    /// `is_stopped` is `true` while the site cannot upload.
-    async fn maintain(&mut self, is_stopped: bool) -> Result<Report, CopyError> {
+    async fn maintain(&mut self, state: UploadState) -> Result<Report, CopyError> {
         let buffer = self.buffer().await?;
         self.collect_drops(&buffer).await?;
         let mut report = self.report(&self.totals.position).await?;
         let unreported = self.totals.unreported();
+
         let retention = buffer.declaration.retention;
         let lowest = self.totals.position.lowest();
         let is_half_full = retention.max_bytes.is_some_and(|max| buffer.contents.bytes > max / 2);
         let history = History::from(buffer.contents);
         // A buffer that rejects new records when it is full must not be full of uploaded ones.
         let needs_room = retention.discard_new && is_half_full && history.first < lowest;
+
         {
             let mut status = lock(&self.status);
             status.unreported = unreported.saturating_add(self.totals.position.missed(&history));
@@ -782,15 +837,20 @@ impl Uploader {
             status.report = report;
             status.totals = self.totals.clone();
         }
-        if let Some((stored, at)) = &self.saved
+
+        if let Some((stored, saved_at)) = &self.saved
             && stored.value != self.totals
-            && (is_stopped
+        {
+            let is_due = state == UploadState::Stopped
                 || needs_room
                 || stored.value.reported != self.totals.reported
-                || at.elapsed() >= SAVE_INTERVAL.max(self.settings.flush_interval * SAVE_FLUSHES))
-        {
-            self.save_totals().await;
+                || saved_at.elapsed()
+                    >= SAVE_INTERVAL.max(self.settings.flush_interval * SAVE_FLUSHES);
+            if is_due {
+                self.save_totals().await;
+            }
         }
+
         if needs_room {
             let selector = PurgeSelector::Below(Some(lowest.min(history.end)));
             let purge = PurgeStream { stream: self.buffer_ref(), partition: 0, selector };
@@ -812,6 +872,7 @@ impl Uploader {
             let buffer = PartitionRef { stream: self.buffer_ref(), partition: 0 };
             calls::tail_partition(&self.uplink.client, 1, buffer, self.totals.position.live).await
         };
+
         // Records can also be dropped while the buffer does not grow.
         let delay = closed_for.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL);
         tokio::select! {
@@ -864,9 +925,11 @@ impl CopyTask for UploadTask<'_> {
             // An upload of an earlier link or of a clone has arrived in the meantime.
             return Err(CopyError::Interrupted);
         }
+
         session.has_sent_history = true;
         session.sizer.observe(batch.bytes, started.elapsed());
-        (session.uploads, session.reported) = (progress.uploads, (batch.report, Instant::now()));
+        session.uploads = progress.uploads;
+        session.reported = (batch.report, Instant::now());
         batch.uploaded = progress.records;
         Ok(None)
     }
@@ -886,101 +949,16 @@ impl CopyTask for UploadTask<'_> {
             tracing::warn!("the site lost {records} unsent records, at buffer offsets {ranges:?}");
             lock(status).dropped_at = Some(Instant::now());
         }
+
         totals.position = batch.position;
         totals.uploaded = batch.uploaded;
         totals.reported.merge(&batch.drops);
         totals.dropped.merge(&batch.dropped);
         lock(status).error = None;
         backoff.reset();
-        self.uploader.maintain(false).await.map(drop)
+        self.uploader.maintain(UploadState::Running).await.map(drop)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use model::record::Record;
-    use model::subject::Subject;
-
-    use super::*;
-
-    fn found(offsets: &[u64], remaining: u64, end: u64) -> FoundRecords {
-        let record = |offset: &u64| FoundRecord {
-            offset: *offset,
-            subject: Subject::NONE,
-            record: Record::default(),
-        };
-        FoundRecords { records: offsets.iter().map(record).collect(), remaining, end }
-    }
-
-    /// Returns the next offset, the number of records and the dropped ranges.
-    fn extend(
-        found: FoundRecords,
-        range: Range<u64>,
-        bytes: usize,
-    ) -> (u64, usize, Vec<(u64, u64)>) {
-        let mut batch = Batch { room: 999, ..Batch::default() };
-        let next = batch.extend(found, range, bytes);
-        let dropped = batch.dropped.ranges.iter().map(|range| (range.start, range.end));
-        (next, batch.records.len(), dropped.collect())
-    }
-
-    #[test]
-    fn batch_reports_exactly_the_missing_offsets() {
-        assert_eq!(extend(found(&[5, 6], 3, 10), 2..u64::MAX, 999), (7, 2, vec![(2, 5)]));
-        assert_eq!(extend(found(&[], 0, 10), 2..u64::MAX, 999), (10, 0, vec![(2, 10)]));
-        assert_eq!(extend(found(&[], 0, 10), 10..u64::MAX, 999), (10, 0, vec![]));
-        assert_eq!(extend(found(&[2, 8], 1, 10), 2..6, 999), (6, 1, vec![(3, 6)]));
-        assert_eq!(extend(found(&[2, 3, 4], 0, 5), 2..5, 1), (3, 1, vec![]));
-    }
-
-    #[test]
-    fn batch_size_settles_at_the_transfer_time() {
-        let round_trip = Duration::from_millis(500);
-        let mut sizer = BatchSizer { bytes: BATCH_BYTES_FIRST, round_trip, bandwidth: None };
-        for bytes_per_ms in [32, 4] {
-            for _ in 0..5 {
-                let transfer = Duration::from_millis((sizer.bytes / bytes_per_ms) as u64);
-                sizer.observe(sizer.bytes, round_trip + transfer);
-            }
-            assert_eq!(sizer.bytes, 750 * bytes_per_ms);
-        }
-        sizer.set_bandwidth(None);
-        assert_eq!(sizer.bytes, 3_000);
-        sizer.set_bandwidth(Some(2_048));
-        assert_eq!(sizer.bytes, 1_024);
-    }
-
-    #[test]
-    fn batch_stays_within_the_limits_of_a_frame() {
-        let record_bytes = size_bound(&Subject::NONE, &Record::default());
-        for (step, room, records) in
-            [(1, 1 << 30, RECORDS_MAX), (2, 1 << 30, RUNS_MAX), (1, 3 * record_bytes, 3)]
-        {
-            let offsets: Vec<_> = (0..5_000).step_by(step).collect();
-            let mut batch = Batch { room, ..Batch::default() };
-
-            batch.extend(found(&offsets, 0, 5_000), 0..u64::MAX, usize::MAX);
-
-            assert_eq!(batch.records.len(), records);
-        }
-    }
-
-    #[test]
-    fn batch_does_not_count_skipped_offsets() {
-        let mut batch = Batch { skipped: vec![2..4, 6..9], ..Batch::default() };
-
-        batch.add_dropped(0..8);
-
-        assert_eq!(batch.dropped.ranges, [0..2, 4..6]);
-    }
-
-    #[test]
-    fn batch_size_at_most_doubles_and_ignores_a_small_fast_upload() {
-        let mut sizer = BatchSizer { bytes: 8_000, round_trip: Duration::ZERO, bandwidth: None };
-        for (sent, elapsed_ms, expected) in [(3_999, 1, 8_000), (4_000, 1, 16_000), (100, 751, 512)]
-        {
-            sizer.observe(sent, Duration::from_millis(elapsed_ms));
-            assert_eq!(sizer.bytes, expected);
-        }
-    }
-}
+mod tests;

@@ -171,8 +171,14 @@ pub(super) struct TaskTable {
 impl TaskTable {
     pub(super) fn new(env: Arc<Environment>, registry: Arc<Registry>, index: TaskIndex) -> Self {
         let charge = env.charge(index.memory());
-        let (active, conversations, suspects) = Default::default();
-        Self { env, registry, active, conversations, suspects, index: Mutex::new((index, charge)) }
+        Self {
+            env,
+            registry,
+            active: Mutex::default(),
+            conversations: Arc::default(),
+            suspects: Mutex::default(),
+            index: Mutex::new((index, charge)),
+        }
     }
 
     pub(super) fn with_index<R>(&self, access: impl FnOnce(&mut TaskIndex) -> R) -> R {
@@ -206,16 +212,19 @@ impl TaskTable {
         if delivery.token.tag() != tag {
             return None;
         }
+
         let result = change(&mut delivery.holder);
         let state =
             if delivery.holder.has_worker() { TaskState::Working } else { TaskState::Queued };
+
         self.with_index(|index| {
-            task.progress.send_if_modified(|now| {
-                let is_changed = now.is_assigned && now.task.state != state;
+            task.progress.send_if_modified(|progress| {
+                let is_changed = progress.is_assigned && progress.task.state != state;
                 if is_changed {
-                    (now.task.state, now.task.updated_ms) = (state, now_ms().unsigned_abs());
-                    now.task.started_ms.get_or_insert(now.task.updated_ms);
-                    index.insert(now);
+                    progress.task.state = state;
+                    progress.task.updated_ms = now_ms().unsigned_abs();
+                    progress.task.started_ms.get_or_insert(progress.task.updated_ms);
+                    index.insert(progress);
                 }
                 is_changed
             })
@@ -234,7 +243,8 @@ impl TaskTable {
         let task = lock(&self.active).get(id).cloned();
         let Some(task) = task.filter(|task| task.is_worker(reader)) else { return true };
         let earlier = lock(&task.delivery).earlier_deliveries;
-        message.deliveries = message.deliveries.map(|own| own.saturating_add(earlier));
+        message.deliveries = message.deliveries.map(|count| count.saturating_add(earlier));
+
         // Concurrent fetches of one connection can each have been allowed a suspect.
         let suspects = lock(&self.suspects);
         let is_suspect = reader.lease.is_some() && suspects.contains_key(id);
@@ -245,14 +255,17 @@ impl TaskTable {
                 suspect.on_suspect_leased(reader.address);
             }
         }
-        let fetch = |holder: &mut Holder| {
+
+        let Some(tag) = message.tags.first() else { return false };
+        let may_deliver = self.update_holder(&task, tag, |holder| {
             if is_second_suspect && !holder.has_worker() {
                 holder.release = Some((now_ms(), Release::Returned));
                 return false;
             }
             holder.on_fetched(reader, now_ms())
-        };
-        message.tags.first().and_then(|tag| self.update_holder(&task, tag, fetch)) == Some(true)
+        });
+        // There is no decision for an obsolete message.
+        may_deliver.unwrap_or(false)
     }
 
     pub(super) fn on_settled(&self, id: &str, reader: Reader<'_>, tag: &str, outcome: Outcome) {

@@ -108,23 +108,32 @@ impl Scalar {
 pub(super) fn validate(condition: &StepCondition) -> Result<()> {
     let StepCondition { equals, not_equals, one_of, greater_than, less_than, exists, .. } =
         condition;
-    let count = [equals, not_equals, greater_than, less_than].into_iter().flatten().count();
-    if count + usize::from(one_of.is_some()) + usize::from(exists.is_some()) != 1 {
+    let comparisons = [
+        equals.is_some(),
+        not_equals.is_some(),
+        one_of.is_some(),
+        greater_than.is_some(),
+        less_than.is_some(),
+        exists.is_some(),
+    ];
+    if comparisons.into_iter().filter(|is_set| *is_set).count() != 1 {
         return Err(invalid(
             "a condition must have exactly one of equals, not_equals, one_of, greater_than, \
              less_than and exists; use exists to test for null",
         ));
     }
+
     let mut operands = equals.iter().chain(not_equals).chain(one_of.iter().flatten());
     if !operands.all(|operand| Scalar::parse(operand.get()).is_some()) {
         return Err(invalid("a condition can compare only strings, numbers and booleans"));
     }
+
     let is_number =
         |bound: &RawJson| matches!(Scalar::parse(bound.get()), Some(Scalar::Number(..)));
-    match greater_than.iter().chain(less_than).all(is_number) {
-        true => Ok(()),
-        false => Err(invalid("greater_than and less_than must be numbers")),
+    if !greater_than.iter().chain(less_than).all(is_number) {
+        return Err(invalid("greater_than and less_than must be numbers"));
     }
+    Ok(())
 }
 
 /// Returns `true` if a condition holds for the value with this JSON text.

@@ -57,8 +57,12 @@ impl Drop for ConversationTicket {
         let mut all = lock(&self.conversations.0);
         let Some(waiting) = all.get_mut(&self.key) else { return };
         let was_running = waiting.remove(&self.sequence).is_none();
-        if was_running && waiting.pop_first().is_none() {
-            all.remove(&self.key);
+        if was_running {
+            // Dropping the sender of the oldest waiting task admits it.
+            let has_successor = waiting.pop_first().is_some();
+            if !has_successor {
+                all.remove(&self.key);
+            }
         }
     }
 }

@@ -63,6 +63,7 @@ impl Discovery {
         if !(1..=PAGE_MAX).contains(&limit) || page == 0 {
             return Err(invalid(format!("limit must be 1 to {PAGE_MAX}, and page starts at 1")));
         }
+
         let given = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
         let (mut mode, text) = match (given(&query.semantic), given(&query.text)) {
             (Some(text), _) => (SearchMode::Semantic, text),
@@ -76,6 +77,7 @@ impl Discovery {
             mode != SearchMode::List && !self.registry.visible_agents(caller, &query).is_empty();
         let mut ranked = Vec::new();
         let mut fallback = None;
+        // Without a model, the attempt costs nothing, and gives the reason for the fallback.
         if mode == SearchMode::Semantic && (is_worthwhile || self.env.options.embedder.is_none()) {
             match self.by_meaning(text.clone()).await {
                 Ok(matches) => ranked = matches,
@@ -90,6 +92,7 @@ impl Discovery {
             ranked = self.by_text(text).await?;
         }
 
+        // The registry can have changed during the search.
         let visible = self.registry.visible_agents(caller, &query);
         let found: Vec<(&str, Option<f32>)> = if mode == SearchMode::List {
             visible.iter().map(|name| (name.as_str(), None)).collect()
@@ -98,6 +101,7 @@ impl Discovery {
                 .retain(|found| visible.binary_search_by(|n| n.as_str().cmp(&found.name)).is_ok());
             ranked.iter().map(|found| (&*found.name, Some(found.score))).collect()
         };
+
         let skipped = (page as usize - 1).saturating_mul(limit as usize);
         let agents =
             found.iter().skip(skipped).take(limit as usize).filter_map(|&(name, score)| {
@@ -117,7 +121,9 @@ impl Discovery {
         let Some(embedder) = &self.env.options.embedder else {
             return Err(EmbedError("no embedding model is configured (agents.embeddings)".into()));
         };
+
         let search = async {
+            // The index must have all current agents before it is searched.
             while !self.index_batch(embedder).await? {}
             let permit = self.queries.clone().acquire_owned().await;
             let embedder = embedder.clone();
@@ -126,9 +132,14 @@ impl Discovery {
                 embedder.embed(&[query.as_str()])
             })
             .await?;
-            let mut index = self.vectors.clone().lock_owned().await;
-            blocking(move || index.0.search(vectors.pop().unwrap_or_default())).await
+            let mut guard = self.vectors.clone().lock_owned().await;
+            blocking(move || {
+                let (index, _) = &mut *guard;
+                index.search(vectors.pop().unwrap_or_default())
+            })
+            .await
         };
+
         let Ok(result) = tokio::time::timeout(SEMANTIC_TIMEOUT, search).await else {
             self.index_in_background();
             return Err(EmbedError("the embedding model is still loading or is busy".into()));
@@ -157,15 +168,19 @@ impl Discovery {
         if self.is_indexing.swap(true, Ordering::Relaxed) {
             return;
         }
+
         let this = self.clone();
         self.env.spawn(async move {
-            let mut result = Ok(false);
-            while result == Ok(false) {
+            let result = loop {
                 let before = this.registry.documents();
-                result = this.index_batch(&embedder).await;
-                result =
-                    result.map(|done| done && Arc::ptr_eq(&before, &this.registry.documents()));
-            }
+                match this.index_batch(&embedder).await {
+                    Ok(true) if Arc::ptr_eq(&before, &this.registry.documents()) => break Ok(()),
+                    // Some agents remain, or have changed during the batch.
+                    Ok(_) => {}
+                    Err(error) => break Err(error),
+                }
+            };
+
             this.is_indexing.store(false, Ordering::Relaxed);
             if let Err(error) = &result {
                 this.log(Some(error));

@@ -94,6 +94,7 @@ impl Execution {
             holder_changed: Notify::new(),
             charge: Mutex::new(charge),
         });
+
         stored.progress.partials = Partials::default();
         lock(&table.active).insert(stored.id().to_owned(), active.clone());
         Self {
@@ -122,12 +123,16 @@ impl Execution {
         let mut execution = Self::new(table, stored, caller.clone(), charge);
         execution.enter_conversation();
         let assignee = execution.enqueue();
-        let assign =
-            |task: &mut StoredTask| assignee.into_iter().for_each(|to| task.progress.assign(to));
+        let assign = |task: &mut StoredTask| {
+            if let Some(assignee) = assignee {
+                task.progress.assign(assignee);
+            }
+        };
         if let Err(error) = execution.commit(assign).await {
             lock(&table.active).remove(execution.stored.id());
             return Err(error);
         }
+
         let progress = execution.active.progress.subscribe();
         table.env.spawn(execution.run());
         Ok(progress)
@@ -182,7 +187,8 @@ impl Execution {
 
     /// Returns the agent that has the task now.
     fn assignee(&self) -> Option<&Assignee> {
-        self.stored.progress.assignee.as_ref().filter(|_| self.stored.progress.is_assigned)
+        let progress = &self.stored.progress;
+        if progress.is_assigned { progress.assignee.as_ref() } else { None }
     }
 
     fn state(&self) -> TaskState {
@@ -213,6 +219,7 @@ impl Execution {
             until(self.active.deadline_ms().min(self.check_ms).min(release_ms).min(send_ms));
         let disconnected = OptionFuture::from(worker.as_ref().map(Caller::disconnected));
         let admitted = OptionFuture::from(self.place.as_mut().map(ConversationTicket::admitted));
+
         tokio::select! {
             biased;
             Some(request) = self.requests.recv() => Event::Request(request),
@@ -233,22 +240,18 @@ impl Execution {
                 Ok(())
             }
             Event::Timer if self.active.deadline_ms() <= now_ms() => {
-                let reason = match self.state() == TaskState::InputRequired {
-                    true => "the caller did not answer the question in time".to_owned(),
-                    false if self.place.as_ref().is_some_and(ConversationTicket::is_waiting) => {
-                        "the earlier tasks with this context_id did not end in time".to_owned()
-                    }
-                    false => format!("{} did not answer in time", self.stored.target),
-                };
+                let reason = self.timeout_reason();
                 self.stop(TaskState::TimedOut, reason).await
             }
             Event::Timer if self.check_ms <= now_ms() => self.check().await,
             Event::Timer | Event::HolderChanged => self.check_holder().await,
+
             Event::Admitted => {
                 self.enqueue();
                 Ok(())
             }
             Event::Assigned(assignee) => match self.deliver(assignee).await {
+                // After `Unavailable`, the task stays pending, so the delivery is repeated.
                 Err(error) if error.kind != ErrorKind::Unavailable => {
                     let reason = format!("cannot invoke {}: {error}", self.stored.target);
                     self.stop(TaskState::Failed, reason).await
@@ -256,6 +259,16 @@ impl Execution {
                 delivered => delivered,
             },
             Event::StandbyAssigned(assignee) => self.move_to(assignee).await,
+        }
+    }
+
+    fn timeout_reason(&self) -> String {
+        if self.state() == TaskState::InputRequired {
+            "the caller did not answer the question in time".to_owned()
+        } else if self.place.as_ref().is_some_and(ConversationTicket::is_waiting) {
+            "the earlier tasks with this context_id did not end in time".to_owned()
+        } else {
+            format!("{} did not answer in time", self.stored.target)
         }
     }
 
@@ -275,6 +288,7 @@ impl Execution {
             Command::Reply(_, reply) if reply.release => self.release(Release::Returned).await,
             Command::Reply(_, reply) if reply.question.is_some() => self.ask(reply).await,
             Command::Reply(_, reply) => self.complete(reply).await,
+
             Command::Answer(answer) => self.answer(answer).await,
             Command::Cancel => {
                 self.stop(TaskState::Canceled, "the task was canceled".to_owned()).await
@@ -288,6 +302,7 @@ impl Execution {
                 self.verify_later();
                 Ok(())
             }
+            // The task has left the mailbox to which the command refers.
             Command::Abandon(_) | Command::Verify => Ok(()),
         }
     }
@@ -314,6 +329,7 @@ impl Execution {
     /// Removes the message from the mailbox, and then commits a change.
     async fn withdraw(&mut self, change: impl FnOnce(&mut StoredTask)) -> Result<()> {
         if self.stored.progress.is_assigned {
+            // If the commit fails, the task must notice that its message is missing.
             self.verify_later();
             if let Err(error) = self.remove_message().await
                 && error.kind != ErrorKind::NotFound
@@ -321,6 +337,7 @@ impl Execution {
                 return Err(error);
             }
         }
+
         self.commit(change).await?;
         self.table.remove_suspect(self.stored.id());
         self.standby = None;
@@ -330,7 +347,8 @@ impl Execution {
     }
 
     fn verify_later(&mut self) {
-        (self.is_unverified, self.check_ms) = (true, now_ms() + CHECK_INTERVAL_MS);
+        self.is_unverified = true;
+        self.check_ms = now_ms() + CHECK_INTERVAL_MS;
     }
 
     fn mailbox(&self) -> Option<&String> {
@@ -342,48 +360,67 @@ impl Execution {
         let gone = || Error::new(ErrorKind::NotFound, "it was deregistered or is not permitted");
         let env = self.table.env.clone();
         let assignee = assignee.ok_or_else(gone)?;
+
         // The permissions can have changed while the task was queued.
         if !env.context.refresh(&self.caller).is_some_and(|caller| assignee.accepts(&caller)) {
             return Err(env.deny(&self.caller, format!("publish agent {}", assignee.resource)));
         }
         self.table.registry.check_mailbox_owner(&assignee.mailbox, &assignee.owner)?;
+
         if !self.stored.progress.is_assigned {
             self.commit(|task| task.progress.assign(assignee.clone())).await?;
         }
         if let Some(payload) = self.stored.to_message() {
             let is_suspect = self.isolate_if_suspect();
-            let ttl = match is_suspect || self.stored.timeouts.extend_on_progress {
-                true => TIMEOUT_MAX,
-                false => until(self.stored.deadline_ms) + Duration::from_millis(1),
-            };
-            let traceparent = self.stored.progress.task.traceparent.clone();
-            // A task that has lost its worker does not wait for the whole backlog again.
-            let priority = match is_suspect {
-                true => Priority::Critical,
-                false if self.stored.not_before_ms > 0 => Priority::Urgent,
-                false => Priority::Normal,
-            };
-            let message = NewMessage {
-                priority,
-                tags: vec![self.stored.token.tag()],
-                payload: payload.into(),
-                key: Some(key(self.stored.id())),
-                ttl: Some(ttl),
-                headers: Vec::from_iter(traceparent.map(|value| ("traceparent".to_owned(), value))),
-                ..NewMessage::default()
-            };
+            let message = self.new_message(payload, is_suspect);
             env.mailboxes.send(env.mailboxes.system(), &assignee.mailbox, message).await?;
         }
+
         self.is_pending = false;
         self.is_unverified = false;
         self.schedule_check();
         Ok(())
     }
 
+    /// Builds the message for the agent's mailbox.
+    fn new_message(&self, payload: String, is_suspect: bool) -> NewMessage {
+        // The message must last until the deadline, which can still move in these cases.
+        let ttl = if is_suspect || self.stored.timeouts.extend_on_progress {
+            TIMEOUT_MAX
+        } else {
+            until(self.stored.deadline_ms) + Duration::from_millis(1)
+        };
+
+        // A task that has lost its worker does not wait for the whole backlog again.
+        let was_released = self.stored.not_before_ms > 0;
+        let priority = if is_suspect {
+            Priority::Critical
+        } else if was_released {
+            Priority::Urgent
+        } else {
+            Priority::Normal
+        };
+
+        let traceparent = self.stored.progress.task.traceparent.clone();
+        NewMessage {
+            priority,
+            tags: vec![self.stored.token.tag()],
+            payload: payload.into(),
+            key: Some(key(self.stored.id())),
+            ttl: Some(ttl),
+            headers: Vec::from_iter(traceparent.map(|value| ("traceparent".to_owned(), value))),
+            ..NewMessage::default()
+        }
+    }
+
     /// Returns `true`, and keeps the task away from others, if it has lost too many workers.
     fn isolate_if_suspect(&self) -> bool {
         let delivery = self.stored.progress.task.lost_deliveries.saturating_add(1);
-        let Some(agent) = self.assignee().filter(|_| delivery > 1) else { return false };
+        if delivery == 1 {
+            return false;
+        }
+        let Some(agent) = self.assignee() else { return false };
+
         let limit = self.table.registry.max_deliveries(agent).max(delivery);
         let is_suspect = is_delivered_alone(delivery, limit);
         if is_suspect {
@@ -434,7 +471,11 @@ impl Execution {
     /// Takes the task from its worker, and sends it again with a new reply token.
     async fn release(&mut self, reason: Release) -> Result<()> {
         let is_lost = reason == Release::Lost;
-        let lost = self.stored.progress.task.lost_deliveries.saturating_add(u32::from(is_lost));
+        let mut lost = self.stored.progress.task.lost_deliveries;
+        if is_lost {
+            lost = lost.saturating_add(1);
+        }
+
         let is_at_limit = |agent: &Assignee| lost >= self.table.registry.max_deliveries(agent);
         if is_lost && self.assignee().is_some_and(is_at_limit) {
             self.give_up(lost).await?;
@@ -442,7 +483,9 @@ impl Execution {
             let delay_ms = if let Release::Retry(delay) = reason { millis(delay) } else { 0 };
             let requeue = |stored: &mut StoredTask| {
                 stored.supersede_message();
-                stored.earlier_deliveries += u32::from(reason != Release::Returned);
+                if reason != Release::Returned {
+                    stored.earlier_deliveries += 1;
+                }
                 stored.not_before_ms = now_ms().saturating_add(delay_ms);
                 let task = &mut stored.progress.task;
                 task.state = TaskState::Queued;
@@ -451,6 +494,7 @@ impl Execution {
             self.withdraw(requeue).await?;
             self.is_pending = true;
         }
+
         if is_lost {
             tracing::info!(task = self.stored.id(), lost, "the task has lost its worker");
             self.table.env.options.metrics.deliveries_lost.add(1);
@@ -464,6 +508,7 @@ impl Execution {
             // The mailbox logs a failure, and the failed task keeps its input in any case.
             drop(self.table.env.mailboxes.dead_letter(mailbox, message).await);
         }
+
         let reason = format!(
             "the task has reached its delivery limit: {lost} workers of {} crashed, disconnected or \
              let their lease end while they had it; check its input, or raise max_deliveries",
@@ -509,13 +554,16 @@ impl Execution {
         if self.is_unverified {
             let tag = self.stored.token.tag();
             match self.message().await {
-                Ok(found) => self.is_pending |= found.is_none_or(|it| !it.tags.contains(&tag)),
+                Ok(Some(message)) if message.tags.contains(&tag) => {}
+                // The message is missing or obsolete, so it is sent again.
+                Ok(_) => self.is_pending = true,
                 // A worker can still answer, and a task for a capability can move.
                 Err(error) if error.kind == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
             self.is_unverified = false;
         }
+
         self.schedule_check();
         if !self.can_move() || !self.is_stranded() {
             self.standby = None;
@@ -531,7 +579,11 @@ impl Execution {
     /// Gives the task to another agent, unless its own has come back.
     async fn move_to(&mut self, assignee: Option<Assignee>) -> Result<()> {
         let standby = self.standby.take();
-        let Some(assignee) = assignee.filter(|_| self.is_stranded()) else { return Ok(()) };
+        let Some(assignee) = assignee else { return Ok(()) };
+        if !self.is_stranded() {
+            return Ok(());
+        }
+
         let reassign = |task: &mut StoredTask| {
             task.supersede_message();
             task.progress.assign(assignee);
@@ -579,6 +631,7 @@ impl Execution {
             );
             return Err(Error::limit("history of a task", message));
         }
+
         lock(&self.active.charge).try_add(bytes)?;
         let add = |task: &mut StoredTask| {
             task.progress.task.history.push(turn);
@@ -598,6 +651,7 @@ impl Execution {
             metadata: reply.metadata.clone(),
             created_ms: now_ms().unsigned_abs(),
         };
+
         let pause = |stored: &mut StoredTask| {
             stored.supersede_message();
             stored.progress.is_assigned = false;
@@ -610,6 +664,7 @@ impl Execution {
             task.state = TaskState::InputRequired;
             task.question = reply.question;
         };
+
         self.add_turn(turn, pause).await?;
         self.dequeue();
         Ok(())
@@ -619,24 +674,32 @@ impl Execution {
     async fn answer(&mut self, answer: TaskAnswer) -> Result<()> {
         let task = &self.stored.progress.task;
         if self.stored.progress.has_message(answer.message_id.as_deref()) {
+            // The caller has repeated an answer.
             return Ok(());
         }
-        if task.state != TaskState::InputRequired || answer.turn.is_some_and(|n| n != task.turn) {
+        let is_for_other_turn = answer.turn.is_some_and(|turn| turn != task.turn);
+        if task.state != TaskState::InputRequired || is_for_other_turn {
             let message = format!("task {} does not wait for this answer", task.task_id);
             return Err(Error::new(ErrorKind::Conflict, message));
         }
+
         self.enter_conversation();
         let assignee = self.enqueue();
         let TaskAnswer { text, input: content, message_id, metadata, .. } = answer;
-        let role = TurnRole::Caller;
         let created_ms = now_ms().unsigned_abs();
+        let turn =
+            TaskTurn { role: TurnRole::Caller, text, content, message_id, metadata, created_ms };
+
         let proceed = |stored: &mut StoredTask| {
             stored.deadline_ms = now_ms() + stored.timeouts.turn_ms;
             let task = &mut stored.progress.task;
-            (task.state, task.question, task.turn) = (TaskState::Queued, None, task.turn + 1);
-            assignee.into_iter().for_each(|to| stored.progress.assign(to));
+            task.state = TaskState::Queued;
+            task.question = None;
+            task.turn += 1;
+            if let Some(assignee) = assignee {
+                stored.progress.assign(assignee);
+            }
         };
-        let turn = TaskTurn { role, text, content, message_id, metadata, created_ms };
         self.add_turn(turn, proceed).await.inspect_err(|_| self.dequeue())
     }
 
@@ -660,6 +723,7 @@ impl Execution {
         self.finish(state, |task| task.error = Some(reason)).await
     }
 
+    /// Stores the final state of the task, to which `record` adds the result or the error.
     async fn finish(
         &mut self,
         state: TaskState,
@@ -674,8 +738,10 @@ impl Execution {
             record(task);
         };
         self.withdraw(end).await?;
+
         let env = &self.table.env;
         let id = self.stored.id();
+        // The result of a step expires together with its run.
         if self.stored.run.is_none() {
             env.retain_result(&key(id), &self.stored.progress.invoker, now_ms());
         }

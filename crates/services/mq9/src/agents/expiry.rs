@@ -65,32 +65,40 @@ impl ExpiryQueue {
 
     /// Removes a result that has expired or that exceeds a limit.
     pub(super) fn pop(&mut self, now_ms: i64, memory_max: usize) -> Option<Expiring> {
-        let mut next = self.sizes.keys().next()?;
-        if next.at_ms > now_ms {
-            if !self.is_full(memory_max) {
-                return None;
-            }
-            let by_size = self.bytes > RESULT_BYTES_MAX;
-            let by_memory = self.memory > memory_max;
-            let weight = |own: &&UserResults| match (by_size, by_memory) {
-                (true, _) => own.bytes,
-                (false, true) => own.memory,
-                (false, false) => own.results.len(),
-            };
-            next = self.users.values().max_by_key(weight)?.results.first()?;
-        }
-        let result = next.clone();
+        let oldest = self.sizes.keys().next()?;
+        let result = if oldest.at_ms <= now_ms {
+            oldest.clone()
+        } else if self.is_full(memory_max) {
+            self.largest_user(memory_max)?.results.first()?.clone()
+        } else {
+            return None;
+        };
+
         let bytes = self.sizes.remove(&result)?;
-        let own = self.users.get_mut(&result.user)?;
+        let Reverse(memory) = result.memory;
+        let user = self.users.get_mut(&result.user)?;
         self.bytes -= bytes;
-        self.memory -= result.memory.0;
-        own.bytes -= bytes;
-        own.memory -= result.memory.0;
-        own.results.remove(&result);
-        if own.results.is_empty() {
+        self.memory -= memory;
+        user.bytes -= bytes;
+        user.memory -= memory;
+        user.results.remove(&result);
+        if user.results.is_empty() {
             self.users.remove(&result.user);
         }
         Some(result)
+    }
+
+    /// Returns the results of the user who contributes most to the limit that is exceeded.
+    fn largest_user(&self, memory_max: usize) -> Option<&UserResults> {
+        self.users.values().max_by_key(|user| {
+            if self.bytes > RESULT_BYTES_MAX {
+                user.bytes
+            } else if self.memory > memory_max {
+                user.memory
+            } else {
+                user.results.len()
+            }
+        })
     }
 }
 

@@ -58,18 +58,23 @@ impl Holder {
     /// worker knows its reply token.
     pub(super) fn on_fetched(&mut self, reader: Reader<'_>, now: i64) -> bool {
         let Reader { caller, group, lease, .. } = reader;
-        let own_group = self.worker.as_ref().and_then(|worker| worker.group.as_deref());
-        if own_group.is_none() && !self.is_claimed {
+        let worker_group = self.worker.as_ref().and_then(|worker| worker.group.as_deref());
+        // Until a group has fetched the task or a worker has claimed it, the last reader has it.
+        if worker_group.is_none() && !self.is_claimed {
             let group = group.map(str::to_owned);
             self.worker = Some(Worker { caller: caller.clone(), group, lease });
             self.seen_ms = now;
             return true;
         }
-        let is_other_group = group.is_none() || own_group.is_some_and(|own| Some(own) != group);
-        if is_other_group || (lease.is_none() && self.is_client(caller)) {
+
+        let is_other_group = group.is_none() || (worker_group.is_some() && worker_group != group);
+        let is_repeated_read = lease.is_none() && self.is_client(caller);
+        if is_other_group || is_repeated_read {
             return true;
         }
-        // A failover can end the lease of a worker that still sends its heartbeats.
+
+        // The group delivers the message again, so its worker is usually lost. However,
+        // a failover can end the lease of a worker that still sends its heartbeats.
         let silence_ms = lease.map_or(RECONNECT_MS, |lease| millis(lease) / 2);
         if !self.is_claimed {
             self.release = Some((now, Release::Lost));
@@ -109,7 +114,10 @@ impl Holder {
     /// Returns the client whose disconnection releases the task. A fetch without a lease does not
     /// count, because a script can use one connection for each request.
     pub(super) fn watched(&self) -> Option<&Caller> {
-        let worker = self.worker.as_ref().filter(|_| self.release.is_none())?;
+        if self.release.is_some() {
+            return None;
+        }
+        let worker = self.worker.as_ref()?;
         (self.is_claimed || worker.lease.is_some()).then_some(&worker.caller)
     }
 

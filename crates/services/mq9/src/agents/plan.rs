@@ -85,16 +85,23 @@ impl Plan {
         if step.name.is_some() {
             self.check_step_name(&name)?;
         }
-        step.timeout_ms.map(Duration::from_millis).map(deadline).transpose()?;
+        if let Some(timeout_ms) = step.timeout_ms {
+            // This only checks the range of the timeout.
+            deadline(Duration::from_millis(timeout_ms))?;
+        }
         if step.retries > RETRIES_MAX {
             return Err(invalid(format!("retries must be at most {RETRIES_MAX}")));
         }
+
         let after: BTreeSet<usize> = match &step.after {
+            // By default, a step follows the previous one, if there is one.
             None => self.steps.len().checked_sub(1).into_iter().collect(),
             Some(names) => names.iter().map(|name| self.position(name)).collect::<Result<_>>()?,
         };
         let mut waits_for = after.clone();
         let after: Vec<usize> = after.into_iter().collect();
+
+        // By default, a step gets the outputs of `after`, or else the input of the run.
         let field = |&index: &usize| (self.steps[index].name.clone(), Source::output_of(index));
         let input = match (&step.input_from, after.as_slice()) {
             (Some(from), _) => self.selection(from)?,
@@ -102,7 +109,9 @@ impl Plan {
             (None, [only]) => Selection::One(Source::output_of(*only)),
             (None, several) => Selection::Fields(several.iter().map(field).collect()),
         };
+
         let conditions = self.conditions(step.when.as_deref().unwrap_or_default())?;
+        // A step also waits for the steps whose outputs it reads.
         waits_for.extend(conditions.iter().filter_map(|(source, _)| source.step));
         match &input {
             Selection::One(source) => waits_for.extend(source.step),

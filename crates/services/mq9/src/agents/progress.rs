@@ -210,17 +210,23 @@ impl TaskHandle {
         if self.has_ended {
             return None;
         }
+
         let next = self.next;
         let asked = self.asked;
-        let is_new_question = |now: &Progress| {
-            now.task.state == TaskState::InputRequired && asked != Some(now.task.turn)
+        let is_new_question = |progress: &Progress| {
+            progress.task.state == TaskState::InputRequired && asked != Some(progress.task.turn)
         };
-        let is_ready = |now: &Progress| {
-            now.has_partial(next) || is_new_question(now) || now.task.state.is_finished()
+        let is_ready = |progress: &Progress| {
+            progress.has_partial(next)
+                || is_new_question(progress)
+                || progress.task.state.is_finished()
         };
         // An error means that nothing will change any more.
         let _ = self.progress.wait_for(is_ready).await.is_ok();
-        if let Some((number, partial)) = self.inspect(|now| now.partials.since(next).next()) {
+
+        if let Some((number, partial)) =
+            self.inspect(|progress| progress.partials.since(next).next())
+        {
             self.next = number + 1;
             return Some(TaskEvent::Partial(partial));
         }
@@ -229,6 +235,7 @@ impl TaskHandle {
             self.asked = Some(task.turn);
             return Some(TaskEvent::InputRequired(task));
         }
+
         let task = self.finish().await;
         self.has_ended = true;
         Some(TaskEvent::Finished(task))

@@ -51,6 +51,7 @@ impl Recovered {
         Ok(recovered)
     }
 
+    /// Adds a stored value, which replaces any earlier one with its key.
     fn add(&mut self, key: String, json: &[u8]) -> serde_json::Result<()> {
         if key.starts_with(registry::KEY_PREFIX) {
             self.registrations.insert(key, serde_json::from_slice(json)?);

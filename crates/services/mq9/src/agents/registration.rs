@@ -78,6 +78,7 @@ impl CommonFields {
             return Err(invalid(format!("a number must not have more than {DIGITS_MAX} digits")));
         }
         check_keys(raw.get().as_bytes()).map_err(|error| invalid(error.to_string()))?;
+
         let Some(document) = raw.parse().filter(Value::is_object) else {
             return Err(invalid("a registration must be a JSON object"));
         };
@@ -86,6 +87,7 @@ impl CommonFields {
         if model::json_memory::parsed_bytes(text.as_bytes()) > PARSED_BYTES_MAX {
             return Err(invalid("the registration has too many objects and values; remove some"));
         }
+
         let fields = Self::deserialize(&document)
             .map_err(|error| invalid(format!("invalid registration: {error}")))?;
         if fields.max_concurrency == Some(0) || fields.heartbeat_timeout_ms == Some(0) {
@@ -94,7 +96,10 @@ impl CommonFields {
         if fields.max_deliveries == Some(0) {
             return Err(invalid("max_deliveries must be at least 1"));
         }
-        fields.timeout_ms.map(std::time::Duration::from_millis).map(deadline).transpose()?;
+        if let Some(timeout_ms) = fields.timeout_ms {
+            // This only checks the range of the timeout.
+            deadline(std::time::Duration::from_millis(timeout_ms))?;
+        }
         Ok((fields, document))
     }
 }
@@ -107,6 +112,7 @@ impl Registration {
         // The card can be JSON inside a string, which the check of the document does not read.
         check_keys(card.get().as_bytes()).map_err(|error| invalid(error.to_string()))?;
         let card: Value = card.parse().unwrap_or_default();
+
         let mailbox = fields.mailbox.filter(|mailbox| !mailbox.is_empty());
         let name = fields.name.filter(|name| !name.is_empty());
         let name = name.as_deref().or(card["name"].as_str()).or(mailbox.as_deref());
@@ -120,9 +126,12 @@ impl Registration {
 
         let declared = &document["capabilities"];
         let is_list = declared.as_array().is_some_and(|list| list.iter().all(Value::is_string));
-        if !(is_list || declared.is_null() || (declared.is_object() && !card.is_null())) {
+        // In an A2A card, this field is an object with protocol features, such as streaming.
+        let is_card_field = declared.is_object() && !card.is_null();
+        if !(is_list || declared.is_null() || is_card_field) {
             return Err(invalid("capabilities must be an array of strings"));
         }
+
         let mut capabilities: Vec<&str> = strings(declared).collect();
         let mut text = vec![name.as_str(), description];
         for skill in card["skills"].as_array().into_iter().flatten() {
@@ -135,9 +144,11 @@ impl Registration {
         if capabilities.len() > CAPABILITIES_MAX {
             return Err(invalid(format!("an agent has at most {CAPABILITIES_MAX} capabilities")));
         }
+
         text.extend(&capabilities);
         let mut search_text = text.join("\n");
         search_text.truncate(search_text.floor_char_boundary(SEARCH_TEXT_BYTES_MAX));
+
         Ok(Self {
             mailbox: mailbox.unwrap_or_else(|| format!("agent.{name}")),
             description: description.to_owned(),
@@ -161,11 +172,13 @@ impl Registration {
         let mut texts = raw.fields().unwrap_or_default();
         let name = fields.name.unwrap_or_default();
         check_name("a tool", &name)?;
+
         let schema = match texts.remove("input_schema") {
             Some(schema) => schema,
             None => schema_of(&texts.remove("parameters").unwrap_or_default())?,
         };
         check_tool_schema(&schema)?;
+
         Ok(Self {
             is_tool: true,
             mailbox: fields.mailbox.unwrap_or_else(|| format!("{TOOL_PREFIX}{name}")),
@@ -209,7 +222,9 @@ impl Registration {
                 "skills": self.capabilities.iter().map(skill).collect::<Vec<_>>(),
             }));
         };
-        for own in [
+
+        // These fields configure the registration, and are not a part of A2A.
+        for field in [
             "mailbox",
             "max_concurrency",
             "max_deliveries",
@@ -219,7 +234,7 @@ impl Registration {
             "model",
             "metadata",
         ] {
-            card.remove(own);
+            card.remove(field);
         }
         RawJson::of(&card)
     }
@@ -281,10 +296,13 @@ fn schema_of(parameters: &RawJson) -> Result<RawJson> {
         let mut property = parameter.fields().ok_or_else(malformed)?;
         if let Some(is_required) = property.get("required").and_then(RawJson::parse::<bool>) {
             property.remove("required");
-            required.extend(is_required.then(|| name.clone()));
+            if is_required {
+                required.push(name.clone());
+            }
         }
         properties.insert(name, RawJson::of(&property));
     }
+
     let schema = [
         ("type", RawJson::of("object")),
         ("properties", RawJson::of(&properties)),
@@ -301,6 +319,7 @@ pub(super) fn complete_arguments(schema: &RawObject, arguments: RawJson) -> Resu
         .ok_or_else(|| invalid("the arguments of a tool must be a JSON object"))?;
     let given_count = given.as_ref().map(RawObject::len);
     let mut fields = given.unwrap_or_default();
+
     for (name, property) in schema.get("properties").and_then(RawJson::fields).unwrap_or_default() {
         let mut property = property.fields().unwrap_or_default();
         let kind = property.get("type").and_then(RawJson::parse::<String>);
@@ -314,11 +333,13 @@ pub(super) fn complete_arguments(schema: &RawObject, arguments: RawJson) -> Resu
             _ => {}
         }
     }
+
     let required: Value = schema.get("required").and_then(RawJson::parse).unwrap_or_default();
     if let Some(name) = strings(&required).find(|name| !fields.contains_key(*name)) {
         return Err(invalid(format!("the required argument {name} is missing")));
     }
-    Ok(if given_count == Some(fields.len()) { arguments } else { RawJson::of(&fields) })
+    let is_unchanged = given_count == Some(fields.len());
+    Ok(if is_unchanged { arguments } else { RawJson::of(&fields) })
 }
 
 fn has_type(json: &str, kind: &str) -> bool {

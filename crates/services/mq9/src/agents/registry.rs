@@ -344,16 +344,20 @@ impl State {
     fn dispatch(&mut self, resource: &str) {
         let now = now_ms();
         let mut from = 0;
-        while let Some(entry) = self.entries.get(resource).filter(|e| self.has_capacity(e)) {
+        while let Some(entry) = self.entries.get(resource)
+            && self.has_capacity(entry)
+        {
             let suits = |waiter: &Waiter| {
                 entry.serves(&waiter.target)
                     && entry.is_reachable(&waiter.target, now)
                     && entry.meets(waiter.liveness, now)
                     && entry.accepts(&waiter.caller)
             };
-            let Some((&ticket, _)) = self.waiting.range(from..).find(|(_, w)| suits(w)) else {
+            let Some((&ticket, _)) = self.waiting.range(from..).find(|(_, waiter)| suits(waiter))
+            else {
                 return;
             };
+
             let assignee = entry.assignee();
             self.occupy(ticket, resource);
             if let Some(waiter) = self.take_waiter(ticket) {
@@ -365,7 +369,7 @@ impl State {
     }
 
     fn view(&self, entry: &Entry) -> Agent {
-        let own = &*entry.registration;
+        let registration = &*entry.registration;
         let activity = &entry.activity;
         let now = now_ms();
         let status = match (entry.is_online(now), self.has_capacity(entry)) {
@@ -374,17 +378,18 @@ impl State {
             (true, true) => AgentStatus::Online,
         };
         let uptime_ms = if entry.is_online(now) { now - activity.online_since_ms } else { 0 };
+
         Agent {
-            name: own.name.clone(),
-            description: own.description.clone(),
-            kind: own.kind.clone(),
-            capabilities: own.capabilities.clone(),
-            mailbox: own.mailbox.clone(),
-            owner: own.owner.clone(),
+            name: registration.name.clone(),
+            description: registration.description.clone(),
+            kind: registration.kind.clone(),
+            capabilities: registration.capabilities.clone(),
+            mailbox: registration.mailbox.clone(),
+            owner: registration.owner.clone(),
             status,
-            max_concurrency: own.max_concurrency,
-            model: own.model.clone(),
-            metadata: own.fields().remove("metadata"),
+            max_concurrency: registration.max_concurrency,
+            model: registration.model.clone(),
+            metadata: registration.fields().remove("metadata"),
             active_tasks: self.active.get(&entry.resource),
             queued_tasks: self.queued.get(&entry.resource),
             total_processed: activity.answered,
@@ -426,7 +431,9 @@ impl Ticket {
     /// silent for less than `silence_ms`. The task must drop one of the two before the next call.
     pub(super) fn stand_by(&self, caller: &Caller, target: &Target, silence_ms: i64) -> Self {
         let liveness = Liveness::SeenWithin(silence_ms);
-        let (mut state, number) = (lock(&self.registry.state), self.number ^ 1);
+        let mut state = lock(&self.registry.state);
+        // The other one of the task's two adjacent numbers keeps its place in the queue.
+        let number = self.number ^ 1;
         let assignee = state.choose(&state.candidates(caller, target), liveness, None);
         if let Some(assignee) = &assignee {
             state.occupy(number, &assignee.resource);
@@ -490,11 +497,13 @@ impl Registry {
     }
 
     fn insert(&self, registration: Registration, charge: UserCharge) {
-        let (mut state, resource) = (lock(&self.state), registration.resource());
+        let mut state = lock(&self.state);
+        let resource = registration.resource();
         if !registration.is_tool {
             let text = registration.search_text.as_str().into();
             Arc::make_mut(&mut state.documents).insert(resource.as_str().into(), text);
         }
+
         let own_timeout = registration.heartbeat_timeout_ms.map(std::time::Duration::from_millis);
         let activity = state.remove(&resource).map(|old| old.activity).unwrap_or_default();
         state.by_mailbox.entry(registration.mailbox.clone()).or_default().push(resource.clone());
@@ -549,7 +558,8 @@ impl Registry {
     /// Returns the time of the last sign of life of an agent that is offline, has deregistered or has
     /// been silent for `silence_ms`. A restart counts as a sign of life, so that agents can reconnect.
     pub(super) fn absent_since(&self, agent: &Assignee, silence_ms: i64) -> Option<i64> {
-        let (state, now) = (lock(&self.state), now_ms());
+        let state = lock(&self.state);
+        let now = now_ms();
         let is_same = |entry: &&Entry| entry.registration.mailbox == agent.mailbox;
         let Some(entry) = state.entries.get(&agent.resource).filter(is_same) else {
             return Some(0);
@@ -578,12 +588,15 @@ impl Registry {
             self.env.usage.check_count(caller.user(), kind_of(&new), max)?;
             new.owner = caller.user().as_ref().to_owned();
         }
+
         let charge = self.env.usage.reserve(&new.owner, kind_of(&new), new.memory())?;
         self.prepare_mailbox(caller, &new).await?;
         if old.as_deref() != Some(&new) {
             self.env.store.put(&format!("{KEY_PREFIX}{resource}"), &new).await?;
             self.insert(new, charge);
         }
+
+        // An unchanged registration is also a sign of life, and can have created the mailbox again.
         let mut state = lock(&self.state);
         if let Some(entry) = state.entries.get_mut(&resource) {
             entry.mailbox_end_ms = self.mailbox_end_ms(&entry.registration);
@@ -597,17 +610,19 @@ impl Registry {
         let state = lock(&self.state);
         let agents = state.documents.len();
         let tools = state.entries.len() - agents;
-        let limit = if is_tool { "tools per tenant" } else { "agents per tenant" };
-        let message = match is_tool {
-            true if tools >= self.env.options.max_tools => {
-                format!("the tenant has {tools} tools; deregister one or raise agents.max_tools")
-            }
-            false if agents >= self.env.options.max_agents => {
-                format!("the tenant has {agents} agents; deregister one or raise agents.max_agents")
-            }
-            true | false => return Ok(()),
-        };
-        Err(Error::limit(limit, message))
+
+        if is_tool && tools >= self.env.options.max_tools {
+            let message =
+                format!("the tenant has {tools} tools; deregister one or raise agents.max_tools");
+            return Err(Error::limit("tools per tenant", message));
+        }
+        if !is_tool && agents >= self.env.options.max_agents {
+            let message = format!(
+                "the tenant has {agents} agents; deregister one or raise agents.max_agents"
+            );
+            return Err(Error::limit("agents per tenant", message));
+        }
+        Ok(())
     }
 
     /// Tasks are sent with the service's permissions, so the mailbox must belong to the agent's owner.
@@ -703,8 +718,10 @@ impl Registry {
     /// Records that an agent has sent a reply, which is its result if there is a `latency_ms`.
     pub(super) fn count_reply(&self, resource: &str, latency_ms: Option<u64>) {
         self.observe(resource, |activity| {
-            activity.answered += u64::from(latency_ms.is_some());
-            activity.total_latency_ms += latency_ms.unwrap_or(0);
+            if let Some(latency_ms) = latency_ms {
+                activity.answered += 1;
+                activity.total_latency_ms += latency_ms;
+            }
         });
     }
 
@@ -748,7 +765,8 @@ impl Registry {
 
     /// Returns the numbers of registered agents and of those that are online.
     pub(super) fn counts(&self) -> (usize, usize) {
-        let (state, now) = (lock(&self.state), now_ms());
+        let state = lock(&self.state);
+        let now = now_ms();
         let online = state.entries.values().filter(|e| !e.registration.is_tool && e.is_online(now));
         (state.documents.len(), online.count())
     }
@@ -773,18 +791,21 @@ impl Registry {
         target: &Target,
         preferred: Option<&Assignee>,
     ) -> Ticket {
-        let (mut state, now) = (lock(&self.state), now_ms());
+        let mut state = lock(&self.state);
+        let now = now_ms();
         let number = state.next_ticket();
         let candidates = state.candidates(caller, target);
         let accepts_offline =
             target.resource().is_some() || !candidates.iter().any(|entry| entry.is_online(now));
         let liveness = if accepts_offline { Liveness::Any } else { Liveness::Online };
+
         let assignee = state.choose(&candidates, liveness, preferred);
         let must_wait = assignee.is_none() && !candidates.is_empty();
         if let Some(assignee) = &assignee {
             state.occupy(number, &assignee.resource);
         }
-        let waiting = must_wait.then(|| state.wait(number, caller, target, liveness));
+        let waiting =
+            if must_wait { Some(state.wait(number, caller, target, liveness)) } else { None };
         Ticket { registry: self.clone(), number, assignee, waiting }
     }
 

@@ -25,6 +25,8 @@ use crate::error::{Error, ErrorKind, Result};
 const RETRY_DELAY_DEFAULT_MS: u64 = 1_000;
 /// The delay between attempts stops doubling at this value.
 const RETRY_DELAY_MAX_MS: u64 = 300_000;
+/// Maximum number of doublings of that delay, which keeps the shift from overflowing.
+const RETRY_DOUBLINGS_MAX: u32 = 20;
 /// The delay after which a step continues if the store or the memory was unavailable.
 const UNAVAILABLE_DELAY_MS: i64 = 500;
 /// The longest time between two checks of a run that waits at a limit of unfinished tasks.
@@ -105,10 +107,12 @@ impl Execution {
             if self.is_late() {
                 self.end(TaskState::TimedOut, "the run did not finish in time".to_owned());
             }
+
             if self.is_ending() == was_ending {
                 self.commit().await;
                 self.wait(wake_ms).await;
             }
+
             // The reason must be durable before the other steps are canceled, because a restart
             // could otherwise take one of those cancellations for the reason.
             if self.is_ending() != was_ending {
@@ -145,18 +149,20 @@ impl Execution {
         format!("{}-{step}-{attempt}", self.stored.id())
     }
 
-    /// Advances each step that is open and whose predecessors have passed.
+    /// Advances each step that is open and whose predecessors have passed, and returns the earliest
+    /// time at which one needs attention. With `cancels_tasks`, their tasks are canceled.
     async fn advance(&mut self, cancels_tasks: bool) -> Wake {
         let data = self.control.data.clone();
         let mut earliest = None::<i64>;
         self.is_at_limit = false;
         for (index, planned) in data.plan.steps.iter().enumerate() {
             let steps = &self.stored.view.steps;
-            let is_open = steps[index].state.is_open();
-            if !is_open || !planned.waits_for.iter().all(|&before| steps[before].state.is_passed())
-            {
+            let is_ready = steps[index].state.is_open()
+                && planned.waits_for.iter().all(|&before| steps[before].state.is_passed());
+            if !is_ready {
                 continue;
             }
+
             let advanced = match &planned.target {
                 Some(target) => self.advance_task(index, target, cancels_tasks).await,
                 None => self.advance_question(index).await,
@@ -170,16 +176,22 @@ impl Execution {
                 }
                 Err(error) => self.fail(index, TaskState::Failed, error.message),
             };
-            earliest = earliest.into_iter().chain(wake).min();
+            if let Some(wake_ms) = wake
+                && earliest.is_none_or(|earliest_ms| wake_ms < earliest_ms)
+            {
+                earliest = Some(wake_ms);
+            }
         }
         earliest
     }
 
+    /// Finds or starts the task of a step's current attempt, and copies its state to the step.
     async fn advance_task(&mut self, index: usize, target: &Target, cancels: bool) -> Result<Wake> {
         let retries = self.stored.retries[index];
         let attempt = retries.failures + 1;
         let deadline_ms = self.stored.deadline_ms;
         let id = self.task_id(index, attempt);
+
         let found = match self.current[index].take() {
             Some(task) => Some(task),
             None => self.tasks.find(&id).await?,
@@ -201,7 +213,9 @@ impl Execution {
                 }
             }
         };
+
         if cancels && !task.snapshot().state.is_finished() {
+            // A conflict means that the task has just ended by itself.
             if let Err(error) = self.tasks.cancel(&id).await
                 && error.kind != ErrorKind::Conflict
             {
@@ -210,12 +224,12 @@ impl Execution {
             task.finish().await;
         }
 
-        let now = task.snapshot();
-        let step = self.begin(index, attempt, now.created_ms.cast_signed());
-        step.state = now.state.into();
+        let snapshot = task.snapshot();
+        let step = self.begin(index, attempt, snapshot.created_ms.cast_signed());
+        step.state = snapshot.state.into();
         step.task_id = Some(id);
-        step.agent = now.agent;
-        Ok(match now.state {
+        step.agent = snapshot.agent;
+        Ok(match snapshot.state {
             TaskState::Queued | TaskState::Working | TaskState::InputRequired => {
                 self.current[index] = Some(task);
                 Some(deadline_ms)
@@ -223,7 +237,7 @@ impl Execution {
             TaskState::Completed => self.close(index, StepState::Completed),
             TaskState::Canceled if cancels => self.abandon(index),
             TaskState::Failed | TaskState::Canceled | TaskState::TimedOut => {
-                self.fail(index, now.state, now.error.unwrap_or_default())
+                self.fail(index, snapshot.state, snapshot.error.unwrap_or_default())
             }
         })
     }
@@ -239,9 +253,12 @@ impl Execution {
         if self.check_limit() {
             return Ok(None);
         }
+
         let before = self.step(index).clone();
-        self.begin(index, attempt, now_ms()).task_id = None;
+        let step = self.begin(index, attempt, now_ms());
+        step.task_id = None;
         let submitted = self.submit(index, target.clone(), self.task_id(index, attempt)).await;
+
         // Other tasks can have started while the input was built.
         if submitted.as_ref().is_err_and(|error| error.kind == ErrorKind::Limit)
             && self.check_limit()
@@ -259,6 +276,7 @@ impl Execution {
         self.is_at_limit
     }
 
+    /// Advances an `ask` step, which completes once its answer is stored as its output.
     async fn advance_question(&mut self, index: usize) -> Result<Wake> {
         if self.env.store.contains(&output_key(self.stored.id(), index)) {
             if let Some(user) = self.stored.respondents.remove(&index) {
@@ -272,17 +290,19 @@ impl Execution {
         if self.skip(index).await? {
             return Ok(None);
         }
+
         // The start is stored, because the time limit counts from it.
         self.has_unsaved_changes |= self.step(index).attempts == 0;
         let step = self.begin(index, 1, now_ms());
         step.state = StepState::InputRequired;
         let started_ms = step.started_ms.unwrap_or_default();
+
         let timeout = self.stored.definition.steps[index].timeout_ms;
         let limit_ms = timeout.map_or(i64::MAX, |ms| started_ms.saturating_add_unsigned(ms));
-        Ok(match now_ms() < limit_ms {
-            true => Some(limit_ms.min(self.stored.deadline_ms)),
-            false => self.fail(index, TaskState::TimedOut, "nobody answered in time".to_owned()),
-        })
+        if now_ms() >= limit_ms {
+            return Ok(self.fail(index, TaskState::TimedOut, "nobody answered in time".to_owned()));
+        }
+        Ok(Some(limit_ms.min(self.stored.deadline_ms)))
     }
 
     /// Skips a step that has not started, if its conditions or its predecessors require that.
@@ -304,10 +324,12 @@ impl Execution {
         step
     }
 
+    /// Gives a step its final state, after which it needs no attention.
     fn close(&mut self, index: usize, state: StepState) -> Wake {
         self.has_unsaved_changes = true;
         let step = self.step(index);
-        (step.state, step.finished_ms) = (state, Some(now_ms()));
+        step.state = state;
+        step.finished_ms = Some(now_ms());
         None
     }
 
@@ -324,6 +346,7 @@ impl Execution {
     fn fail(&mut self, index: usize, state: TaskState, error: String) -> Wake {
         let reason = format!("step {}: {error}", self.step(index).name);
         self.step(index).last_error = Some(error);
+
         let is_over = state == TaskState::Canceled || self.is_ending() || self.is_late();
         let step = &self.stored.definition.steps[index];
         let retries = self.stored.retries[index];
@@ -331,10 +354,13 @@ impl Execution {
             self.end(state, reason);
             return self.close(index, state.into());
         }
-        let first = step.retry_delay_ms.unwrap_or(RETRY_DELAY_DEFAULT_MS);
-        let delay = first.saturating_mul(1 << retries.failures.min(20));
-        let delay = Duration::from_millis(delay.min(RETRY_DELAY_MAX_MS.max(first)));
+
+        let first_delay_ms = step.retry_delay_ms.unwrap_or(RETRY_DELAY_DEFAULT_MS);
+        let doubled_ms =
+            first_delay_ms.saturating_mul(1 << retries.failures.min(RETRY_DOUBLINGS_MAX));
+        let delay = Duration::from_millis(doubled_ms.min(RETRY_DELAY_MAX_MS.max(first_delay_ms)));
         let retry_at_ms = now_ms().saturating_add(millis(delay));
+
         self.stored.retries[index].failures += 1;
         self.stored.retries[index].retry_at_ms = retry_at_ms;
         self.step(index).state = StepState::Queued;
@@ -374,6 +400,7 @@ impl Execution {
             () = any_change(&mut self.current) => None,
             () = tokio::time::sleep(until(wake_ms)) => None,
         };
+
         let Some(Answer { step, input, turn, user, done }) = answer else { return };
         match self.accept(step, input, turn, &user).await {
             Ok(()) => {
@@ -399,10 +426,13 @@ impl Execution {
             let message = format!("step {} does not wait for input", step.name);
             return Err(Error::new(ErrorKind::Conflict, message));
         }
+
         if let Some(id) = &step.task_id {
             let answer = TaskAnswer { input, turn, ..TaskAnswer::default() };
             return self.tasks.answer(id, answer).await;
         }
+
+        // The user is stored first, so that a crash leaves no answer without its author.
         self.stored.respondents.insert(index, user.to_owned());
         self.env.store.put(&key(self.stored.id()), &self.stored).await?;
         self.env.store.put(&output_key(self.stored.id(), index), &input).await
@@ -411,12 +441,15 @@ impl Execution {
     /// Stores the final state, and schedules the removal of the run's records.
     async fn finish(&mut self) {
         let has_passed = self.stored.view.steps.iter().all(|step| step.state.is_passed());
-        let invalid = |reason: String| Ending { state: TaskState::Failed, reason };
+        let failure = |reason: String| Ending { state: TaskState::Failed, reason };
         let ending = match self.stored.ending.take() {
-            _ if has_passed => self.check_output().await.map(invalid),
-            None => Some(invalid("the stored workflow is invalid".to_owned())),
-            ending => ending,
+            // Once all steps have passed, a cancellation or a timeout no longer applies.
+            _ if has_passed => self.check_output().await.map(failure),
+            Some(ending) => Some(ending),
+            // An invalid definition has an empty plan, so no step has advanced.
+            None => Some(failure("the stored workflow is invalid".to_owned())),
         };
+
         let view = &mut self.stored.view;
         let now = now_ms();
         view.state = ending.as_ref().map_or(TaskState::Completed, |ending| ending.state);

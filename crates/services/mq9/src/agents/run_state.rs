@@ -169,11 +169,13 @@ impl Values<'_> {
         Ok(part)
     }
 
+    /// Returns the value of one source, or an object with the values of several.
     pub(super) async fn build(self, selection: &Selection) -> Result<RawJson> {
         let sources = match selection {
             Selection::One(source) => return self.read(source).await,
             Selection::Fields(sources) => sources,
         };
+
         let mut fields = RawObject::new();
         let mut charge = self.env.charge(0);
         for (name, source) in sources {

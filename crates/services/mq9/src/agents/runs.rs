@@ -97,6 +97,7 @@ impl Runs {
         if !run.state.is_finished() || run.state == TaskState::Completed {
             return Err(conflict(format!("run {id} has not failed, timed out or been canceled")));
         }
+
         let old = self.load(id).await?;
         let data = RunData::of(&old);
         let input = data.input.clone().unwrap_or_default();
@@ -107,6 +108,7 @@ impl Runs {
             idempotency_key: retry.idempotency_key,
             traceparent: run.traceparent.clone(),
         };
+
         let mut stored = describe(caller, old.definition, new)?;
         stored.view.retry_of = Some(id.to_owned());
         for (step, before) in stored.view.steps.iter_mut().zip(&run.steps) {
@@ -127,40 +129,47 @@ impl Runs {
         let Some(key_id) = key_id(&stored.view) else {
             return self.launch(caller, stored, original).await;
         };
+
         let _starting = self.env.key_locks.lock(&key_id).await;
         let existing = lock(&self.state).by_key.get(&key_id).cloned();
         let Some(id) = existing else { return self.launch(caller, stored, original).await };
+
         if !self.env.store.contains(&key(&id)) {
             let message = "the run with this idempotency key is not stored yet; try again";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
+
         let run = self.status(caller, &id, Duration::ZERO).await?;
         let repeated = stored.input.parse::<RawJson>().ok();
-        match run.input.as_ref().map(RawJson::sorted) == repeated.as_ref().map(RawJson::sorted) {
-            true => Ok(run),
-            false => Err(conflict(format!("run {id} has this idempotency key and another input"))),
+        if run.input.as_ref().map(RawJson::sorted) != repeated.as_ref().map(RawJson::sorted) {
+            return Err(conflict(format!("run {id} has this idempotency key and another input")));
         }
+        Ok(run)
     }
 
+    /// Checks the targets and the limits, stores a new run, and starts its execution.
     async fn launch(
         self: &Arc<Self>,
         caller: &Caller,
         stored: StoredRun,
         original: Option<Original>,
     ) -> Result<WorkflowRun> {
-        let max = self.env.options.max_tasks;
         let env = self.env.clone();
         let tasks = self.tasks.clone();
         let bytes = stored.memory();
         let mut execution = Execution::new(env, tasks, stored, Ok(caller.clone()));
         let view = execution.stored.view.clone();
         for (planned, step) in execution.control.data.plan.steps.iter().zip(&view.steps) {
-            if let Some(target) = planned.target.as_ref().filter(|_| !step.state.is_passed()) {
+            if let Some(target) = &planned.target
+                && !step.state.is_passed()
+            {
                 self.registry.check_target(caller, target).map_err(|error| {
                     Error::new(error.kind, format!("step {}: {error}", step.name))
                 })?;
             }
         }
+
+        let max = self.env.options.max_tasks;
         if self.count() >= max {
             let message =
                 format!("the tenant has {max} unfinished runs; wait or raise agents.max_tasks");
@@ -222,8 +231,12 @@ impl Runs {
         let run = view.borrow().clone();
         let charge = self.env.charge(if control.is_some() { 0 } else { view_memory(&run) });
         let mut state = lock(&self.state);
-        state.unfinished += usize::from(control.is_some());
-        state.by_key.extend(key_id(&run).map(|key_id| (key_id, run.run_id.clone())));
+        if control.is_some() {
+            state.unfinished += 1;
+        }
+        if let Some(key_id) = key_id(&run) {
+            state.by_key.insert(key_id, run.run_id.clone());
+        }
         state.by_id.insert(run.run_id, RunEntry { view, control, charge });
     }
 
@@ -255,7 +268,9 @@ impl Runs {
     pub(super) fn forget(&self, id: &str) {
         let mut state = lock(&self.state);
         let Some(entry) = state.by_id.remove(id) else { return };
-        state.unfinished -= usize::from(entry.control.is_some());
+        if entry.control.is_some() {
+            state.unfinished -= 1;
+        }
         let key_id = key_id(&entry.view.borrow()).unwrap_or_default();
         if state.by_key.get(&key_id).is_some_and(|found| found == id) {
             state.by_key.remove(&key_id);
@@ -329,16 +344,21 @@ impl Runs {
         self.with_details(run).await
     }
 
+    /// Adds the input, the output and the questions to the state of a run.
     async fn with_details(&self, mut run: WorkflowRun) -> Result<WorkflowRun> {
         let data = self.data(&run.run_id).await?;
         run.input.clone_from(&data.input);
         if run.state == TaskState::Completed {
             run.output = Some(self.values(&data, &run).run_output().await?);
         }
+
         for (step, question) in run.steps.iter_mut().zip(&data.questions) {
             step.question.clone_from(question);
-            let asks = step.state == StepState::InputRequired;
-            let Some(id) = step.task_id.as_deref().filter(|_| asks) else { continue };
+            if step.state != StepState::InputRequired {
+                continue;
+            }
+            // An `ask` step has no task, and its question is that of the definition.
+            let Some(id) = step.task_id.as_deref() else { continue };
             match self.tasks.find(id).await?.map(|task| task.snapshot()) {
                 Some(task) if task.state == TaskState::InputRequired => {
                     step.question = task.question;
@@ -348,6 +368,7 @@ impl Runs {
                 Some(_) | None => step.state = StepState::Queued,
             }
         }
+
         let asks = run.steps.iter().any(|step| step.state == StepState::InputRequired);
         if run.state == TaskState::InputRequired && !asks {
             run.state = TaskState::Working;
@@ -362,18 +383,21 @@ impl Runs {
         let data = self.data(id).await?;
         let step = &run.steps[index];
         let values = self.values(&data, &run);
-        let mut found = RunStepData { input: None, output: None };
-        if let Some(planned) = data.plan.steps.get(index).filter(|_| step.attempts > 0) {
-            found.input = match values.build(&planned.input).await {
+
+        let mut step_data = RunStepData { input: None, output: None };
+        if let Some(planned) = data.plan.steps.get(index)
+            && step.attempts > 0
+        {
+            step_data.input = match values.build(&planned.input).await {
                 // The step has failed for this reason.
                 Err(error) if error.kind == ErrorKind::Invalid => None,
                 built => Some(built?),
             };
         }
         if step.state == StepState::Completed {
-            found.output = Some(values.step_output(index).await?);
+            step_data.output = Some(values.step_output(index).await?);
         }
-        Ok(found)
+        Ok(step_data)
     }
 
     /// Answers the question of a step, and returns once that is durable.
@@ -387,16 +411,16 @@ impl Runs {
         let step = position(&view.borrow(), &step)?;
         check_input(&input)?;
         let control = self.control(id).ok_or_else(|| has_ended(id))?;
+
         let user = caller.user().as_ref().to_owned();
         let (done, confirmed) = oneshot::channel();
         let lost = || if self.env.mailboxes.is_closed() { closed() } else { has_ended(id) };
         control.answers.send(Answer { step, input, turn, user, done }).await.map_err(|_| lost())?;
         confirmed.await.map_err(|_| lost())??;
+
         let run = view.borrow().clone();
-        match can_read(caller, &run) {
-            true => self.with_details(run).await,
-            false => Ok(run),
-        }
+        // The permission to answer does not include that to read the run's data.
+        if can_read(caller, &run) { self.with_details(run).await } else { Ok(run) }
     }
 
     /// Cancels a run and its current tasks, and returns once that is durable.
@@ -428,7 +452,10 @@ impl Runs {
 /// Validates a request and converts it to the stored form.
 fn describe(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Result<StoredRun> {
     check_input(&new.input)?;
-    new.idempotency_key.as_deref().map(check_key).transpose()?;
+    if let Some(key) = &new.idempotency_key {
+        check_key(key)?;
+    }
+
     let plan = Plan::new(&definition)?;
     let steps = plan.steps.iter().map(|step| RunStep {
         name: step.name.clone(),
@@ -436,6 +463,7 @@ fn describe(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Resul
         after: step.waits_for.iter().map(|&before| plan.steps[before].name.clone()).collect(),
         ..RunStep::default()
     });
+
     let deadline_ms = deadline(new.timeout_ms.map_or(TIMEOUT_DEFAULT, Duration::from_millis))?;
     let now = now_ms();
     let view = WorkflowRun {
@@ -454,6 +482,7 @@ fn describe(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Resul
         traceparent: check_traceparent(new.traceparent),
         retry_of: None,
     };
+
     Ok(StoredRun {
         view,
         definition,

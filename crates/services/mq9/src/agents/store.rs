@@ -134,11 +134,13 @@ impl Store {
         if !self.stream.exists(&self.client).await? {
             return Ok(());
         }
+
         let mut from = 0;
         loop {
             let page = self.stream.page(&self.client, from).await?;
             let Some(last) = page.last() else { return Ok(()) };
             from = last.offset + 1;
+
             for found in &page {
                 let (Some(key), Some(value)) = (&found.record.key, &found.record.value) else {
                     continue;
@@ -188,12 +190,14 @@ impl Store {
                 index.replaced.remove(offset);
             }
         }
+
         let offset_of = |key: &String| self.index().current.get(key).map(|found| found.offset);
         let mut offsets: Vec<u64> = keys.iter().filter_map(offset_of).collect();
         offsets.sort_unstable();
         if !offsets.is_empty() {
             self.checked(self.stream.remove(&self.client, &offsets).await)?;
         }
+
         let mut index = self.index();
         // A key can have been written again meanwhile.
         let is_deleted = |found: &Location| offsets.binary_search(&found.offset).is_ok();
@@ -222,26 +226,35 @@ impl Store {
         self.has_garbage.notify_one();
     }
 
+    /// Waits until a record is replaced or has expired.
+    async fn wait_for_garbage(&self) {
+        loop {
+            let (has_replaced, next_expiry_ms) = {
+                let index = self.index();
+                (!index.replaced.is_empty(), index.expiring.next_ms(self.result_memory_max()))
+            };
+            if has_replaced {
+                return;
+            }
+
+            match next_expiry_ms.map(|at_ms| at_ms.saturating_sub(now_ms())) {
+                None => self.has_garbage.notified().await,
+                Some(wait_ms) if wait_ms > 0 => {
+                    let wait = Duration::from_millis(wait_ms.unsigned_abs());
+                    // Both the timeout and a notification lead to another check.
+                    let _ = tokio::time::timeout(wait, self.has_garbage.notified()).await;
+                }
+                Some(_) => return,
+            }
+        }
+    }
+
     /// Waits until records are replaced or have expired, deletes a batch of them, and returns the
     /// expired keys.
     pub(super) async fn collect_garbage(&self) -> Result<Vec<String>> {
-        loop {
-            let (is_clean, next) = {
-                let index = self.index();
-                (index.replaced.is_empty(), index.expiring.next_ms(self.result_memory_max()))
-            };
-            let wait_ms = next.map(|at| at.saturating_sub(now_ms()));
-            match wait_ms {
-                _ if !is_clean => break,
-                None => self.has_garbage.notified().await,
-                Some(ms) if ms > 0 => {
-                    let wait = Duration::from_millis(ms.unsigned_abs());
-                    let _ = tokio::time::timeout(wait, self.has_garbage.notified()).await;
-                }
-                Some(_) => break,
-            }
-        }
+        self.wait_for_garbage().await;
         tokio::time::sleep(REMOVAL_DELAY).await;
+
         let expired = self.index().take_expired(now_ms(), self.result_memory_max());
         let keys: Vec<String> = expired.iter().map(|value| value.key.clone()).collect();
         if let Err(error) = self.delete(&keys).await {

@@ -182,25 +182,27 @@ impl AgentReply {
         if let Some(text) = &mut self.error {
             text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX));
         }
-        let values =
-            [("partial", &self.partial), ("output", &self.output), ("question", &self.question)];
-        let mut kinds = usize::from(self.error.is_some()) + usize::from(self.heartbeat);
-        kinds += usize::from(self.release) + usize::from(self.retry_ms.is_some());
+
         for (field, label) in [("claim", &self.claim), ("step", &self.step)] {
-            let Some(label) = label else { continue };
-            check_length(field, label, LABEL_BYTES_MAX)?;
-            kinds += 1;
+            if let Some(label) = label {
+                check_length(field, label, LABEL_BYTES_MAX)?;
+            }
         }
         if let Some(result) = &self.result {
-            self.step.as_ref().ok_or_else(|| invalid("a result needs the name of its step"))?;
+            if self.step.is_none() {
+                return Err(invalid("a result needs the name of its step"));
+            }
             check_value("result", result, VALUE_BYTES_MAX)?;
         }
+        let values =
+            [("partial", &self.partial), ("output", &self.output), ("question", &self.question)];
         for (field, value) in values {
-            let Some(value) = value else { continue };
-            check_value(field, value, VALUE_BYTES_MAX)?;
-            kinds += 1;
+            if let Some(value) = value {
+                check_value(field, value, VALUE_BYTES_MAX)?;
+            }
         }
-        if kinds != 1 {
+
+        if !self.has_one_kind() {
             return Err(invalid(
                 "a reply must have exactly one of partial, output, question, error, heartbeat, \
                  claim, step, release and retry_ms",
@@ -208,6 +210,22 @@ impl AgentReply {
         }
         check_length("model", self.model.as_deref().unwrap_or_default(), LABEL_BYTES_MAX)?;
         check_attachments("", self.message_id.as_deref(), self.metadata.as_ref())
+    }
+
+    /// Returns `true` if exactly one of the fields that exclude each other is set.
+    fn has_one_kind(&self) -> bool {
+        let kinds = [
+            self.partial.is_some(),
+            self.output.is_some(),
+            self.question.is_some(),
+            self.error.is_some(),
+            self.heartbeat,
+            self.claim.is_some(),
+            self.step.is_some(),
+            self.release,
+            self.retry_ms.is_some(),
+        ];
+        kinds.into_iter().filter(|is_set| *is_set).count() == 1
     }
 }
 
@@ -315,7 +333,9 @@ impl StoredTask {
         check_length("context_id", new.context_id.as_deref().unwrap_or_default(), LABEL_BYTES_MAX)?;
         let timeout = new.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let input_timeout = new.input_timeout.unwrap_or(INPUT_TIMEOUT_DEFAULT);
+        // The error starts with `timeout_ms`, which the prefix turns into the name of this field.
         deadline(input_timeout).map_err(|error| invalid(format!("input_{error}")))?;
+
         let invoker = caller.user().as_ref().to_owned();
         let now = now_ms().unsigned_abs();
         let task = AgentTask {
@@ -336,6 +356,7 @@ impl StoredTask {
             metadata: new.metadata,
             ..AgentTask::default()
         };
+
         let resource = new.target.resource().unwrap_or_default();
         let partials = Partials::default();
         Ok(Self {
@@ -409,11 +430,12 @@ impl StoredTask {
     /// Returns the message for the agent.
     pub(super) fn to_message(&self) -> Option<String> {
         let task = &self.progress.task;
+        let is_tool = matches!(self.target, Target::Tool(_));
         let message = TaskMessage {
             kind: "task",
             task_id: &task.task_id,
             task: task.task.as_deref().unwrap_or_default(),
-            tool: task.agent.as_deref().filter(|_| matches!(self.target, Target::Tool(_))),
+            tool: if is_tool { task.agent.as_deref() } else { None },
             input: task.input.as_ref(),
             context_id: task.context_id.as_deref(),
             caller: &task.caller,

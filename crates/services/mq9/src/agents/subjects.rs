@@ -28,6 +28,8 @@ use crate::json::page;
 
 /// The longest wait of a status request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Maximum length of a subject after `$mq9.AI.`, in bytes.
+const OPERATION_BYTES_MAX: usize = 256;
 /// Maximum size of a request in bytes.
 const REQUEST_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// Maximum number of tools or workflows in a reply.
@@ -132,7 +134,7 @@ pub(crate) async fn call(
     operation: &str,
     record: &Record,
 ) -> Result<RawObject> {
-    check_length("the subject", operation, 256)?;
+    check_length("the subject", operation, OPERATION_BYTES_MAX)?;
     if record.value.as_ref().is_some_and(|value| value.len() > REQUEST_BYTES_MAX) {
         return Err(invalid(format!("a request has at most {REQUEST_BYTES_MAX} bytes")));
     }
@@ -159,6 +161,7 @@ pub(crate) async fn call(
         "RUN" => call.run(verb, name).await,
         _ => Err(call.unknown()),
     }?;
+    // A successful reply has an empty `error`.
     reply.entry("error".to_owned()).or_insert_with(|| RawJson::of(""));
     Ok(reply)
 }
@@ -217,6 +220,7 @@ impl Call<'_> {
         }
     }
 
+    /// Executes `API.AGENT.<verb>[.<name>]`.
     async fn agent(&self, verb: &str, name: &str) -> Result<RawObject> {
         let Self { agents, caller, .. } = *self;
         match (verb, name.is_empty()) {
@@ -232,14 +236,7 @@ impl Call<'_> {
                 let report: Report = self.body()?;
                 agents.heartbeat(caller, name, report.report_info).await.map(object)
             }
-            ("LIST" | "DISCOVER", true) => {
-                let mut matches = agents.discover(caller, self.body::<AgentQuery>()?).await?;
-                let found = std::mem::take(&mut matches.agents);
-                let mut reply = object(matches);
-                let items: Vec<_> = found.into_iter().map(|it| self.with_document(it)).collect();
-                set(&mut reply, "agents", &items);
-                Ok(reply)
-            }
+            ("LIST" | "DISCOVER", true) => self.discover().await,
             ("INVOKE", _) => {
                 let (mut new, wait) = self.body_and_wait::<NewAgentTask>()?;
                 if !name.is_empty() {
@@ -249,6 +246,15 @@ impl Call<'_> {
             }
             _ => Err(self.unknown()),
         }
+    }
+
+    async fn discover(&self) -> Result<RawObject> {
+        let mut matches = self.agents.discover(self.caller, self.body::<AgentQuery>()?).await?;
+        let agents = std::mem::take(&mut matches.agents);
+        let mut reply = object(matches);
+        let items: Vec<_> = agents.into_iter().map(|agent| self.with_document(agent)).collect();
+        set(&mut reply, "agents", &items);
+        Ok(reply)
     }
 
     /// Adds the registered fields that the server does not know, and those that version 2 has.
@@ -296,18 +302,24 @@ impl Call<'_> {
         }
         let wait = wait_of(wait_ms)?;
         lock(&self.charge).try_add(task_ids.len() * WAITED_TASK_BYTES)?;
+
         let mut waiting = Vec::new();
         let mut missing = Vec::new();
         let mut ready = SettledTasks::default();
         for id in task_ids {
             match self.agents.watch(self.caller, &id).await {
                 Ok(handle) if !is_settled(&handle) => waiting.push(handle),
-                Ok(handle) if !ready.add(&handle) => break,
-                Ok(_) => {}
+                Ok(handle) => {
+                    let fits = ready.add(&handle);
+                    if !fits {
+                        break;
+                    }
+                }
                 Err(error) if error.kind == ErrorKind::NotFound => missing.push(id),
                 Err(error) => return Err(error),
             }
         }
+
         if ready.tasks.is_empty() && missing.is_empty() {
             let any = select_all(waiting.iter_mut().map(|handle| Box::pin(handle.settled())));
             tokio::select! {
@@ -315,17 +327,20 @@ impl Call<'_> {
                 () = self.caller.disconnected() => {}
             }
             for handle in waiting.iter().filter(|handle| is_settled(handle)) {
-                if !ready.add(handle) {
+                let fits = ready.add(handle);
+                if !fits {
                     break;
                 }
             }
         }
+
         let mut reply = RawObject::new();
         set(&mut reply, "tasks", &ready.tasks);
         set(&mut reply, "missing", &missing);
         Ok(reply)
     }
 
+    /// Executes `API.TOOL.<verb>[.<name>]`.
     async fn tool(&self, verb: &str, name: &str) -> Result<RawObject> {
         let Self { agents, caller, .. } = *self;
         match (verb, name.is_empty()) {
@@ -338,13 +353,16 @@ impl Call<'_> {
                 Ok(list_reply("tools", &page))
             }
             ("INVOKE", false) => {
-                self.invoke(Invocation::new(Target::Tool(name.to_owned()), self.body()?), true)
-                    .await
+                // The whole body is the arguments of the tool, so it has no field `wait`.
+                let wait = true;
+                let invocation = Invocation::new(Target::Tool(name.to_owned()), self.body()?);
+                self.invoke(invocation, wait).await
             }
             _ => Err(self.unknown()),
         }
     }
 
+    /// Executes `API.TASK.<verb>[.<id>]`.
     async fn task(&self, verb: &str, id: &str) -> Result<RawObject> {
         let Self { agents, caller, .. } = *self;
         match (verb, id.is_empty()) {
@@ -363,26 +381,32 @@ impl Call<'_> {
             }
             ("LIST", true) => agents.list_tasks(caller, self.body()?).await.map(object),
             ("WAIT", true) => self.wait_for_any(self.body()?).await,
-            ("STATUS", false) => {
-                let Status { wait_ms, partials_from, details } = self.body()?;
-                let wait = wait_of(wait_ms)?;
-                let mut handle = agents.watch(caller, id).await?;
-                let ready = handle.wait_for_partial(partials_from.unwrap_or(u64::MAX));
-                tokio::select! {
-                    _ = tokio::time::timeout(wait, ready) => {}
-                    () = caller.disconnected() => {}
-                }
-                let mut reply = object(if details { handle.details() } else { handle.snapshot() });
-                if let Some((partials, next)) = partials_from.map(|from| handle.partials(from)) {
-                    set(&mut reply, "partials", &partials);
-                    set(&mut reply, "next_partial", &next);
-                }
-                Ok(reply)
-            }
+            ("STATUS", false) => self.task_status(id).await,
             _ => Err(self.unknown()),
         }
     }
 
+    /// Returns a task, after an optional wait for its end, a question or a partial result.
+    async fn task_status(&self, id: &str) -> Result<RawObject> {
+        let Status { wait_ms, partials_from, details } = self.body()?;
+        let wait = wait_of(wait_ms)?;
+        let mut handle = self.agents.watch(self.caller, id).await?;
+        let ready = handle.wait_for_partial(partials_from.unwrap_or(u64::MAX));
+        tokio::select! {
+            _ = tokio::time::timeout(wait, ready) => {}
+            () = self.caller.disconnected() => {}
+        }
+
+        let mut reply = object(if details { handle.details() } else { handle.snapshot() });
+        if let Some(from) = partials_from {
+            let (partials, next) = handle.partials(from);
+            set(&mut reply, "partials", &partials);
+            set(&mut reply, "next_partial", &next);
+        }
+        Ok(reply)
+    }
+
+    /// Executes `API.CHUNK.<verb>[.<id>]`.
     async fn chunk(&self, verb: &str, id: &str) -> Result<RawObject> {
         let Self { agents, caller, .. } = *self;
         match (verb, ChunkId::parse(id.as_bytes())) {
@@ -394,6 +418,7 @@ impl Call<'_> {
                 };
                 let data = BASE64.decode(data);
                 let data = data.map_err(|error| invalid(format!("data is not base64: {error}")))?;
+
                 let receipt = agents.values.put(caller, task, data.into()).await?;
                 let id = receipt.id().to_string();
                 Ok(object(serde_json::json!({ "id": id, "receipt": receipt.to_string() })))
@@ -408,6 +433,7 @@ impl Call<'_> {
         }
     }
 
+    /// Executes `API.PIPELINE.<verb>[.<name>]`.
     async fn workflow(&self, verb: &str, name: &str) -> Result<RawObject> {
         let Self { agents, caller, .. } = *self;
         match (verb, name.is_empty()) {
@@ -428,6 +454,8 @@ impl Call<'_> {
                 if !wait {
                     return Ok(object(run));
                 }
+
+                // The run has its own charge for the input, and the wait can be long.
                 lock(&self.charge).set(0);
                 let run = without_input(agents.run(caller, &run.run_id, Duration::MAX).await?);
                 Ok(with_error(object(&run), run.state, run.error))
@@ -436,6 +464,7 @@ impl Call<'_> {
         }
     }
 
+    /// Executes `API.RUN.<verb>.<id>`.
     async fn run(&self, verb: &str, id: &str) -> Result<RawObject> {
         let Self { agents, caller, .. } = *self;
         match (verb, id.is_empty()) {
@@ -484,7 +513,9 @@ impl SettledTasks {
         let task = RawJson::of(&handle.snapshot());
         self.bytes += task.get().len();
         let fits = self.tasks.is_empty() || self.bytes <= RESPONSE_BYTES;
-        self.tasks.extend(fits.then_some(task));
+        if fits {
+            self.tasks.push(task);
+        }
         fits
     }
 }

@@ -83,6 +83,7 @@ impl TaskIndex {
     }
 
     pub(super) fn remove(&mut self, id: &str) {
+        // The last two references are that of the removed task and that of the set.
         if let Some(Summary { parties, .. }) = self.tasks.remove(id)
             && Arc::strong_count(&parties) == 2
         {
@@ -100,6 +101,7 @@ impl TaskIndex {
     ) -> Result<(Vec<Position>, u64)> {
         let after = query.after.as_deref().filter(|after| !after.is_empty());
         let after = after.map(parse_cursor).transpose()?;
+
         let hash_of = |id: &Option<String>| id.is_some().then(|| self.seed.hash_one(id));
         let context = hash_of(&query.context_id);
         let run = hash_of(&query.run_id);
@@ -113,6 +115,8 @@ impl TaskIndex {
                 && query.agent.as_ref().is_none_or(|agent| *agent == task.parties.resource)
                 && task.parties.permit(caller, Action::Consume)
         };
+
+        // The top of this heap is its oldest task, which is removed when the page overflows.
         let mut newest = BinaryHeap::new();
         let mut total = 0;
         for (id, task) in self.tasks.iter().filter(|(_, task)| matches(task)) {
@@ -126,6 +130,7 @@ impl TaskIndex {
                 newest.pop();
             }
         }
+
         let sorted = newest.into_sorted_vec().into_iter();
         let page = sorted.map(|Reverse((time_ms, id))| Position { time_ms, id: id.to_owned() });
         Ok((page.collect(), total))

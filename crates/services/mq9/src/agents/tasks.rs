@@ -70,17 +70,21 @@ impl Tasks {
         check_key(idempotency_key)?;
         let id = derive_id(&[&**caller.user(), &new.target.to_string(), idempotency_key]);
         let fingerprint = Some(derive_id(&[&new.task, new.input.sorted().get()]));
+
         let _guard = self.env.key_locks.lock(&id).await;
-        let first = match self.active(&id) {
-            Some(task) => Some(task.fingerprint.clone()),
-            None => self.load(&id).await?.map(|stored| stored.fingerprint),
+        let first_fingerprint = if let Some(task) = self.active(&id) {
+            Some(task.fingerprint.clone())
+        } else {
+            self.load(&id).await?.map(|stored| stored.fingerprint)
         };
-        let Some(first) = first else {
+        let Some(first_fingerprint) = first_fingerprint else {
+            // No task has this key.
             let stored = StoredTask { fingerprint, ..self.describe(caller, id, new)? };
             return self.start(caller, stored).await;
         };
+
         let handle = self.open(caller, Action::Consume, &id).await?;
-        if first != fingerprint {
+        if first_fingerprint != fingerprint {
             let message = format!(
                 "the idempotency key belongs to task {id}, which has another input; use a new key"
             );
@@ -165,6 +169,7 @@ impl Tasks {
                 self.env.retain_result(&key(stored.id()), &stored.progress.invoker, 0);
                 continue;
             };
+
             if stored.progress.is_assigned {
                 stored.progress.partials = Partials::after_restart(now_ms());
             }
@@ -174,6 +179,8 @@ impl Tasks {
             let charge = self.env.usage.charge(caller.user(), ObjectKind::Task, memory);
             Execution::resume(&self.table, stored, steps, caller, charge);
         }
+
+        // The remaining steps belong to no task that continues.
         saved.values().for_each(|steps| steps.discard(&self.env));
     }
 
@@ -223,11 +230,13 @@ impl Tasks {
     /// Returns a page of the tasks that the caller can read.
     pub(super) async fn list(&self, caller: &Caller, query: TaskQuery) -> Result<TaskPage> {
         let limit = query.limit.unwrap_or(PAGE_DEFAULT).clamp(1, PAGE_MAX) as usize;
-        let (found, total) =
+        // One more match than the limit shows whether another page follows.
+        let (positions, total) =
             self.table.with_index(|index| index.search(caller, &query, limit + 1))?;
+
         let mut page = TaskPage { total, ..TaskPage::default() };
         let mut bytes = 0;
-        for (number, position) in found.iter().enumerate() {
+        for (number, position) in positions.iter().enumerate() {
             let handle = self.find(&position.id).await?;
             // The task can have expired or moved since the search.
             let handle = handle
@@ -241,12 +250,15 @@ impl Tasks {
                     ..handle.snapshot()
                 },
             });
+
             bytes += RawJson::of(&task).get().len();
             if number == limit || (number > 0 && bytes > RESPONSE_BYTES) {
-                page.next = Some(found[number - 1].cursor());
+                page.next = Some(positions[number - 1].cursor());
                 break;
             }
-            page.tasks.extend(task);
+            if let Some(task) = task {
+                page.tasks.push(task);
+            }
         }
         Ok(page)
     }
@@ -280,12 +292,16 @@ impl Tasks {
             let is_known = self.env.store.contains(&key(id));
             return Err(if is_known { has_ended(id) } else { not_found("task", id) });
         };
-        let (current, assignee) = (active.token(), active.progress.borrow().assignee.clone());
+
+        let current = active.token();
+        let assignee = active.progress.borrow().assignee.clone();
         let has_secret = current.has_secret_of(token);
         let is_assigned = active.progress.borrow().is_assigned;
+        // Only a caller who has had a message of the task learns that it is obsolete.
         if has_secret && !(is_assigned && current.is_current(token)) {
             return Err(superseded(id));
         }
+
         let Some(assignee) = assignee.filter(|agent| has_secret && agent.owner == **caller.user())
         else {
             return Err(self.env.deny(caller, format!("answer task {id}")));
@@ -307,15 +323,21 @@ impl Tasks {
         self.registry.count_reply(&assignee.resource, None);
         self.table
             .update_holder(&active, &current.tag(), |holder| holder.on_heard(caller, now_ms()));
+
+        // The replies that store nothing do not pass through the execution of the task.
         if let (Some(name), None) = (&reply.step, &reply.result) {
             return self.env.store.get(&step_key(id, name)).await;
         }
-        match &reply.partial {
-            Some(partial) => return active.add_partial(&self.env, partial).map(|()| None),
-            None if reply.heartbeat => return Ok(None),
-            // The task must stop counting against its user's limit as soon as it ends.
-            None => drop(active),
+        if let Some(partial) = &reply.partial {
+            active.add_partial(&self.env, partial)?;
+            return Ok(None);
         }
+        if reply.heartbeat {
+            return Ok(None);
+        }
+
+        // The task must stop counting against its user's limit as soon as it ends.
+        drop(active);
         execute(&self.table, id, Command::Reply(token.to_owned(), reply)).await.map(|()| None)
     }
 

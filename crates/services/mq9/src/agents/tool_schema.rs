@@ -60,6 +60,7 @@ fn require(is_valid: bool, form: &'static str) -> Checked {
     if is_valid { Ok(()) } else { Err((String::new(), form)) }
 }
 
+/// Returns a function that prepends a token to the pointer of a mistake.
 fn below(token: impl std::fmt::Display) -> impl FnOnce(Mistake) -> Mistake {
     move |(pointer, form)| (format!("/{token}{pointer}"), form)
 }
@@ -70,19 +71,20 @@ fn check_schema(root: &Value, schema: &Value) -> Checked {
     keywords.try_for_each(|(name, value)| check_keyword(root, name, value).map_err(below(name)))
 }
 
+/// Checks the value of one keyword, and the schemas in it. Unknown keywords are allowed.
 fn check_keyword(root: &Value, keyword: &str, value: &Value) -> Checked {
     let is_type = |name: &Value| name.as_str().is_some_and(|name| TYPES.contains(&name));
     match keyword {
         "properties" | "patternProperties" | "dependentSchemas" | "$defs" | "definitions" => {
             require(value.is_object(), "an object")?;
-            let mut all = value.as_object().into_iter().flatten();
-            all.try_for_each(|(name, schema)| check_schema(root, schema).map_err(below(name)))
+            let mut schemas = value.as_object().into_iter().flatten();
+            schemas.try_for_each(|(name, schema)| check_schema(root, schema).map_err(below(name)))
         }
         "items" if !value.is_array() => check_schema(root, value),
         "allOf" | "anyOf" | "oneOf" | "prefixItems" | "items" => {
             require(value.get(0).is_some(), "an array of at least one schema")?;
-            let mut all = value.as_array().into_iter().flatten().enumerate();
-            all.try_for_each(|(index, schema)| check_schema(root, schema).map_err(below(index)))
+            let mut schemas = value.as_array().into_iter().flatten().enumerate();
+            schemas.try_for_each(|(index, schema)| check_schema(root, schema).map_err(below(index)))
         }
         "not"
         | "if"
@@ -94,6 +96,7 @@ fn check_keyword(root: &Value, keyword: &str, value: &Value) -> Checked {
         | "additionalProperties"
         | "unevaluatedItems"
         | "unevaluatedProperties" => check_schema(root, value),
+
         "type" => require(
             is_type(value) || (value.get(0).is_some() && is_set_of(value, is_type)),
             "array, boolean, integer, null, number, object, string, or an array of these",
@@ -108,6 +111,7 @@ fn check_keyword(root: &Value, keyword: &str, value: &Value) -> Checked {
                 "a pointer to a part of this schema, such as #/$defs/name",
             )
         }
+
         "$schema" | "$id" | "$comment" | "title" | "description" | "format" | "pattern" => {
             require(value.is_string(), "a string")
         }

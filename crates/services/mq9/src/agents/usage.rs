@@ -133,7 +133,10 @@ impl UserCharge {
 impl Drop for UserCharge {
     fn drop(&mut self) {
         let mut users = self.usage.users();
-        let Some(usage) = users.get_mut(&self.user) else { return };
+        let Some(usage) = users.get_mut(&self.user) else {
+            debug_assert!(false, "a user has an entry for as long as it has a charge");
+            return;
+        };
         usage.counts[self.kind as usize] -= 1;
         usage.bytes -= self.memory.bytes();
         if *usage == UserUsage::default() {

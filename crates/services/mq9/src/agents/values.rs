@@ -165,13 +165,11 @@ impl Values {
         let _guard = key_locks.lock(&name).await;
         {
             let mut index = store.chunks();
-            self.check_room(
-                &index,
-                &owner,
-                if index.chunks.contains_key(&id) { 0 } else { bytes },
-            )?;
+            let added_bytes = if index.chunks.contains_key(&id) { 0 } else { bytes };
+            self.check_room(&index, &owner, added_bytes)?;
             // The entry precedes the write, so a chunk with an unknown outcome is deleted too.
-            if index.add(id, &owner, task, bytes).is_stored {
+            let chunk = index.add(id, &owner, task, bytes);
+            if chunk.is_stored {
                 return Ok(receipt);
             }
         }
@@ -182,11 +180,13 @@ impl Values {
         let mut tokens = vec![name.as_str(), owner.as_str(), size.as_str()];
         tokens.extend(task);
         let mut appended = self.stream.append(&store.client, &tokens, record.clone()).await;
+        // The first chunk creates the stream.
         if appended.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
             let _creating = key_locks.lock(STREAM).await;
             self.stream.create(&store.client).await?;
             appended = self.stream.append(&store.client, &tokens, record).await;
         }
+
         store.chunks().add(id, &owner, task, bytes).is_stored = appended.is_ok();
         appended.map(|_| receipt)
     }
@@ -217,7 +217,7 @@ impl Values {
         let is_observed = |holder: HolderIds<'_>| {
             let relations = self.relations(caller, holder);
             let is_named = holder.task == task_or_run || holder.run == task_or_run;
-            is_named && relations.into_iter().flatten().any(|it| it != Relation::Worker)
+            is_named && relations.into_iter().flatten().any(|relation| relation != Relation::Worker)
         };
         self.is_chunk(id, |chunk| chunk.holder_ids().any(is_observed))
     }
@@ -320,10 +320,12 @@ impl Values {
             let chunk = index.chunks.get_mut(&id).filter(|chunk| can_read && chunk.is_stored);
             let chunk = chunk.ok_or_else(|| unavailable(id))?;
             chunk.used_ms = now_ms();
+
             bytes += chunk.bytes;
             if bytes > LARGE_BYTES_MAX {
                 return Err(invalid(format!("a value has at most {LARGE_BYTES_MAX} bytes")));
             }
+            // The request adds no content, but its task or run becomes another holder of the chunk.
             let owner = chunk.owner.clone();
             self.check_room(&index, &owner, 0)?;
         }
@@ -340,10 +342,13 @@ impl Values {
             }
             // Meanwhile, a retry whose write is in flight becomes the holder of released chunks.
             tokio::time::sleep(timeout / SEARCHES).await;
+
             let before_ms = now_ms() - millis(timeout);
             let mut unused = Vec::new();
             for (id, chunk) in &store.chunks().chunks {
-                unused.extend(is_unused(chunk, before_ms).then_some(*id));
+                if is_unused(chunk, before_ms) {
+                    unused.push(*id);
+                }
             }
             for batch in unused.chunks(REMOVAL_BATCH) {
                 let removals: Vec<_> = batch.iter().map(|id| self.remove(*id, before_ms)).collect();
@@ -352,6 +357,7 @@ impl Values {
                     break;
                 }
             }
+
             store.chunks().release(|key| store.contains(key));
         }
     }

@@ -111,8 +111,13 @@ enum Occasion {
 
 impl Occasion {
     fn of(task: &AgentTask) -> Option<Self> {
-        let question = task.state.is_settled().then_some(Self::Question { turn: task.turn });
-        if task.state.is_finished() { Some(Self::End) } else { question }
+        if task.state.is_finished() {
+            Some(Self::End)
+        } else if task.state.is_settled() {
+            Some(Self::Question { turn: task.turn })
+        } else {
+            None
+        }
     }
 }
 
@@ -227,6 +232,7 @@ impl Webhooks {
         self.env.complete(async move { this.add(id, entry).await }).await
     }
 
+    /// Stores a webhook of a task, and wakes or starts the watcher of that task.
     async fn add(self: &Arc<Self>, id: String, new: Entry) -> Result<()> {
         let key = key(&id);
         let _guard = self.env.key_locks.lock(&key).await;
@@ -234,11 +240,14 @@ impl Webhooks {
         if stored.entries.iter().any(|old| old.user == new.user && old.webhook == new.webhook) {
             return Ok(());
         }
+
         stored.entries.retain(|old| old.user != new.user || old.webhook.id != new.webhook.id);
         if stored.entries.len() >= WEBHOOKS_MAX {
             let message = format!("task {id} has {WEBHOOKS_MAX} webhooks; delete one");
             return Err(Error::limit("webhooks per task", message));
         }
+
+        // The memory of a new watcher is reserved first, so that a rejection stores nothing.
         let watcher = lock(&self.watched).get(&id).cloned();
         let mut charge = None;
         if watcher.is_none() {
@@ -249,8 +258,13 @@ impl Webhooks {
         }
         stored.entries.push(new);
         self.save(&key, &mut stored).await?;
-        watcher.iter().for_each(|watcher| watcher.notify_one());
-        charge.into_iter().for_each(|charge| self.start(&id, &stored.user, charge));
+
+        if let Some(watcher) = &watcher {
+            watcher.notify_one();
+        }
+        if let Some(charge) = charge {
+            self.start(&id, &stored.user, charge);
+        }
         Ok(())
     }
 
@@ -262,7 +276,10 @@ impl Webhooks {
     pub async fn list(&self, caller: &Caller, id: &str) -> Result<Vec<Webhook>> {
         self.tasks.open(caller, Action::Consume, id).await?;
         let entries = self.load(&key(id)).await?.entries.into_iter();
-        Ok(entries.filter(|it| it.user == **caller.user()).map(|it| it.webhook).collect())
+        Ok(entries
+            .filter(|entry| entry.user == **caller.user())
+            .map(|entry| entry.webhook)
+            .collect())
     }
 
     /// Deletes a webhook of the caller, if it exists.
@@ -318,6 +335,7 @@ impl Webhooks {
                 Err(error) => tracing::warn!("failed to move {key} to the current key: {error}"),
             }
         }
+
         if count > 0 {
             self.env.store.erase_replaced().await;
             tracing::info!(count, "moved the secrets of push notifications to the current key");
@@ -353,6 +371,7 @@ impl Webhooks {
         permits
     }
 
+    /// Notifies the webhooks of a task until it has ended and no attempts remain.
     async fn watch(
         self: Arc<Self>,
         id: String,
@@ -368,6 +387,7 @@ impl Webhooks {
                 tracing::warn!(task = id, "cannot notify the webhooks of the task yet: {error}");
                 Next::Retry
             });
+
             match next {
                 Next::Retry => backoff.wait().await,
                 Next::Wait(last) => {
@@ -399,6 +419,7 @@ impl Webhooks {
         let _permit = self.sending.acquire().await;
         let task = self.tasks.find(id).await?.map(|handle| handle.details());
         let occasion = task.as_ref().map_or(Some(Occasion::End), Occasion::of);
+
         let entries = match self.load(&key).await {
             Ok(stored) => stored.entries,
             // Webhooks whose encryption key is lost end with the result of their task.
@@ -409,9 +430,11 @@ impl Webhooks {
             }
             Err(error) => return Err(error),
         };
+
         let mut attempted = Vec::new();
         for mut entry in entries {
-            if let attempts @ 1.. = entry.attempts_for(occasion) {
+            let attempts = entry.attempts_for(occasion);
+            if attempts > 0 {
                 entry.attempts_left = self.attempt(&entry, id, task.as_ref(), attempts).await;
                 entry.occasion = occasion;
                 attempted.push(entry);
@@ -428,6 +451,7 @@ impl Webhooks {
                 *old = new;
             }
         }
+
         let is_pending = stored.entries.iter().any(|entry| entry.attempts_for(occasion) > 0);
         stored.finished_ms = match &task {
             // The result of the task has expired.
@@ -440,6 +464,7 @@ impl Webhooks {
         if has_attempted || stored.finished_ms.is_some() {
             self.save(&key, &mut stored).await?;
         }
+
         let Some(finished_ms) = stored.finished_ms else {
             return Ok(if is_pending { Next::Retry } else { Next::Wait(occasion) });
         };
@@ -481,6 +506,7 @@ impl Webhooks {
             true => NotifyError::Failed(error.message),
             false => NotifyError::Rejected(error.message),
         };
+
         let caller = self.env.restore_caller(&entry.caller).map_err(convert)?;
         // The invoker of a task needs no grant to read it, so the permissions do not show this.
         let broker = self.env.context.broker(&caller.tenant);

@@ -43,6 +43,7 @@ impl Workflows {
         let json = serde_json::to_string(&new).unwrap_or_default();
         check_length("the workflow", &json, DOCUMENT_BYTES_MAX)?;
         Plan::new(&new)?;
+
         let _changing = self.changing.lock().await;
         let owner = lock(&self.by_name).get(&new.name).map(|(old, _)| old.owner.clone());
         if let Some(owner) = owner {
@@ -63,6 +64,7 @@ impl Workflows {
             )?;
             new.owner = caller.user().as_ref().to_owned();
         }
+
         let charge = self.env.usage.reserve(&new.owner, ObjectKind::Workflow, memory(&new))?;
         self.env.store.put(&format!("{KEY_PREFIX}{}", new.name), &new).await?;
         lock(&self.by_name).insert(new.name.clone(), (new.clone(), charge));

@@ -24,6 +24,7 @@ use super::operations::{
 };
 use super::records::{self, Definition, FIELDS_MAX, GroupState, OBJECT, Options, StateRecord};
 use super::store::{Store, no_group, random};
+use super::table::ScanScope;
 use super::{maintenance, sharing};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -78,8 +79,71 @@ fn is_permitted(caller: &Caller, action: Action, address: &str, mailbox: Option<
     }
 }
 
+fn check_lease(fetch: &Fetch) -> Result<()> {
+    let Some(time) = fetch.lease else { return Ok(()) };
+    if !(LEASE_MIN..=LEASE_MAX).contains(&time) {
+        return Err(Error::invalid("a lease must last between 100 milliseconds and 12 hours"));
+    }
+    if fetch.group.is_none() || fetch.reset {
+        return Err(Error::invalid("a lease needs a group, and cannot be combined with a reset"));
+    }
+    Ok(())
+}
+
+/// Returns the entry of a mailbox in a listing, or `None` if the caller may not see it.
+fn describe_listed(
+    caller: &Caller,
+    mailbox: &Mailbox,
+    scope: ScanScope,
+) -> Option<admin_api::Mailbox> {
+    let action = Action::Describe;
+    let address = &*mailbox.address;
+    match scope {
+        ScanScope::All => {
+            is_permitted(caller, action, address, Some(mailbox)).then(|| mailbox.describe())
+        }
+        ScanScope::Public => {
+            let is_denied =
+                caller.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes());
+            if is_denied { None } else { Some(mailbox.describe_public()) }
+        }
+    }
+}
+
+/// Applies the write of a new mailbox's definition to the index.
+fn commit_definition(index: &mut Index, target: &MailboxRef, written: &Result<u64>) {
+    let applied = index.update(target, |mailbox, _| {
+        mailbox.offset = *written.as_ref().unwrap_or(&PENDING);
+        mailbox.notify();
+    });
+    match (written, applied) {
+        // The mailbox was removed during the write.
+        (Ok(offset), Err(_)) => index.garbage.state.push(*offset),
+        (Err(_), Ok(())) => {
+            index.remove(&target.address);
+        }
+        (Ok(_), Ok(())) | (Err(_), Err(_)) => {}
+    }
+}
+
 fn message_not_found() -> Error {
     Error::new(ErrorKind::NotFound, "message not found")
+}
+
+/// The result of the part of a creation that runs under the lock of the index.
+enum Creation<W> {
+    /// The mailbox is new, and this write of its definition is in flight.
+    Writing(W),
+    /// An idempotent request has found this mailbox.
+    Existing(MailboxRef),
+}
+
+/// The way in which a reader uses its group.
+#[derive(Clone, Copy)]
+struct JoinOptions {
+    leases: bool,
+    /// `true` to move an existing group to the start position.
+    reset: bool,
 }
 
 /// A message without its content.
@@ -207,45 +271,40 @@ impl Mailboxes {
     pub async fn create(&self, caller: &Caller, new: NewMailbox) -> Result<Created> {
         let address = self.check_new(caller, &new)?;
         self.store.create_streams().await?;
+
         let target =
             MailboxRef { address: address.as_str().into(), id: u64::from_le_bytes(random()?) };
-        let write = self.store.with_index(|index| {
+        let creation = self.store.with_index(|index| {
             if let Some(existing) = index.live(&address, now_ms()) {
                 let Definition { owner, public, .. } = &existing.definition;
                 // A caller that asks for a private mailbox must not get that of another user.
-                if new.idempotent && ((*public && new.public) || **owner == **caller.user()) {
-                    return Ok(Err(MailboxRef::of(&existing)));
+                let is_reusable = (*public && new.public) || **owner == **caller.user();
+                if new.idempotent && is_reusable {
+                    return Ok(Creation::Existing(MailboxRef::of(&existing)));
                 }
                 let message = format!("mailbox {address} already exists");
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
+
             let definition = self.define(index, caller, &target, new)?;
             let record = StateRecord::Mailbox(definition.clone()).encode(&address);
             index.insert(Mailbox::new(target.address.clone(), definition, PENDING));
-            Ok(Ok(self.store.state.append(&self.store.client, &[OBJECT], record)))
+            Ok(Creation::Writing(self.store.state.append(&self.store.client, &[OBJECT], record)))
         })?;
-        let write = match write {
-            Ok(write) => write,
-            Err(existing) => {
+        let write = match creation {
+            Creation::Writing(write) => write,
+            Creation::Existing(existing) => {
                 self.store.settle(&existing).await?;
                 return Ok(Created { address, is_new: false });
             }
         };
+
         let apply = move |index: &mut Index, written: Result<u64>| {
-            let applied = index.update(&target, |mailbox, _| {
-                mailbox.offset = *written.as_ref().unwrap_or(&PENDING);
-                mailbox.notify();
-            });
-            match (&written, applied) {
-                (Ok(offset), Err(_)) => index.garbage.state.push(*offset),
-                (Err(_), Ok(())) => {
-                    index.remove(&target.address);
-                }
-                (Ok(_), Ok(())) | (Err(_), Err(_)) => {}
-            }
+            commit_definition(index, &target, &written);
             written.map(|_| Created { address, is_new: true })
         };
         let created = self.store.complete(write, apply).await?;
+
         self.store.observe(|observer| observer.on_replaced(&created.address));
         Ok(created)
     }
@@ -263,10 +322,12 @@ impl Mailboxes {
             None => format!("{GENERATED_PREFIX}{:032x}", u128::from_le_bytes(random()?)),
         };
         check_address(&address)?;
+
         if !is_permitted(caller, Action::Create, &address, None) {
             let shown = new.name.clone().unwrap_or_else(|| format!("{GENERATED_PREFIX}*"));
             return Err(self.deny(caller, Action::Create, &shown));
         }
+
         if new.description.len() > DESCRIPTION_BYTES_MAX {
             let message = format!("a description can have at most {DESCRIPTION_BYTES_MAX} bytes");
             return Err(Error::invalid(message));
@@ -274,12 +335,13 @@ impl Mailboxes {
         if new.max_deliveries == Some(0) {
             return Err(Error::invalid("max_deliveries must be at least 1"));
         }
+
         if let Some(dead_letter) = &new.dead_letter {
             let target = self.authorize(caller, Action::Publish, dead_letter)?;
-            if !self
+            let has_same_owner = self
                 .store
-                .update(&target, |mailbox, _| *mailbox.definition.owner == **caller.user())?
-            {
+                .update(&target, |mailbox, _| *mailbox.definition.owner == **caller.user())?;
+            if !has_same_owner {
                 let message = format!("the dead-letter mailbox {dead_letter} has another owner");
                 return Err(Error::invalid(message));
             }
@@ -298,6 +360,7 @@ impl Mailboxes {
         // An expired mailbox can still have the address.
         let expired = index.remove(&target.address);
         count_expired_mailbox(&self.store.metrics, expired, &target.address);
+
         let owner = caller.user().as_ref().to_owned();
         let limits = &self.store.limits;
         if index.usage_of(&owner).mailboxes >= limits.mailboxes_per_user {
@@ -306,6 +369,7 @@ impl Mailboxes {
             return Err(Error::limit("mailboxes per user", message));
         }
         index.admit_memory(&owner, self.store.owner_memory_max())?;
+
         let NewMailbox { ttl, description, public, max_deliveries, dead_letter, .. } = new;
         let author = dead_letter.as_ref().map(|_| caller.encode().into());
         let options = Options { description, max_deliveries, dead_letter, author };
@@ -317,7 +381,7 @@ impl Mailboxes {
             owner,
             public,
             created_ms,
-            expires_ms: (!ttl.is_zero()).then(|| expiry_after(created_ms, ttl)),
+            expires_ms: if ttl.is_zero() { None } else { Some(expiry_after(created_ms, ttl)) },
             options: (options != Options::default()).then(|| Box::new(options)),
         })
     }
@@ -347,47 +411,45 @@ impl Mailboxes {
         mut is_spent: impl FnMut(usize) -> bool + Send,
     ) -> MailboxPage {
         let limit = limit_of(query.limit);
-        let mut mailboxes = Vec::new();
+        let scope = if query.public_only { ScanScope::Public } else { ScanScope::All };
         let mut from = match query.after.clone().filter(|after| *after >= query.prefix) {
             Some(after) => Bound::Excluded(after),
             None => Bound::Included(query.prefix.clone()),
         };
-        let view = |mailbox: &Mailbox| {
-            let action = Action::Describe;
-            let address = &*mailbox.address;
-            if mailbox.is_expired(now_ms()) || !matches(address) {
-                return None;
-            }
-            if query.public_only {
-                let is_denied =
-                    caller.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes());
-                return (!is_denied).then(|| mailbox.describe_public());
-            }
-            is_permitted(caller, action, address, Some(mailbox)).then(|| mailbox.describe())
-        };
+
+        // One mailbox beyond the limit shows that there is another page.
+        let mut mailboxes = Vec::new();
         while mailboxes.len() <= limit {
-            let last = self.store.with_index(|index| {
-                let all = index.scan(from.as_ref().map(String::as_str), query.public_only);
-                let mut last = None;
-                for mailbox in all
-                    .take_while(|mailbox| mailbox.address.starts_with(&query.prefix))
-                    .take(SCAN_STEP)
-                {
-                    mailboxes.extend(view(&mailbox));
-                    last = Some(mailbox.address.clone());
+            let last_visited = self.store.with_index(|index| {
+                let candidates = index
+                    .scan(from.as_ref().map(String::as_str), scope)
+                    .take_while(|mailbox| mailbox.address.starts_with(&query.prefix));
+                let mut last_visited = None;
+                for mailbox in candidates.take(SCAN_STEP) {
+                    if !mailbox.is_expired(now_ms())
+                        && matches(&mailbox.address)
+                        && let Some(description) = describe_listed(caller, &mailbox, scope)
+                    {
+                        mailboxes.push(description);
+                    }
+                    last_visited = Some(mailbox.address.clone());
                     if mailboxes.len() > limit {
                         break;
                     }
                 }
-                last.map(|address| address.as_ref().to_owned())
+                last_visited.map(|address| address.as_ref().to_owned())
             });
-            let Some(last) = last else { return MailboxPage { mailboxes, next: None } };
+
+            let Some(last_visited) = last_visited else {
+                return MailboxPage { mailboxes, next: None };
+            };
             if mailboxes.len() <= limit && is_spent(SCAN_STEP) {
-                return MailboxPage { mailboxes, next: Some(last) };
+                return MailboxPage { mailboxes, next: Some(last_visited) };
             }
-            from = Bound::Excluded(last);
+            from = Bound::Excluded(last_visited);
             tokio::task::yield_now().await;
         }
+
         mailboxes.truncate(limit);
         MailboxPage { next: mailboxes.last().map(|last| last.address.clone()), mailboxes }
     }
@@ -399,6 +461,7 @@ impl Mailboxes {
     /// Fails as [`Self::check`] does, or if the storage fails. The deletion is then repeated later.
     pub async fn delete(&self, caller: &Caller, address: &str) -> Result<()> {
         let target = self.access(caller, Action::Delete, address).await?;
+        // The empty update fails if the address now belongs to another mailbox.
         self.store
             .with_index(|index| index.update(&target, |_, _| ()).map(|()| index.remove(address)))?;
         self.store.observe(|observer| observer.on_replaced(address));
@@ -459,56 +522,66 @@ impl Mailboxes {
     ) -> Result<Vec<Message>> {
         let deadline = Instant::now() + fetch.wait.min(WAIT_MAX);
         let target = self.access(caller, Action::Consume, address).await?;
-        if fetch.lease.is_some_and(|time| !(LEASE_MIN..=LEASE_MAX).contains(&time)) {
-            return Err(Error::invalid("a lease must last between 100 milliseconds and 12 hours"));
-        }
-        if fetch.lease.is_some() && (fetch.group.is_none() || fetch.reset) {
-            return Err(Error::invalid(
-                "a lease needs a group, and cannot be combined with a reset",
-            ));
-        }
+        check_lease(&fetch)?;
+
         let start = self.store.update(&target, |mailbox, _| mailbox.cursors_at(fetch.start))?;
         let lease_id = match &fetch.group {
             Some(name) => {
-                self.join(&target, name, start, fetch.lease.is_some(), fetch.reset).await?
+                let options = JoinOptions { leases: fetch.lease.is_some(), reset: fetch.reset };
+                self.join(&target, name, start, options).await?
             }
             None => None,
         };
+
         let reading = self.begin_reading(caller, address);
         let reader = Reader { caller, address, group: fetch.group.as_deref(), lease: fetch.lease };
+        // The observer limits the messages only for the workers of an agent.
         let is_worker = reading.is_some() && reader.group.is_some();
+
         loop {
+            // This precedes the read, so that the wait misses no change.
             let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
-            let allowance = match is_worker {
-                true => self.store.observe(|it| it.allowance(reader)).unwrap_or_default(),
-                false => Allowance::All,
+            let allowance = if is_worker {
+                self.store.observe(|observer| observer.allowance(reader)).unwrap_or_default()
+            } else {
+                Allowance::All
             };
             let limit = if allowance == Allowance::One { 1 } else { limit_of(fetch.limit) };
-            let (found, wakeup_ms) = match (reader.group, lease_id.zip(fetch.lease)) {
-                (Some(name), Some((id, time))) => {
+
+            let mut wakeup_ms = None;
+            let selected = match (reader.group, lease_id, fetch.lease) {
+                (Some(name), Some(id), Some(time)) => {
                     let group = LeaseGroup { target: &target, name, id };
-                    (
-                        self.leases.lease(group, time, limit, allowance).await?,
-                        self.store
-                            .update_group(&target, name, |group| group.wakeups.first().copied())?,
-                    )
+                    let leased = self.leases.lease(group, time, limit, allowance).await?;
+                    wakeup_ms = self
+                        .store
+                        .update_group(&target, name, |group| group.wakeups.first().copied())?;
+                    leased
                 }
-                (Some(name), None) => {
+                (Some(name), _, _) => {
                     let held =
                         sharing::hold_next(&self.store, caller, &target, name, limit).await?;
-                    (self.read(&target, &held).await?, None)
+                    self.read(&target, &held).await?
                 }
-                (None, _) => (self.read_from(&target, &start, limit).await?, None),
+                (None, _, _) => self.read_from(&target, &start, limit).await?,
             };
-            let messages = match found.and_then(|messages| self.hand_over(reader, messages)) {
+            let messages = match selected.and_then(|messages| self.hand_over(reader, messages)) {
                 Some(messages) => messages,
+                // All selected messages were skipped, and others can follow them.
                 None if Instant::now() < deadline + SKIP_TIME => continue,
                 None => Vec::new(),
             };
-            if !messages.is_empty() || !self.wait(caller, changed, deadline, wakeup_ms).await {
+            if !messages.is_empty() {
                 count(&self.store.metrics.fetched, messages.len());
                 return Ok(messages);
             }
+
+            let was_woken = self.wait(caller, changed, deadline, wakeup_ms).await;
+            if !was_woken {
+                return Ok(Vec::new());
+            }
+
+            // The caller's permissions can have changed during the wait.
             let current = self.store.context.refresh(caller);
             let current = current.ok_or_else(|| Error::no_tenant(&caller.tenant))?;
             self.authorize(&current, Action::Consume, address)?;
@@ -519,8 +592,10 @@ impl Mailboxes {
     /// leased messages, so that more can be available.
     fn hand_over(&self, reader: Reader<'_>, mut messages: Vec<Message>) -> Option<Vec<Message>> {
         let has_leased = reader.lease.is_some() && !messages.is_empty();
-        self.store.observe(|it| messages.retain_mut(|message| it.on_fetched(reader, message)));
-        (!has_leased || !messages.is_empty()).then_some(messages)
+        self.store.observe(|observer| {
+            messages.retain_mut(|message| observer.on_fetched(reader, message))
+        });
+        if has_leased && messages.is_empty() { None } else { Some(messages) }
     }
 
     /// Copies a message to the dead-letter mailbox of its mailbox, if there is one.
@@ -535,19 +610,21 @@ impl Mailboxes {
         target: &MailboxRef,
         name: &str,
         start: Cursors,
-        leases: bool,
-        reset: bool,
+        options: JoinOptions,
     ) -> Result<Option<u64>> {
+        let JoinOptions { leases, reset } = options;
         let is_unsaved = self.store.open_group(target, name, |_| {
             let lease_id = if leases { Some(u64::from_le_bytes(random()?)) } else { None };
             Ok(GroupState { name: name.to_owned(), lease_id, cursors: start, gaps: None })
         })?;
+
         let lease_id = self.store.update_group(target, name, |group| group.state.lease_id)?;
         if lease_id.is_some() != leases {
             let kind = if leases { "without" } else { "with" };
             let message = format!("group {name:?} fetches {kind} leases; use another group");
             return Err(Error::new(ErrorKind::Conflict, message));
         }
+
         if reset {
             self.store.update_group(target, name, |group| {
                 group.state.cursors = start;
@@ -576,7 +653,8 @@ impl Mailboxes {
     /// Reads selected messages. Returns `None` if they were all gone.
     async fn read(&self, target: &MailboxRef, entries: &[Entry]) -> Result<Option<Vec<Message>>> {
         let messages = self.store.read(target, entries).await?;
-        Ok((entries.is_empty() || !messages.is_empty()).then_some(messages))
+        let are_all_gone = !entries.is_empty() && messages.is_empty();
+        Ok(if are_all_gone { None } else { Some(messages) })
     }
 
     /// Waits for a change of a mailbox or for a wakeup. Returns `false` if the wait is over.
@@ -588,19 +666,23 @@ impl Mailboxes {
         wakeup_ms: Option<i64>,
     ) -> bool {
         let now = Instant::now();
-        let until = |at_ms: i64| {
-            Duration::from_millis(at_ms.saturating_sub(now_ms()).max(0).unsigned_abs())
-        };
-        let end =
-            wakeup_ms.map_or(deadline, |at_ms| deadline.min(now + until(at_ms).min(WAIT_MAX)));
-        now < deadline
-            && tokio::select! {
-                biased;
-                () = caller.disconnected() => false,
-                () = self.store.closed() => false,
-                () = changed => true,
-                () = tokio::time::sleep_until(end) => end < deadline,
-            }
+        if now >= deadline {
+            return false;
+        }
+
+        let mut end = deadline;
+        if let Some(wakeup_ms) = wakeup_ms {
+            let remaining_ms = wakeup_ms.saturating_sub(now_ms()).max(0).unsigned_abs();
+            end = end.min(now + Duration::from_millis(remaining_ms).min(WAIT_MAX));
+        }
+
+        tokio::select! {
+            biased;
+            () = caller.disconnected() => false,
+            () = self.store.closed() => false,
+            () = changed => true,
+            () = tokio::time::sleep_until(end) => end < deadline,
+        }
     }
 
     /// Durably records the result of processing a message. A group that does not exist is created at
@@ -623,6 +705,7 @@ impl Mailboxes {
             let lease_id = mailbox.group_mut(group).and_then(|group| group.state.lease_id);
             (mailbox.entry(id), mailbox.next_id, lease_id)
         })?;
+
         if lease_id.is_none() && outcome != Outcome::Processed {
             return Err(Error::invalid(format!(
                 "group {group:?} has no leases, so it can only acknowledge"
@@ -630,9 +713,11 @@ impl Mailboxes {
         }
         let entry = match entry {
             Some(entry) if entry.offset != PENDING => entry,
+            // The message was already removed.
             None if id < next_id => return Ok(()),
             Some(_) | None => return Err(message_not_found()),
         };
+
         if let Some(lease_id) = lease_id {
             let is_worker = reading.is_some();
             if is_worker && let Some(message) = self.store.read(&target, &[entry]).await?.pop() {
@@ -642,6 +727,7 @@ impl Mailboxes {
             let group = LeaseGroup { target: &target, name: group, id: lease_id };
             return self.leases.settle(group, entry, outcome).await;
         }
+
         self.store.open_group(&target, group, |mailbox| Ok(cursor_group(mailbox, group)))?;
         sharing::acknowledge(&self.store, caller, &target, group, entry)?;
         self.store.save_group(&target, group).await
@@ -662,26 +748,29 @@ impl Mailboxes {
         if query.tags.len() > FIELDS_MAX {
             return Err(Error::invalid(format!("a query can have at most {FIELDS_MAX} tags")));
         }
+
         let limit = limit_of(query.limit);
-        let mut found = Vec::new();
+        let mut matching = Vec::new();
         let mut bytes = 0;
         loop {
             let entries = self.store.update(&target, |mailbox, _| {
                 mailbox.search(&query, limit.max(QUERY_STEP), now_ms())
             })?;
-            let Some(last) = entries.last() else { return Ok(found) };
+            let Some(last) = entries.last() else { return Ok(matching) };
             query.from_id = Some(last.id + 1);
+
             for message in self.store.read(&target, &entries).await? {
+                // The index has only hashes, so a candidate need not match.
                 if !query.matches(&message) {
                     continue;
                 }
                 bytes += records::message_bytes(&message) as usize;
-                if !found.is_empty() && bytes > RESPONSE_BYTES {
-                    return Ok(found);
+                if !matching.is_empty() && bytes > RESPONSE_BYTES {
+                    return Ok(matching);
                 }
-                found.push(message);
-                if found.len() == limit {
-                    return Ok(found);
+                matching.push(message);
+                if matching.len() == limit {
+                    return Ok(matching);
                 }
             }
             tokio::task::yield_now().await;
@@ -732,7 +821,7 @@ impl Mailboxes {
         address: &str,
     ) -> Result<Vec<MessageSummary>> {
         let target = self.access(caller, Action::Consume, address).await?;
-        let mut all: Vec<MessageSummary> = self.store.update(&target, |mailbox, _| {
+        let mut summaries: Vec<MessageSummary> = self.store.update(&target, |mailbox, _| {
             let live = mailbox.live(now_ms());
             live.map(|entry| MessageSummary {
                 id: entry.id,
@@ -741,9 +830,10 @@ impl Mailboxes {
             })
             .collect()
         })?;
-        all.sort_unstable_by_key(|summary| summary.id);
-        all.truncate(SUMMARY_MAX);
-        Ok(all)
+
+        summaries.sort_unstable_by_key(|summary| summary.id);
+        summaries.truncate(SUMMARY_MAX);
+        Ok(summaries)
     }
 
     /// Returns the next messages of a subscription and advances it.
@@ -757,21 +847,28 @@ impl Mailboxes {
         poll: &mut Poll<'_>,
     ) -> Result<Vec<Message>> {
         let target = self.authorize(caller, Action::Consume, address)?;
-        if *poll.mailbox.get_or_insert(target.id) != target.id {
+        // A subscription does not continue in a later mailbox with the same address.
+        let subscribed_id = *poll.mailbox.get_or_insert(target.id);
+        if subscribed_id != target.id {
             return Err(not_found(address));
         }
+
         let _reading = self.begin_reading(caller, address);
         let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
-        let found = match poll.group {
+        let selected = match poll.group {
             Some(group) => self.take(&target, group, &poll.cursors).await?,
             None => self.read_from(&target, &poll.cursors, limit_of(None)).await?,
         };
-        if found.as_ref().is_some_and(Vec::is_empty) {
+        // With `None`, the selected messages were gone, and the next step can find others at once.
+        if selected.as_ref().is_some_and(Vec::is_empty) {
             self.wait(caller, changed, Instant::now() + poll.wait, None).await;
         }
-        let messages = found.unwrap_or_default();
-        for message in messages.iter().filter(|_| poll.group.is_none()) {
-            poll.cursors[message.priority as usize] = message.id + 1;
+
+        let messages = selected.unwrap_or_default();
+        if poll.group.is_none() {
+            for message in &messages {
+                poll.cursors[message.priority as usize] = message.id + 1;
+            }
         }
         count(&self.store.metrics.fetched, messages.len());
         let reader = Reader { caller, address, group: None, lease: None };
@@ -786,7 +883,9 @@ impl Mailboxes {
         group: &str,
         floor: &Cursors,
     ) -> Result<Option<Vec<Message>>> {
-        self.join(target, group, Cursors::default(), false, false).await?;
+        let options = JoinOptions { leases: false, reset: false };
+        self.join(target, group, Cursors::default(), options).await?;
+
         let entry = self.store.update(target, |mailbox, _| {
             let cursors = mailbox.group_mut(group)?.state.cursors;
             let cursors = std::array::from_fn(|lane| cursors[lane].max(floor[lane]));
@@ -795,9 +894,10 @@ impl Mailboxes {
             Some(entry)
         })?;
         let Some(entry) = entry else { return Ok(Some(Vec::new())) };
+
         let messages = self.store.read(target, &[entry]).await?;
         self.store.save_group(target, group).await?;
-        Ok(Some(messages).filter(|messages| !messages.is_empty()))
+        Ok(if messages.is_empty() { None } else { Some(messages) })
     }
 
     /// Ends the waits of all polls of a mailbox, and makes its waiting fetches look again.

@@ -115,8 +115,13 @@ pub(super) struct Group {
 
 impl Group {
     pub(super) fn new(state: GroupState) -> Self {
-        let (lease_times, wakeups, holds) = Default::default();
-        Self { state, offset: None, lease_times, wakeups, holds }
+        Self {
+            state,
+            offset: None,
+            lease_times: Default::default(),
+            wakeups: BTreeSet::new(),
+            holds: Holds::default(),
+        }
     }
 
     fn memory(&self) -> usize {
@@ -181,7 +186,9 @@ impl Garbage {
 
     /// Stores the newer of two offsets of an object's state in `latest`, and adds the other.
     pub(super) fn supersede(&mut self, latest: &mut Option<u64>, offset: u64) {
-        self.state.extend(latest.map(|known| known.min(offset)));
+        if let Some(known) = *latest {
+            self.state.push(known.min(offset));
+        }
         *latest = Some(offset).max(*latest);
     }
 }
@@ -207,6 +214,15 @@ impl Usage {
 
 /// The start of a generated address.
 pub(super) const GENERATED_PREFIX: &str = "m-";
+
+/// The contents of a mailbox that has no groups, delayed messages or waiting requests.
+pub(super) struct IdleContents<'a> {
+    pub(super) entries: &'a VecDeque<Entry>,
+    /// The offset of the stored counter.
+    pub(super) counter: Option<u64>,
+    /// The time of the next search for expired messages.
+    pub(super) sweep_ms: i64,
+}
 
 /// The index of one mailbox.
 #[derive(Debug)]
@@ -244,14 +260,18 @@ impl Mailbox {
         }
     }
 
-    /// Returns the messages, the offset of the counter and the time of the next search for expired
-    /// messages, unless the mailbox has groups, delayed messages or waiting requests.
-    pub(super) fn idle_contents(&self) -> Option<(&VecDeque<Entry>, Option<u64>, i64)> {
-        let Some(activity) = &self.activity else { return Some((&self.entries, None, NEVER)) };
+    /// Returns the contents, or `None` if the mailbox is not idle.
+    pub(super) fn idle_contents(&self) -> Option<IdleContents<'_>> {
+        let entries = &self.entries;
+        let Some(activity) = &self.activity else {
+            return Some(IdleContents { entries, counter: None, sweep_ms: NEVER });
+        };
+
         let Activity { groups, delayed, delayed_bytes: _, counter, sweep_ms, changed } =
             &**activity;
-        let is_idle = groups.is_empty() && delayed.is_empty() && Arc::strong_count(changed) == 1;
-        is_idle.then_some((&self.entries, *counter, *sweep_ms))
+        let has_waiters = Arc::strong_count(changed) > 1;
+        let is_idle = groups.is_empty() && delayed.is_empty() && !has_waiters;
+        is_idle.then_some(IdleContents { entries, counter: *counter, sweep_ms: *sweep_ms })
     }
 
     /// Gives a new mailbox the result of [`Self::idle_contents`].
@@ -299,6 +319,7 @@ impl Mailbox {
             + self.activity.as_ref().map_or(0, |_| size_of::<Activity>() + size_of::<Notify>())
             + self.groups().iter().map(Group::memory).sum::<usize>()
             + self.delayed_count() * DELAYED_BYTES;
+
         let messages = (self.entries.len() + self.delayed_count()) as u64;
         Usage { mailboxes: 1, messages, bytes: self.bytes, memory: memory as u64 }
     }
@@ -389,6 +410,7 @@ impl Mailbox {
         self.next_id = self.next_id.max(entry.id.saturating_add(1));
         self.bytes += u64::from(entry.bytes);
         self.largest = self.largest.max(entry.bytes);
+
         if entry.expires_ms != NEVER {
             let activity = self.activity.get_or_insert_default();
             let rounded_ms = entry.expires_ms / SWEEP_INTERVAL_MS * SWEEP_INTERVAL_MS;
@@ -399,8 +421,10 @@ impl Mailbox {
     /// Records the offset of a message, and removes the message that it replaces.
     pub(super) fn commit(&mut self, id: u64, offset: u64, garbage: &mut Garbage) {
         let Some(entry) = self.position_of(id).and_then(|at| self.entries.get_mut(at)) else {
-            return garbage.mail.push(offset);
+            garbage.mail.push(offset);
+            return;
         };
+
         entry.offset = offset;
         let entry = *entry;
         if let Some(old) = self.replaced_by(&entry) {
@@ -427,10 +451,13 @@ impl Mailbox {
         removed.len()
     }
 
+    /// Accounts for messages that have left `entries`, and adds their records to the garbage.
     fn discard(&mut self, removed: &[Entry], garbage: &mut Garbage) {
         self.bytes -= removed.iter().map(|entry| u64::from(entry.bytes)).sum::<u64>();
         let stored = removed.iter().filter(|entry| entry.is_stored());
         garbage.mail.extend(stored.clone().map(|entry| entry.offset));
+
+        // Without the message with the highest id, a restart needs the counter to find the next id.
         if let Some(highest) = stored.map(|entry| entry.id).max()
             && Priority::ALL
                 .into_iter()
@@ -438,6 +465,7 @@ impl Mailbox {
         {
             garbage.counters.insert(self.address.clone());
         }
+
         if self.entries.len() * 4 <= self.entries.capacity() {
             self.entries.shrink_to(self.entries.len() * 2);
         }
@@ -472,13 +500,19 @@ impl Mailbox {
     pub(super) fn discard_all(&self, garbage: &mut Garbage) {
         let stored = self.entries.iter().filter(|entry| entry.is_stored());
         garbage.mail.extend(stored.map(|entry| entry.offset));
-        garbage.state.extend(Some(self.offset).filter(|offset| *offset != PENDING));
+        if self.offset != PENDING {
+            garbage.state.push(self.offset);
+        }
+
         let Some(activity) = &self.activity else { return };
         let delayed = activity.delayed.keys().map(|(_, offset)| *offset);
-        garbage
-            .state
-            .extend(delayed.filter(|offset| offset & RESERVED == 0).chain(activity.counter));
-        activity.groups.iter().for_each(|group| garbage.add_group(group));
+        garbage.state.extend(delayed.filter(|offset| offset & RESERVED == 0));
+        if let Some(counter) = activity.counter {
+            garbage.state.push(counter);
+        }
+        for group in &activity.groups {
+            garbage.add_group(group);
+        }
     }
 
     pub(super) fn cursors_at(&self, start: Start) -> Cursors {
@@ -529,6 +563,7 @@ impl Mailbox {
                 && query.since_ms.is_none_or(|since_ms| entry.created_ms >= since_ms)
                 && !entry.is_expired(now_ms)
         };
+
         let lane =
             |priority| self.lane(priority, query.from_id.unwrap_or(0)).filter(matches).take(limit);
         let mut found: Vec<&Entry> = Priority::ALL.into_iter().flat_map(lane).collect();
@@ -606,17 +641,22 @@ impl Mailbox {
         }
     }
 
-    pub(super) fn describe(&self) -> admin_api::Mailbox {
-        let group = |group: &Group| {
-            let GroupState { name, lease_id, cursors, gaps } = &group.state;
-            let unacked = Priority::ALL
-                .map(|priority| self.span(priority, cursors[priority as usize]).len() as u64);
-            let unacked = lease_id.is_none().then(|| match gaps {
-                Some(_) => self.unacknowledged(&group.state).count() as u64,
-                None => unacked.iter().sum(),
-            });
-            admin_api::MailboxGroup { name: name.clone(), leased: lease_id.is_some(), unacked }
+    fn describe_group(&self, group: &GroupState) -> admin_api::MailboxGroup {
+        let leased = group.lease_id.is_some();
+        let unacked = if leased {
+            // The broker tracks the acknowledgements of such a group.
+            None
+        } else if group.gaps.is_some() {
+            Some(self.unacknowledged(group).count() as u64)
+        } else {
+            let counts = Priority::ALL
+                .map(|priority| self.span(priority, group.cursors[priority as usize]).len() as u64);
+            Some(counts.iter().sum::<u64>())
         };
+        admin_api::MailboxGroup { name: group.name.clone(), leased, unacked }
+    }
+
+    pub(super) fn describe(&self) -> admin_api::Mailbox {
         let Options { max_deliveries, dead_letter, .. } = self.options();
         admin_api::Mailbox {
             owner: self.definition.owner.clone(),
@@ -625,7 +665,7 @@ impl Mailbox {
             bytes: self.bytes,
             max_deliveries,
             dead_letter,
-            groups: self.groups().iter().map(group).collect(),
+            groups: self.groups().iter().map(|group| self.describe_group(&group.state)).collect(),
             ..self.describe_public()
         }
     }

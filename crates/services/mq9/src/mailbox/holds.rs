@@ -68,6 +68,7 @@ impl Holds {
     }
 
     /// Gives messages to the caller's connection, and starts its timeout again.
+    /// Returns the member if the connection has just become one.
     pub(super) fn hold(
         &mut self,
         caller: &Caller,
@@ -103,16 +104,19 @@ impl Holds {
         own_only: bool,
         until: Instant,
     ) -> Vec<u64> {
-        let own = self.renew(caller, until);
+        let acknowledger = self.renew(caller, until);
+
         let (priority, id) = message;
         let earlier = self.messages.range((priority, 0)..message);
-        let earlier = earlier.filter(|(_, holder)| !own_only || Some(**holder) == own);
+        let earlier = earlier.filter(|(_, holder)| !own_only || Some(**holder) == acknowledger);
         let covered: Vec<u64> = earlier.map(|((_, id), _)| *id).chain([id]).collect();
         for id in &covered {
             self.messages.remove(&(priority, *id));
         }
-        if !self.messages.values().any(|holder| Some(*holder) == own) {
-            self.members.retain(|member| Some(member.id) != own);
+
+        let holds_more = self.messages.values().any(|holder| Some(*holder) == acknowledger);
+        if !holds_more {
+            self.members.retain(|member| Some(member.id) != acknowledger);
         }
         covered
     }

@@ -9,7 +9,7 @@ use service::MemoryCharge;
 
 use super::contents::{Entry, Garbage, Mailbox, Usage};
 use super::operations::{Limits, Metrics, NEVER};
-use super::table::{Changed, MailboxTable, MailboxView};
+use super::table::{Changed, MailboxTable, MailboxView, ScanScope};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The approximate memory that a new mailbox, message or group needs, in bytes.
@@ -46,10 +46,12 @@ impl Accounts {
         if before == now {
             return;
         }
+
         match self.owners.get_mut(owner) {
             Some(usage) if usage.mailboxes + now.mailboxes > before.mailboxes => {
                 usage.adjust(before, now)
             }
+            // The owner's last mailbox is gone.
             Some(_) => {
                 self.owners.remove(owner);
             }
@@ -121,9 +123,9 @@ impl Index {
     pub(super) fn scan(
         &self,
         from: Bound<&str>,
-        public_only: bool,
+        scope: ScanScope,
     ) -> impl Iterator<Item = MailboxView<'_>> + use<'_> {
-        self.mailboxes.scan(from, public_only)
+        self.mailboxes.scan(from, scope)
     }
 
     pub(super) fn allocate_slot(&mut self) -> u32 {
@@ -135,8 +137,10 @@ impl Index {
 
     /// Finds the unused slots, after the mailboxes were loaded.
     pub(super) fn rebuild_slots(&mut self) {
-        let mut used: Vec<u32> =
-            self.scan(Bound::Unbounded, false).map(|mailbox| mailbox.definition.slot).collect();
+        let mut used: Vec<u32> = self
+            .scan(Bound::Unbounded, ScanScope::All)
+            .map(|mailbox| mailbox.definition.slot)
+            .collect();
         used.sort_unstable();
         self.next_slot = used.last().map_or(0, |last| last.saturating_add(1));
         self.free_slots =
@@ -168,14 +172,15 @@ impl Index {
         let changed = self.mailboxes.update(&target.address, |mailbox| {
             (mailbox.definition.id == target.id).then(|| change(mailbox, &mut self.garbage))
         });
-        let Changed { result, owner, usage } = changed.ok_or_else(|| not_found(&target.address))?;
-        self.accounts.adjust(&owner, usage.0, usage.1);
+        let Changed { result, owner, before, after } =
+            changed.ok_or_else(|| not_found(&target.address))?;
+        self.accounts.adjust(&owner, before, after);
         result.ok_or_else(|| not_found(&target.address))
     }
 
     /// Returns a mailbox whose deadline has passed.
     pub(super) fn first_due(&self, now_ms: i64) -> Option<MailboxView<'_>> {
-        (self.mailboxes.due_ms() <= now_ms).then(|| self.mailboxes.first_due()).flatten()
+        if self.mailboxes.due_ms() <= now_ms { self.mailboxes.first_due() } else { None }
     }
 
     /// Returns the time at which the maintenance task has work.
@@ -216,6 +221,7 @@ impl Index {
         self.check_message(target, entry, limits, owner_max)
     }
 
+    /// Checks a new message against the limits of its mailbox and of that mailbox's owner.
     fn check_message(
         &mut self,
         target: &MailboxRef,
@@ -224,24 +230,28 @@ impl Index {
         owner_max: u64,
     ) -> Result<()> {
         let mailbox = self.get(&target.address).ok_or_else(|| not_found(&target.address))?;
-        let replaced = mailbox.replaced_by(&entry);
-        let bytes = u64::from(entry.bytes.saturating_sub(replaced.map_or(0, |old| old.bytes)));
+        let (added_messages, added_bytes) = match mailbox.replaced_by(&entry) {
+            Some(replaced) => (0, u64::from(entry.bytes.saturating_sub(replaced.bytes))),
+            None => (1, u64::from(entry.bytes)),
+        };
         let usage = mailbox.usage();
         let owner = mailbox.definition.owner.clone();
-        // Strangers must not take the room that the owner's other mailboxes need.
+
+        // Any client can fill an open mailbox, so a quarter stays free for the owner's other ones.
         let share = |limit: u64| if mailbox.is_open() { limit - limit / 4 } else { limit };
         let owner_bytes = share(limits.bytes_per_user);
         let owner_max = share(owner_max);
-        let limit = if usage.messages + u64::from(replaced.is_none()) > limits.messages_per_mailbox
-        {
+
+        let limit = if usage.messages + added_messages > limits.messages_per_mailbox {
             "messages per mailbox"
-        } else if usage.bytes + bytes > limits.bytes_per_mailbox {
+        } else if usage.bytes + added_bytes > limits.bytes_per_mailbox {
             "bytes per mailbox"
-        } else if self.usage_of(&owner).bytes + bytes > owner_bytes {
+        } else if self.usage_of(&owner).bytes + added_bytes > owner_bytes {
             "mailbox bytes per user"
         } else {
             return self.admit_memory(&owner, owner_max);
         };
+
         let message = format!(
             "mailbox {} is full; acknowledge or delete its messages, or raise {}",
             target.address,

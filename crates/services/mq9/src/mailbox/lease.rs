@@ -28,6 +28,8 @@ use super::records::{MessageRecord, Options, message_bytes};
 use super::store::Store;
 use crate::error::{Error, ErrorKind, Result};
 
+/// Maximum number of groups whose consumers are deleted concurrently.
+const DELETE_STEP: usize = 256;
 /// Maximum number of concurrent pull requests per tenant.
 const PULLS_MAX: usize = 32;
 /// Maximum time for the broker to answer a pull request.
@@ -69,7 +71,7 @@ async fn describe(store: &Store, consumer: (u64, Priority)) -> Result<Option<Con
 
 /// Deletes the shared consumers of these lease ids.
 pub(super) async fn delete_consumers(store: &Store, ids: &[u64]) -> Result<()> {
-    for ids in ids.chunks(256) {
+    for ids in ids.chunks(DELETE_STEP) {
         let consumers = ids.iter().flat_map(|id| Priority::ALL.map(|priority| (*id, priority)));
         let replies: Vec<_> =
             consumers.map(|consumer| operate(store, consumer, ConsumerOperation::Delete)).collect();
@@ -159,9 +161,7 @@ impl Leases {
         store.update_group(group.target, group.name, |group| {
             group.wakeups.retain(|ms| *ms > started_ms)
         })?;
-        let mut messages = Vec::new();
-        let mut bytes = 0;
-        let mut has_pulled = false;
+
         let delivery_limit = store.update(group.target, |mailbox, _| {
             mailbox.definition.options.as_ref().and_then(|options| options.max_deliveries)
         })?;
@@ -169,23 +169,34 @@ impl Leases {
             let counts = message.deliveries.zip(delivery_limit);
             counts.is_some_and(|(delivery, limit)| is_delivered_alone(delivery, limit))
         };
+
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        let mut has_pulled = false;
         for priority in Priority::ALL {
+            // A message near its delivery limit does not share a response with others.
             if messages.first().is_some_and(is_alone) {
                 break;
             }
+
             let largest = store.update(group.target, |mailbox, _| mailbox.largest as usize)?;
             let fitting = RESPONSE_BYTES.saturating_sub(bytes) / largest.max(1);
-            let wanted =
-                (limit - messages.len()).min(fitting).max(usize::from(messages.is_empty()));
-            if wanted == 0
-                || !allowance.includes(priority)
-                || !self.prepare(group, priority, time).await?
-            {
+            let mut wanted = (limit - messages.len()).min(fitting);
+            // The first message is returned even if it exceeds the size of a response.
+            if messages.is_empty() {
+                wanted = wanted.max(1);
+            }
+            if wanted == 0 || !allowance.includes(priority) {
                 continue;
             }
-            for pulled in
-                self.pull(group, priority, wanted, delivery_limit, !messages.is_empty()).await?
-            {
+
+            let has_messages = self.prepare(group, priority, time).await?;
+            if !has_messages {
+                continue;
+            }
+
+            let has_others = !messages.is_empty();
+            for pulled in self.pull(group, priority, wanted, delivery_limit, has_others).await? {
                 has_pulled = true;
                 if let Some(message) = self.accept(group, priority, pulled).await? {
                     bytes += message_bytes(&message) as usize;
@@ -193,10 +204,11 @@ impl Leases {
                 }
             }
         }
+
         if has_pulled {
             self.wake_after(group, time)?;
         }
-        Ok((!has_pulled || !messages.is_empty()).then_some(messages))
+        Ok(if has_pulled && messages.is_empty() { None } else { Some(messages) })
     }
 
     /// Creates or updates the shared consumer of a priority. Returns `false` if the group has no
@@ -209,39 +221,48 @@ impl Leases {
     ) -> Result<bool> {
         let store = &self.store;
         let lane = priority as usize;
-        let (from_id, known) = store.update_group(group.target, group.name, |group| {
+        let (from_id, configured_time) = store.update_group(group.target, group.name, |group| {
             (group.state.cursors[lane], group.lease_times[lane])
         })?;
         let first = store.update(group.target, |mailbox, _| {
             Some((mailbox.lane(priority, from_id).next()?.offset, mailbox.definition.slot))
         })?;
         let Some((offset, slot)) = first else { return Ok(false) };
-        if known == Some(time) {
+        if configured_time == Some(time) {
             return Ok(true);
         }
+
         let subject = store.mail.subject(&[&slot.to_string(), priority.as_str()])?;
         let existing = describe(store, (group.id, priority)).await?;
         let config = ConsumerConfig {
             filters: vec![Filter::literal(&subject)],
+            // The start of an existing consumer cannot change.
             start: existing.map_or(ConsumerStart::Offset(offset), |status| status.config.start),
             ack_wait_ms: vec![u64::try_from(time.as_millis()).unwrap_or(u64::MAX)],
             is_stored: true,
             ..ConsumerConfig::default()
         };
         let put = ConsumerOperation::Put(Box::new(config), PutMode::CreateOrUpdate);
-        let known = match operate(store, (group.id, priority), put).await {
+        let configured_time = match operate(store, (group.id, priority), put).await {
             Ok(_) => Some(time),
             // Another member has just created the consumer, at another offset.
             Err(RequestError::Consumer(ConsumerError::Immutable(_))) => None,
             Err(error) => return store.checked(Err(error.into())),
         };
+
         // If the group was deleted meanwhile, its new consumer must be deleted too.
-        let kept =
-            store.update_group(group.target, group.name, |group| group.lease_times[lane] = known);
-        kept.inspect_err(|_| store.with_index(|index| index.garbage.leases.push(group.id)))?;
+        let recorded = store.update_group(group.target, group.name, |group| {
+            group.lease_times[lane] = configured_time
+        });
+        if let Err(error) = recorded {
+            store.with_index(|index| index.garbage.leases.push(group.id));
+            return Err(error);
+        }
         Ok(true)
     }
 
+    /// Pulls the available records of a priority, at most `limit`. `has_others` is `true` if the
+    /// fetch already has messages of a higher priority.
     async fn pull(
         &self,
         group: LeaseGroup<'_>,
@@ -257,6 +278,7 @@ impl Leases {
             Some(puller) => puller,
             None => Puller::connect(&self.store).await?,
         };
+
         let request = PullRequest {
             no_wait: true,
             delivery_limit,
@@ -269,13 +291,12 @@ impl Leases {
             // creates again.
             Err(RequestError::Consumer(ConsumerError::NotFound)) => {
                 let forget = |group: &mut Group| group.lease_times[priority as usize] = None;
-                return self
-                    .store
-                    .update_group(group.target, group.name, forget)
-                    .map(|()| Vec::new());
+                self.store.update_group(group.target, group.name, forget)?;
+                return Ok(Vec::new());
             }
             Err(error) => return self.store.checked(Err(error.into())),
         }
+
         let pulled = tokio::time::timeout(PULL_TIMEOUT, puller.receive(limit)).await;
         let pulled = pulled.map_err(|_| service::CallError::Timeout)??;
         // After an error the inbox can still get output, so only this path reuses it.
@@ -290,6 +311,7 @@ impl Leases {
         priority: Priority,
         pulled: Pulled,
     ) -> Result<Option<Message>> {
+        // Slots are reused, so the record can belong to an earlier mailbox.
         let message = pulled
             .record
             .filter(|record| record.mailbox == group.target.id)
@@ -299,17 +321,21 @@ impl Leases {
             (entry, mailbox.definition.options.as_ref().and_then(|options| options.max_deliveries))
         })?;
         let is_live = entry.is_some_and(|entry| !entry.is_expired(now_ms()));
-        let message = message.filter(|_| is_live);
-        if message.is_some() && max_deliveries.is_none_or(|max| pulled.deliveries <= max) {
+        let message = if is_live { message } else { None };
+
+        let is_within_limit = max_deliveries.is_none_or(|max| pulled.deliveries <= max);
+        if message.is_some() && is_within_limit {
             let deliveries = Some(pulled.deliveries);
             return Ok(message.map(|message| Message { deliveries, ..message }));
         }
+
         // After a failure the message stays leased, so the copy is tried again later.
         if let Some(message) = &message
             && self.dead_letter(group.target, message.clone()).await.is_err()
         {
             return Ok(None);
         }
+
         let ack = Acknowledgement {
             offset: pulled.offset,
             outcome: AckOutcome::Processed,
@@ -335,8 +361,9 @@ impl Leases {
         mut message: Message,
     ) -> Result<()> {
         let store = &self.store;
-        let (owner, Options { dead_letter: address, author, .. }) = store
+        let (owner, options) = store
             .update(source, |mailbox, _| (mailbox.definition.owner.clone(), mailbox.options()))?;
+        let Options { dead_letter: address, author, .. } = options;
         let id = message.id;
         let Some(address) = address else {
             let reason = format!(
@@ -346,24 +373,29 @@ impl Leases {
             count_drops(&store.metrics.abandoned, 1, &source.address, &reason);
             return Ok(());
         };
+
         // Another user may have taken the address since.
         let target = store.with_index(|index| {
             let found =
                 index.live(&address, now_ms()).filter(|mailbox| mailbox.definition.owner == owner);
             found.as_deref().map(MailboxRef::of)
         });
+
         message.key = None;
         message.expires_ms = None;
         message.headers.retain(|(name, _)| name != SOURCE_HEADER);
         message.headers.push((SOURCE_HEADER.to_owned(), format!("{} {id}", source.address)));
+
         let check =
             |action, address| store.check_author(author.clone().map(Into::into), action, address);
-        let checked =
-            check(Action::Consume, &source.address).and_then(|()| check(Action::Publish, &address));
-        let copied = match checked.and_then(|()| target.ok_or_else(|| not_found(&address))) {
+        let permitted_target = check(Action::Consume, &source.address)
+            .and_then(|()| check(Action::Publish, &address))
+            .and_then(|()| target.ok_or_else(|| not_found(&address)));
+        let copied = match permitted_target {
             Ok(target) => store.append(&target, message, None).await,
             Err(error) => Err(error),
         };
+
         match &copied {
             Ok(_) => count(&store.metrics.dead_lettered, 1),
             Err(error) => {
@@ -380,12 +412,13 @@ impl Leases {
         // The margin lets the broker's deadline pass first.
         let steps = after(now_ms(), time + Duration::from_millis(10)) / WAKEUP_STEP_MS;
         let at_ms = (steps + 1).saturating_mul(WAKEUP_STEP_MS);
+
         self.store.update(group.target, |mailbox, _| {
-            let Some(wakeups) = mailbox.group_mut(group.name).map(|group| &mut group.wakeups)
-            else {
-                return;
-            };
-            let is_earliest = wakeups.insert(at_ms) && wakeups.first() == Some(&at_ms);
+            // The group can have been deleted meanwhile.
+            let Some(group) = mailbox.group_mut(group.name) else { return };
+            let wakeups = &mut group.wakeups;
+            let is_new = wakeups.insert(at_ms);
+            let is_earliest = is_new && wakeups.first() == Some(&at_ms);
             if wakeups.len() > WAKEUPS_MAX {
                 wakeups.pop_last();
             }
@@ -418,18 +451,23 @@ impl Leases {
                 return self.wake_after(group, time.unwrap_or_default());
             }
             Outcome::Reject => {
+                // This fails if the message was never leased, and renews its lease for the copy.
                 self.acknowledge(group, entry, AckOutcome::InProgress).await?;
-                let message = match self.is_unsettled(group, entry).await? {
-                    true => self.store.read(group.target, &[entry]).await?.pop(),
-                    false => None,
+                // A repeated rejection must not create a second dead letter.
+                let message = if self.is_unsettled(group, entry).await? {
+                    self.store.read(group.target, &[entry]).await?.pop()
+                } else {
+                    None
                 };
                 if let Some(message) = &message {
                     self.dead_letter(group.target, message.clone()).await?;
                 }
+
                 self.acknowledge(group, entry, AckOutcome::Processed).await?;
                 self.report_abandoned(group, message.as_ref());
             }
         }
+
         self.advance_cursor(group, entry.priority).await
     }
 
@@ -465,14 +503,15 @@ impl Leases {
     async fn advance_cursor(&self, group: LeaseGroup<'_>, priority: Priority) -> Result<()> {
         let store = &self.store;
         let limits = &self.store.limits;
-        let lane = priority as usize;
         let usage = store.update(group.target, |mailbox, _| mailbox.usage())?;
         if usage.messages < limits.messages_per_mailbox / 2
             && usage.bytes < limits.bytes_per_mailbox / 2
         {
             return Ok(());
         }
+
         let Some(status) = describe(store, (group.id, priority)).await? else { return Ok(()) };
+        let lane = priority as usize;
         let from_id =
             store.update_group(group.target, group.name, |group| group.state.cursors[lane])?;
         store.update(group.target, |mailbox, _| {

@@ -76,6 +76,7 @@ impl Loader<'_> {
         }
     }
 
+    /// Adds a delayed message. Returns `false` if its mailbox is gone, and `None` for a bad record.
     fn on_delayed(&mut self, offset: u64, record: &Record) -> Option<bool> {
         let MessageRecord { mailbox, message, .. } = MessageRecord::decode(record)?;
         self.delayed.insert(offset, message.created_ms);
@@ -111,6 +112,7 @@ impl Loader<'_> {
         }
     }
 
+    /// Replaces the earlier state of a group. Returns `false` if its mailbox is gone.
     fn on_group(
         &mut self,
         target: &MailboxRef,
@@ -122,13 +124,23 @@ impl Loader<'_> {
         let updated = self.index.update(target, |mailbox, garbage| {
             mailbox.next_id = mailbox.next_id.max(next_id);
             if let Some(old) = mailbox.remove_group(&state.name) {
-                garbage.state.extend(old.offset);
-                garbage.leases.extend(old.state.lease_id.filter(|old| Some(*old) != lease_id));
+                if let Some(old_offset) = old.offset {
+                    garbage.state.push(old_offset);
+                }
+                // A group that was deleted and created again does not use the old consumers.
+                if let Some(old_lease_id) = old.state.lease_id
+                    && Some(old_lease_id) != lease_id
+                {
+                    garbage.leases.push(old_lease_id);
+                }
             }
             mailbox.add_group(Group { offset: Some(offset), ..Group::new(state) });
         });
-        if updated.is_err() {
-            self.index.garbage.leases.extend(lease_id);
+
+        if updated.is_err()
+            && let Some(lease_id) = lease_id
+        {
+            self.index.garbage.leases.push(lease_id);
         }
         updated.is_ok()
     }
@@ -140,14 +152,16 @@ impl Loader<'_> {
             self.unknown += 1;
             return;
         };
+
+        // If the delayed copy of this message is still stored, it must not be delivered again.
         let delayed = delay_offset.and_then(|offset| Some((self.delayed.remove(&offset)?, offset)));
         let added = self.index.update(&target_of(&found.record, mailbox), |mailbox, garbage| {
             mailbox.insert(Entry::pending(&message));
             mailbox.commit(message.id, found.offset, garbage);
-            if let Some(key) = delayed
-                && mailbox.remove_delayed(key).is_some()
+            if let Some((due_ms, state_offset)) = delayed
+                && mailbox.remove_delayed((due_ms, state_offset)).is_some()
             {
-                garbage.state.push(key.1);
+                garbage.state.push(state_offset);
             }
         });
         if added.is_err() {

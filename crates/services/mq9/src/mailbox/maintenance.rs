@@ -33,11 +33,13 @@ pub(super) async fn run(store: Arc<Store>) {
     loop {
         let due = store.with_index(|index| take_due(index, &store.metrics));
         release_delayed(&store, due).await;
+
         if store.with_index(|index| !index.garbage.is_empty() && index.collect_ms <= now_ms()) {
             let collected = collect(&store).await.inspect_err(|error| warn(&store, error));
             let pause_ms = if collected.is_ok() { COLLECT_INTERVAL_MS } else { RETRY_MS };
             store.with_index(|index| index.collect_ms = now_ms() + pause_ms);
         }
+
         let due_ms = store.with_index(|index| {
             index.sleeps_until_ms = index.due_ms();
             index.sleeps_until_ms
@@ -48,7 +50,8 @@ pub(super) async fn run(store: Arc<Store>) {
             () = store.closed() => return,
             event = store.client.next() => {
                 if matches!(event, LocalEvent::Notice(Notice::BrokerClosed | Notice::Kicked)) {
-                    return store.close();
+                    store.close();
+                    return;
                 }
             }
             () = tokio::time::sleep(Duration::from_millis(sleep_ms)) => {}
@@ -66,8 +69,10 @@ fn warn(store: &Store, error: &Error) {
 /// A delayed message whose time has come.
 struct DueMessage {
     target: MailboxRef,
-    /// The time of the next attempt, and the offset in the state stream.
-    key: (i64, u64),
+    /// The time of the next attempt.
+    retry_ms: i64,
+    /// The offset in the state stream.
+    offset: u64,
 }
 
 /// Removes what has expired, and returns the delayed messages that are due. They are rescheduled, in
@@ -77,47 +82,57 @@ fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
     let mut due = Vec::new();
     let mut bytes = 0;
     for _ in 0..STEP {
-        let Some(mailbox) = index.first_due(now_ms).filter(|_| bytes < STEP_BYTES) else { break };
+        let Some(mailbox) = index.first_due(now_ms) else { break };
+        if bytes >= STEP_BYTES {
+            break;
+        }
+
         let target = MailboxRef::of(&mailbox);
         if mailbox.is_expired(now_ms) {
             let messages = index.remove(&target.address);
             count_expired_mailbox(metrics, messages, &target.address);
             continue;
         }
-        let taken = index.update(&target, |mailbox, garbage| {
+
+        let retry_ms = now_ms + RETRY_MS;
+        let due_offset = index.update(&target, |mailbox, garbage| {
             let expired = mailbox.remove_expired(now_ms, garbage);
             count_drops(&metrics.expired, expired, &target.address, "it has expired");
-            let key = mailbox.due_delayed(now_ms)?;
-            let size = mailbox.remove_delayed(key)?;
-            let retry = (now_ms + RETRY_MS, key.1);
-            mailbox.add_delayed(retry, size);
+
+            let (due_ms, offset) = mailbox.due_delayed(now_ms)?;
+            let size = mailbox.remove_delayed((due_ms, offset))?;
+            mailbox.add_delayed((retry_ms, offset), size);
             bytes += u64::from(size);
-            Some(retry)
+            Some(offset)
         });
-        due.extend(taken.ok().flatten().map(|key| DueMessage { target, key }));
+        if let Ok(Some(offset)) = due_offset {
+            due.push(DueMessage { target, retry_ms, offset });
+        }
     }
     due
 }
 
 /// Moves delayed messages into their mailboxes, in order.
 async fn release_delayed(store: &Arc<Store>, due: Vec<DueMessage>) {
-    let reads: Vec<_> = due.iter().map(|due| store.state.read(&store.client, due.key.1)).collect();
+    let reads: Vec<_> = due.iter().map(|due| store.state.read(&store.client, due.offset)).collect();
     let records = join_all(reads).await;
+
     let mut moves = Vec::new();
-    for (DueMessage { target, key }, record) in due.into_iter().zip(records) {
+    for (DueMessage { target, retry_ms, offset }, record) in due.into_iter().zip(records) {
         moves.push(async move {
             let stored = store.checked(record)?.as_ref().and_then(MessageRecord::decode);
             if let Some(stored) = stored.filter(|stored| stored.mailbox == target.id)
                 && authorize_due(store, &target, &stored)
             {
-                store.append(&target, stored.message, Some(key.1)).await?;
+                store.append(&target, stored.message, Some(offset)).await?;
             }
             store.update(&target, |mailbox, garbage| {
-                mailbox.remove_delayed(key);
-                garbage.state.push(key.1);
+                mailbox.remove_delayed((retry_ms, offset));
+                garbage.state.push(offset);
             })
         });
     }
+
     for error in join_all(moves).await.into_iter().filter_map(Result::err) {
         warn(store, &error);
     }
@@ -136,6 +151,7 @@ fn authorize_due(store: &Store, target: &MailboxRef, stored: &MessageRecord) -> 
 
 /// Deletes all current garbage durably. After a failure, the garbage is kept.
 pub(super) async fn collect(store: &Arc<Store>) -> Result<()> {
+    // In a task of its own, the garbage is not lost if the caller's future is dropped.
     let task = store.context.spawn({
         let store = store.clone();
         async move {
@@ -159,9 +175,11 @@ pub(super) async fn collect(store: &Arc<Store>) -> Result<()> {
 async fn delete(store: &Store, garbage: &mut Garbage) -> Result<()> {
     delete_consumers(store, &garbage.leases).await?;
     garbage.leases.clear();
+
     garbage.state.sort_unstable();
     store.state.remove(&store.client, &garbage.state).await?;
     garbage.state.clear();
+
     let counters: Vec<_> = std::mem::take(&mut garbage.counters).into_iter().collect();
     for addresses in counters.chunks(STEP) {
         let writes: Vec<_> = addresses.iter().map(|address| save_counter(store, address)).collect();
@@ -173,6 +191,7 @@ async fn delete(store: &Store, garbage: &mut Garbage) -> Result<()> {
             }
         }
     }
+
     garbage.mail.sort_unstable();
     store.mail.remove(&store.client, &garbage.mail).await?;
     garbage.mail.clear();

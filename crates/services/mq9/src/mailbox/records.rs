@@ -125,7 +125,9 @@ pub(super) fn address_of(record: &Record) -> Option<&str> {
 /// Checks a message, and returns it without an id. Its `created_ms` is the end of its delay.
 pub(super) fn accept(new: NewMessage, sender: &str, now_ms: i64) -> Result<Message> {
     let NewMessage { payload, priority, key, tags, delay, ttl, mut headers } = new;
-    headers.retain(|(name, _)| !RESERVED.iter().any(|own| own.eq_ignore_ascii_case(name)));
+    headers
+        .retain(|(name, _)| !RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name)));
+
     let is_invalid = |(name, value): &(String, String)| {
         name.is_empty() || name.contains([':', '\r', '\n']) || value.contains(['\r', '\n'])
     };
@@ -135,6 +137,7 @@ pub(super) fn accept(new: NewMessage, sender: &str, now_ms: i64) -> Result<Messa
     if tags.iter().any(|tag| tag.is_empty() || tag.contains(',')) {
         return Err(Error::invalid("a tag must not be empty or contain a comma"));
     }
+
     let message = Message {
         priority,
         payload,
@@ -146,6 +149,7 @@ pub(super) fn accept(new: NewMessage, sender: &str, now_ms: i64) -> Result<Messa
         expires_ms: ttl.filter(|ttl| !ttl.is_zero()).map(|ttl| expiry_after(now_ms, ttl)),
         ..Message::default()
     };
+
     if message.headers.len().max(message.tags.len()) > FIELDS_MAX
         || metadata_bytes(&message) > METADATA_BYTES_MAX
     {
@@ -184,7 +188,7 @@ impl MessageRecord {
     pub(super) fn encode(self, address: &str) -> Record {
         let message = self.message;
         let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
-        let own = [
+        let fields = [
             (MAILBOX_ID, Some(self.mailbox.to_string())),
             (ID, Some(message.id.to_string())),
             (PRIORITY, Some(message.priority.as_str().to_owned())),
@@ -194,14 +198,17 @@ impl MessageRecord {
             (EXPIRES, message.expires_ms.map(|ms| ms.to_string())),
             (DELAY_OFFSET, self.delay_offset.map(|offset| offset.to_string())),
         ];
+
         let header = |name: Bytes, value: String| Header { name, value: Some(value.into()) };
-        let own = own.into_iter().filter_map(|(name, value)| Some(header(name.into(), value?)));
+        let reserved =
+            fields.into_iter().filter_map(|(name, value)| Some(header(name.into(), value?)));
         let given = message.headers.into_iter().map(|(name, value)| header(name.into(), value));
         let author = self.author.map(|value| Header { name: AUTHOR.into(), value: Some(value) });
+
         Record {
             key: Some(Bytes::copy_from_slice(address.as_bytes())),
             value: Some(message.payload),
-            headers: own.chain(author).chain(given).collect(),
+            headers: reserved.chain(author).chain(given).collect(),
             timestamp_ms: message.created_ms,
             ..Record::default()
         }
@@ -211,10 +218,12 @@ impl MessageRecord {
         let payload = record.payload();
         let created_ms = record.timestamp_ms;
         let mut message = Message { payload, created_ms, ..Message::default() };
+
         let mut mailbox = None;
         let mut delay_offset = None;
         let mut author = None;
         for header in &record.headers {
+            // This is the only header whose value is not text.
             if header.name == AUTHOR {
                 author.clone_from(&header.value);
                 continue;
@@ -232,6 +241,7 @@ impl MessageRecord {
                 name => message.headers.push((name.to_owned(), value.to_owned())),
             }
         }
+
         Some(Self { mailbox: mailbox?, delay_offset, author, message })
     }
 }

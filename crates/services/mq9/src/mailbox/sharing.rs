@@ -38,11 +38,13 @@ pub(super) async fn hold_next(
         store.update(target, |mailbox, _| select(mailbox, group, caller, limit, until))?;
     let Selection { entries, new_member, is_unsaved } =
         selected.ok_or_else(|| no_group(target, group))?;
+
     if let Some(member) = new_member {
         let target = target.clone();
         let group = group.to_owned();
         store.context.spawn(watch(store.clone(), caller.clone(), target, group, member));
     }
+
     // Otherwise, an acknowledgement after a restart would cover the messages of other workers.
     if is_unsaved {
         store.save_group(target, group).await?;
@@ -50,6 +52,7 @@ pub(super) async fn hold_next(
     Ok(entries)
 }
 
+/// The part of [`hold_next`] that changes the index. Returns `None` if the group does not exist.
 fn select(
     mailbox: &mut Mailbox,
     name: &str,
@@ -58,24 +61,30 @@ fn select(
     until: Instant,
 ) -> Option<Selection> {
     release_absent(mailbox, name);
+
     let group = mailbox.group(name)?;
     let now_ms = now_ms();
-    let own = group.holds.member(caller);
+    let member = group.holds.member(caller);
     let unacknowledged = mailbox.unacknowledged(&group.state);
     let available = unacknowledged.filter(|entry| {
-        !entry.is_expired(now_ms) && group.holds.is_available((entry.priority, entry.id), own)
+        !entry.is_expired(now_ms) && group.holds.is_available((entry.priority, entry.id), member)
     });
     let entries = batch(available, limit);
     if entries.is_empty() {
         return Some(Selection { entries, new_member: None, is_unsaved: false });
     }
+
+    // The holds leave the mailbox for a moment, because pruning them borrows it.
     let mut holds = std::mem::take(&mut mailbox.group_mut(name)?.holds);
     holds.retain(|id| mailbox.entry(id).is_some());
+
+    // From the second member on, acknowledgements can arrive out of order.
     let group = mailbox.group_mut(name)?;
-    let is_unsaved = group.state.gaps.is_none() && holds.has_others(own);
+    let is_unsaved = group.state.gaps.is_none() && holds.has_others(member);
     if is_unsaved {
         group.state.gaps = Some(Box::default());
     }
+
     let keys = entries.iter().map(|entry| (entry.priority, entry.id));
     let new_member = holds.hold(caller, keys, until);
     group.holds = holds;
@@ -101,7 +110,9 @@ async fn watch(
             release_absent(mailbox, &group);
             mailbox.group(&group)?.holds.until(member.id)
         });
+        // The member, its group or its mailbox can be gone.
         let Ok(Some(until)) = until else { return };
+
         tokio::select! {
             biased;
             _ = &mut member.removed => return,
@@ -127,11 +138,14 @@ pub(super) fn acknowledge(
         let group = mailbox.group_mut(name)?;
         let key = (entry.priority, entry.id);
         let gaps = group.state.gaps.take();
-        let covered = group.holds.acknowledge(caller, key, gaps.is_some(), until);
+        let own_only = gaps.is_some();
+        let covered = group.holds.acknowledge(caller, key, own_only, until);
         let Some(mut gaps) = gaps else {
             group.state.cursors[lane] = group.state.cursors[lane].max(entry.id + 1);
             return Some(());
         };
+
+        // The messages that the frontier passes become gaps, except for the covered ones.
         let mut state = group.state.clone();
         let from_id = gaps.frontiers[lane].max(state.cursors[lane]);
         let passed = mailbox.lane(entry.priority, from_id).map(|passed| passed.id);
@@ -140,6 +154,7 @@ pub(super) fn acknowledge(
         for id in covered {
             gaps.unacknowledged[lane].remove(&id);
         }
+
         advance(mailbox, &mut state, gaps);
         mailbox.group_mut(name)?.state = state;
         Some(())

@@ -19,6 +19,7 @@ use super::load::load;
 use super::observer::Observer;
 use super::operations::{Limits, Message, Metrics, count};
 use super::records::{DELAYED, GroupState, MessageRecord, OBJECT, StateRecord, message_bytes};
+use super::table::ScanScope;
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::InternalStream;
 
@@ -38,6 +39,12 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N]> {
             Err(Error::new(ErrorKind::Unavailable, format!("no random numbers: {error}")))
         }
     }
+}
+
+/// The result of looking for a group. For a missing one, it has the values that limits apply to.
+enum GroupLookup {
+    Exists { is_unsaved: bool },
+    Missing { owner: String, groups: usize },
 }
 
 /// The mailboxes of a tenant, without permission checks.
@@ -65,7 +72,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Loads the mailboxes of a tenant. It creates no stream.
+    /// Loads the mailboxes of a tenant. It creates no stream for a tenant that has no records.
     pub(super) async fn open(
         context: &ServiceContext,
         tenant: &str,
@@ -75,12 +82,14 @@ impl Store {
         let client =
             context.connect_privileged(tenant, "mq9").ok_or_else(|| Error::no_tenant(tenant))?;
         let system = Caller::of(&client);
+
         let mail = InternalStream::new("mail");
         let state = InternalStream::new("state");
         let mut index = Index::new(MemoryCharge::new(system.memory.clone()), metrics.clone());
         let has_streams = load(&client, &state, &mail, &mut index).await?;
-        let is_used = index.scan(std::ops::Bound::Unbounded, false).next().is_some()
+        let is_used = index.scan(std::ops::Bound::Unbounded, ScanScope::All).next().is_some()
             || !index.garbage.is_empty();
+
         let store = Self {
             context: context.clone(),
             client,
@@ -97,6 +106,8 @@ impl Store {
             streams: OnceCell::new_with(has_streams.then_some(())),
             closed: watch::Sender::new(false),
         };
+
+        // One of the two streams can have been deleted.
         if is_used {
             store.create_streams().await?;
         }
@@ -218,9 +229,11 @@ impl Store {
                 self.admit(index, target, &message)?;
             }
             index.update(target, |mailbox, _| {
-                (message.id, message.created_ms) = (mailbox.next_id, now_ms());
+                let id = mailbox.next_id;
+                message.id = id;
+                message.created_ms = now_ms();
                 mailbox.insert(Entry::pending(&message));
-                let id = message.id;
+
                 let slot = mailbox.definition.slot.to_string();
                 let tokens = [slot.as_str(), message.priority.as_str()];
                 let record =
@@ -228,6 +241,7 @@ impl Store {
                 (id, self.mail.append(&self.client, &tokens, record.encode(&target.address)))
             })
         })?;
+
         let target = target.clone();
         let metrics = self.metrics.clone();
         let apply = move |index: &mut Index, written: Result<u64>| {
@@ -239,6 +253,7 @@ impl Store {
                 }
             });
             let offset = written?;
+            // If the mailbox was removed during the write, the record is garbage.
             applied.inspect_err(|_| index.garbage.mail.push(offset))?;
             count(&metrics.sent, 1);
             Ok(id)
@@ -293,6 +308,7 @@ impl Store {
         let keyless = Message { key: None, ..message.clone() };
         let due_ms = message.created_ms;
         let bytes = message_bytes(&message);
+
         // The reservation counts against the limits while the write is in flight. It is never due.
         let reservation = (i64::MAX, u64::from_le_bytes(random()?) | RESERVED);
         let write = self.with_index(|index| {
@@ -306,6 +322,7 @@ impl Store {
                 self.state.append(&self.client, &[DELAYED], record.encode(&target.address))
             })
         })?;
+
         let target = target.clone();
         let apply = move |index: &mut Index, written: Result<u64>| {
             let applied = index.update(&target, |mailbox, _| {
@@ -315,6 +332,7 @@ impl Store {
                 }
             });
             let offset = written?;
+            // If the mailbox was removed during the write, the record is garbage.
             applied.inspect_err(|_| index.garbage.state.push(offset))
         };
         self.complete(write, apply).await
@@ -331,16 +349,18 @@ impl Store {
         if bytes > SMALL_READ_BYTES {
             charge.try_add(bytes)?;
         }
+
         let reads: Vec<_> =
             entries.iter().map(|entry| self.mail.read(&self.client, entry.offset)).collect();
         let records = self.checked(try_join_all(reads).await)?;
+
         let mut messages = Vec::with_capacity(entries.len());
         for (entry, record) in entries.iter().zip(records) {
-            let found = record.as_ref().and_then(MessageRecord::decode);
-            match found
-                .filter(|record| record.mailbox == target.id && record.message.id == entry.id)
-            {
-                Some(found) => messages.push(found.message),
+            let decoded = record.as_ref().and_then(MessageRecord::decode);
+            let expected = decoded
+                .filter(|stored| stored.mailbox == target.id && stored.message.id == entry.id);
+            match expected {
+                Some(stored) => messages.push(stored.message),
                 // The offset belongs to another message only in a stream that was created again.
                 None if record.is_some() => {
                     return self.checked(Err(broker_api::RequestError::NotFound.into()));
@@ -364,15 +384,20 @@ impl Store {
             let message = format!("a group name must have 1 to {GROUP_NAME_BYTES_MAX} bytes");
             return Err(Error::invalid(message));
         }
+
         self.with_index(|index| {
-            let known = index.update(target, |mailbox, _| {
-                let is_unsaved = mailbox.group_mut(name).map(|group| group.offset.is_none());
-                is_unsaved.ok_or_else(|| (mailbox.definition.owner.clone(), mailbox.groups().len()))
+            let lookup = index.update(target, |mailbox, _| match mailbox.group(name) {
+                Some(group) => GroupLookup::Exists { is_unsaved: group.offset.is_none() },
+                None => GroupLookup::Missing {
+                    owner: mailbox.definition.owner.clone(),
+                    groups: mailbox.groups().len(),
+                },
             })?;
-            let (owner, groups) = match known {
-                Ok(is_unsaved) => return Ok(is_unsaved),
-                Err(missing) => missing,
+            let (owner, groups) = match lookup {
+                GroupLookup::Exists { is_unsaved } => return Ok(is_unsaved),
+                GroupLookup::Missing { owner, groups } => (owner, groups),
             };
+
             if groups >= self.limits.groups_per_mailbox {
                 let message = format!(
                     "mailbox {} has {groups} groups; delete some, or raise mq9.max_groups_per_mailbox",
@@ -380,6 +405,7 @@ impl Store {
                 );
                 return Err(Error::limit("groups per mailbox", message));
             }
+
             index.admit_memory(&owner, self.owner_memory_max())?;
             index.update(target, |mailbox, _| {
                 let state = create(mailbox)?;
@@ -412,6 +438,7 @@ impl Store {
             Some(self.state.append(&self.client, &[OBJECT], record.encode(&target.address)))
         })?;
         let write = write.ok_or_else(|| no_group(target, name))?;
+
         let target = target.clone();
         let name = name.to_owned();
         let apply = move |index: &mut Index, written: Result<u64>| {
@@ -421,6 +448,7 @@ impl Store {
                     Some(group) => garbage.supersede(&mut group.offset, offset),
                     None => garbage.state.push(offset),
                 });
+            // If the mailbox was removed during the write, the record is garbage.
             applied.inspect_err(|_| index.garbage.state.push(offset))
         };
         self.complete(write, apply).await

@@ -31,11 +31,19 @@ impl Deref for MailboxView<'_> {
     }
 }
 
+/// The mailboxes that a scan visits.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ScanScope {
+    All,
+    Public,
+}
+
 /// A change of a mailbox, with its usage before and after.
 pub(super) struct Changed<R> {
     pub(super) result: R,
     pub(super) owner: String,
-    pub(super) usage: (Usage, Usage),
+    pub(super) before: Usage,
+    pub(super) after: Usage,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +72,7 @@ fn usage(mailbox: &Mailbox, packed: &[u8]) -> Usage {
     if packed.is_empty() {
         return mailbox.usage();
     }
+    // The address is a key in `all`, and possibly in `public` and in `deadlines`.
     let keys = 1 + usize::from(mailbox.definition.public) + usize::from(mailbox.due_ms() != NEVER);
     let memory = keys * (ENTRY_BYTES + mailbox.address.len()) + packed.len() * 5 / 4;
     Usage { memory: memory as u64, ..mailbox.usage() }
@@ -85,17 +94,27 @@ impl MailboxTable {
     pub(super) fn scan(
         &self,
         from: Bound<&str>,
-        public_only: bool,
+        scope: ScanScope,
     ) -> impl Iterator<Item = MailboxView<'_>> + use<'_> {
         let from = match from {
             Bound::Included(address) => address.to_owned(),
+            // This is the smallest key after the address.
             Bound::Excluded(address) => format!("{address}\0"),
             Bound::Unbounded => String::new(),
         };
-        let mut cursor = if public_only { &self.public } else { &self.all }.seek(from.as_bytes());
+        let addresses = match scope {
+            ScanScope::All => &self.all,
+            ScanScope::Public => &self.public,
+        };
+
+        let mut cursor = addresses.seek(from.as_bytes());
         std::iter::from_fn(move || {
             let (key, packed) = cursor.advance()?;
-            if public_only { self.get(address_of(key)) } else { self.view(address_of(key), packed) }
+            match scope {
+                ScanScope::All => self.view(address_of(key), packed),
+                // The entries of `public` have no values.
+                ScanScope::Public => self.get(address_of(key)),
+            }
         })
     }
 
@@ -120,6 +139,7 @@ impl MailboxTable {
         if to_ms != NEVER {
             self.deadlines.insert(&deadline_key(to_ms, address), &[]);
         }
+
         let mut cursor = self.deadlines.seek(&[]);
         let first = cursor.advance().and_then(|(key, _)| key.first_chunk().copied());
         self.first_due_ms = first.map(|time| i64::from_be_bytes(time) ^ i64::MIN);
@@ -177,6 +197,7 @@ impl MailboxTable {
         let result = change(&mut mailbox);
         self.move_deadline(address, due_ms, mailbox.due_ms());
         let owner = mailbox.definition.owner.clone();
-        Some(Changed { result, owner, usage: (before, self.store(mailbox)) })
+        let after = self.store(mailbox);
+        Some(Changed { result, owner, before, after })
     }
 }

@@ -31,11 +31,14 @@ fn as_double(value: &(dyn Val + '_)) -> Option<f64> {
         .or_else(|| Some(*value.downcast_ref::<CelUInt>()?.inner() as f64))
 }
 
+/// Applies an operator. Numbers of different types are first converted to doubles.
 fn calculate<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
     let left = arguments[0].as_ref();
     let right = arguments[1].as_ref();
     let operator = text(&arguments, 2);
-    if (left.get_type() != right.get_type() || left.downcast_ref::<CelDouble>().is_some())
+
+    let has_mixed_types = left.get_type() != right.get_type();
+    if (has_mixed_types || left.downcast_ref::<CelDouble>().is_some())
         && let (Some(left), Some(right)) = (as_double(left), as_double(right))
     {
         return Ok(CowVal::owned(CelDouble::from(match operator {
@@ -46,12 +49,15 @@ fn calculate<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
             _ => left % right,
         })));
     }
+
     let unsupported = || {
         let types = vec![left.get_type().name().to_owned(), right.get_type().name().to_owned()];
         ExecutionError::no_such_overload(operator, types)
     };
+    if has_mixed_types {
+        return Err(unsupported());
+    }
     Ok(CowVal::Owned(match operator {
-        _ if left.get_type() != right.get_type() => return Err(unsupported()),
         op::ADD => left.as_adder().ok_or_else(unsupported)?.add(right)?.into_owned(),
         op::SUBSTRACT => left.as_subtractor().ok_or_else(unsupported)?.sub(right)?.into_owned(),
         op::MULTIPLY => left.as_multiplier().ok_or_else(unsupported)?.mul(right)?.into_owned(),

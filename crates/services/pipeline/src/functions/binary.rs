@@ -60,15 +60,19 @@ fn field(
     arguments: &[CowVal<'_, '_>],
     is_big_endian: bool,
 ) -> Result<(u64, usize), ExecutionError> {
-    let size = |at: usize| usize::try_from(*arguments[at].downcast_ref::<CelInt>()?.inner()).ok();
+    let argument =
+        |index: usize| usize::try_from(*arguments[index].downcast_ref::<CelInt>()?.inner()).ok();
     let bytes = bytes(arguments);
-    let field =
-        size(1).zip(size(2)).and_then(|(offset, length)| bytes.get(offset..)?.get(..length));
+    let field = match (argument(1), argument(2)) {
+        (Some(offset), Some(length)) => bytes.get(offset..).and_then(|rest| rest.get(..length)),
+        _ => None,
+    };
     let field = field.filter(|field| (1..=8).contains(&field.len())).ok_or_else(|| {
         let reason =
             format!("the offset and the length must select 1 to 8 of the {} bytes", bytes.len());
         ExecutionError::function_error("bytes", reason)
     })?;
+
     let append = |bits: u64, byte: &u8| bits << 8 | u64::from(*byte);
     let bits =
         if is_big_endian { field.iter().fold(0, append) } else { field.iter().rfold(0, append) };

@@ -32,10 +32,11 @@ fn compile(arguments: &[CowVal<'_, '_>]) -> Result<(Regex, usize), ExecutionErro
         )
     };
     let pattern = text(arguments, 1);
-    let mut kib = 1;
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(invalid(format!("it has more than {PATTERN_BYTES_MAX} bytes")));
     }
+
+    let mut kib = 1;
     loop {
         charge(pattern.len() + (kib << 10) / BYTES_PER_STEP)?;
         match RegexBuilder::new(pattern).size_limit(kib << 10).build() {
@@ -43,7 +44,9 @@ fn compile(arguments: &[CowVal<'_, '_>]) -> Result<(Regex, usize), ExecutionErro
                 return Err(invalid(format!("it has more than {GROUPS_MAX} groups; use (?:...)")));
             }
             Ok(regex) => {
-                return charge(text(arguments, 0).len() * 2 * kib).map(|()| (regex, 2 * kib));
+                let steps_per_byte = 2 * kib;
+                charge(text(arguments, 0).len() * steps_per_byte)?;
+                return Ok((regex, steps_per_byte));
             }
             Err(error) if kib >= COMPILED_KIB_MAX => return Err(invalid(error.to_string())),
             Err(_) => kib *= 2,
@@ -67,6 +70,7 @@ fn replace<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
     let source = text(&arguments, 0);
     let replacement = text(&arguments, 2);
     let references = replacement.matches('$').count();
+
     let mut result = String::new();
     let mut end = 0;
     for groups in regex.captures_iter(source) {
@@ -74,12 +78,14 @@ fn replace<'b, 'v>(arguments: Arguments<'b, 'v>) -> Evaluated<'b, 'v> {
         // Each reference can repeat the match, and its parser can read the whole replacement.
         let bytes = (references + 1).saturating_mul(found.len() + replacement.len());
         charge(bytes / BYTES_PER_STEP * COPY_FACTOR)?;
+
         result.push_str(&source[end..found.start()]);
         groups.expand(replacement, &mut result);
         end = found.end();
         // The next search can read the whole rest, even if its match is near.
         charge((source.len() - end) * steps_per_byte)?;
     }
+
     result.push_str(&source[end..]);
     Ok(string(result))
 }

@@ -20,7 +20,7 @@ const TYPE_NAMES: &str = "Unknown Int8 Int16 Int32 Int64 UInt8 UInt16 UInt32 UIn
 
 /// Returns the name of a data type, unless it is unknown.
 pub(super) fn type_name(datatype: u32) -> Option<&'static str> {
-    TYPE_NAMES.split(' ').nth(datatype as usize).filter(|_| datatype > 0)
+    if datatype == 0 { None } else { TYPE_NAMES.split(' ').nth(datatype as usize) }
 }
 
 /// Converts the values of one payload, and limits their number.
@@ -90,7 +90,7 @@ impl Converter {
             "Int16Array" => self.array(bytes, |item| i16::from_le_bytes(item).into())?,
             "Int32Array" => self.array(bytes, |item| i32::from_le_bytes(item).into())?,
             "Int64Array" | "DateTimeArray" => {
-                self.array(bytes, |it| i64::from_le_bytes(it).into())?
+                self.array(bytes, |item| i64::from_le_bytes(item).into())?
             }
             "UInt8Array" => self.array(bytes, |item| u8::from_le_bytes(item).into())?,
             "UInt16Array" => self.array(bytes, |item| u16::from_le_bytes(item).into())?,
@@ -99,11 +99,12 @@ impl Converter {
             "FloatArray" => self.array(bytes, |item| float(f32::from_le_bytes(item)))?,
             "DoubleArray" => self.array(bytes, |item| f64::from_le_bytes(item).into())?,
             "BooleanArray" => {
+                // The number of items precedes their bits, which start at the highest of each byte.
                 let (count, bits) = bytes.split_first_chunk::<4>().ok_or_else(truncated)?;
                 let count = u32::from_le_bytes(*count) as usize;
                 let bits = bits.get(..count.div_ceil(8)).ok_or_else(truncated)?;
                 self.count(count)?;
-                (0..count).map(|at| bits[at / 8] & (0x80 >> (at % 8)) != 0).collect()
+                (0..count).map(|index| bits[index / 8] & (0x80 >> (index % 8)) != 0).collect()
             }
             "StringArray" => {
                 let text = String::from_utf8_lossy(bytes);

@@ -89,7 +89,9 @@ impl CheckpointSlot {
         let read = ReadCheckpoint { partition, key, entries_from: Some(from.clone()) };
         let reply = client.send(Call::read_checkpoint(read)).await?;
         let page = reply.ok_or(RequestError::UnknownOutcome)?;
+
         if let Some((last, _)) = page.entries.last() {
+            // This is the smallest name after the last one.
             *from = [&last[..], &[0]].concat().into();
         }
         Ok(page.entries)
@@ -120,6 +122,7 @@ impl CheckpointSlot {
             if page.is_empty() {
                 return Ok(count);
             }
+
             count += page.len();
             self.stage(page.into_iter().map(|(name, _)| (name, None)).collect());
             self.write(client, None, Vec::new(), value.clone()).await?;
@@ -141,6 +144,7 @@ impl CheckpointSlot {
         if value.is_none() {
             return Ok(None);
         }
+
         self.remove_entries(client, &[], None).await?;
         let mut from = Bytes::new();
         loop {
@@ -152,8 +156,11 @@ impl CheckpointSlot {
             self.write(client, None, Vec::new(), None).await?;
         }
         self.write(client, None, Vec::new(), value.clone()).await?;
+
+        // Unlike `remove`, this deletion fails if the old checkpoint has changed since it was read.
         old.write(client, None, Vec::new(), None).await?;
-        Self::remove(client, &old.partition, &old.key).await.map(|()| value)
+        Self::remove(client, &old.partition, &old.key).await?;
+        Ok(value)
     }
 
     /// Returns the partition that stores the checkpoint.

@@ -70,12 +70,19 @@ pub fn copy<T: CopyTask>(
     task: &mut T,
     mut memory: Option<MemoryCharge>,
 ) -> BoxFuture<'_, Result<Infallible, T::Error>> {
-    let mut charge = move |bytes| memory.iter_mut().for_each(|memory| memory.set(bytes));
+    let mut charge = move |bytes| {
+        if let Some(memory) = &mut memory {
+            memory.set(bytes);
+        }
+    };
+
     Box::pin(async move {
         loop {
             let mut batch = task.read().await?;
             // The records also exist in an encoded form, or the origin is sending the next ones.
             charge(2 * task.batch_bytes(&batch));
+
+            // The batch is written again until it is committed or needs no commit.
             loop {
                 let commit = task.write(&mut batch).await?;
                 let Some(commit) = commit else { break };
@@ -83,6 +90,7 @@ pub fn copy<T: CopyTask>(
                 task.on_rejection(&mut batch, error).await?;
                 tokio::task::yield_now().await;
             }
+
             task.acknowledge(batch).await?;
             charge(0);
         }

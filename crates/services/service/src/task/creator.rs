@@ -54,10 +54,14 @@ impl Destination {
             Self::Subjects(filter) => {
                 client.with_handle(|handle, conn| handle.check_publishes_all(conn, filter))
             }
-            Self::Queue(name) => Caller::of(client)
-                .allows(Action::Publish, ResourceKind::Queue, name.as_bytes())
-                .then_some(())
-                .ok_or_else(|| format!("publish queue {name}")),
+            Self::Queue(name) => {
+                let is_allowed = Caller::of(client).allows(
+                    Action::Publish,
+                    ResourceKind::Queue,
+                    name.as_bytes(),
+                );
+                if is_allowed { Ok(()) } else { Err(format!("publish queue {name}")) }
+            }
         }
     }
 }
@@ -109,6 +113,7 @@ impl Creator {
     ) -> Result<LocalClient, TaskError> {
         let client = context.connect_as(Identity::clone(&self.identity));
         let client = client.ok_or_else(|| self.failed("is deleted, disabled or banned"))?;
+
         if !tenant.is_empty() {
             let select = AccessRequest::SelectTenant(Bytes::copy_from_slice(tenant.as_bytes()));
             // The comparison below also covers a user who now belongs to another tenant.
@@ -117,6 +122,7 @@ impl Creator {
         if *Caller::of(&client).tenant != *tenant || !self.has_tenant(context, tenant) {
             return Err(self.failed("cannot use the tenant"));
         }
+
         for destination in &self.destinations {
             destination.authorize(&client).map_err(|missing| self.lacks(&missing))?;
         }

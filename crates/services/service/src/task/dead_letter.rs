@@ -46,11 +46,12 @@ impl Rejected {
     /// Reverses [`DeadLetters::letter`]. Returns the task, as in `pipeline alerts`, and its record.
     pub fn of_letter(letter: &Record) -> Option<(String, Self)> {
         let first = letter.headers.iter().rposition(|header| header.name == REASON_HEADER)?;
-        let (own, added) = letter.headers.split_at(first);
+        let (original, added) = letter.headers.split_at(first);
         let get = |name: &str| {
             let value = added.iter().find(|header| header.name == name)?.value.as_ref()?;
             String::from_utf8(value.to_vec()).ok()
         };
+
         let position =
             || Some((get(PARTITION_HEADER)?.parse().ok()?, get(OFFSET_HEADER)?.parse().ok()?));
         let timestamp_ms = get(TIMESTAMP_HEADER).and_then(|text| text.parse().ok());
@@ -59,7 +60,7 @@ impl Rejected {
             subject: get(SUBJECT_HEADER)?,
             is_remote: get(REMOTE_HEADER).is_some(),
             position: position(),
-            record: Record { headers: own.to_vec(), timestamp_ms, ..letter.clone() },
+            record: Record { headers: original.to_vec(), timestamp_ms, ..letter.clone() },
             reason: get(REASON_HEADER)?,
         };
         Some((get(TASK_HEADER)?, rejected))
@@ -74,14 +75,17 @@ impl Rejected {
     /// Returns the record as the task has read it, unless it is not part of this input.
     pub fn into_input(self, input: &Input) -> Option<InputRecord> {
         let subject = self.local_subject().filter(|subject| input.filter.matches(subject))?;
-        let (partition, offset) = self.position.filter(|_| self.subject != AUDIT)?;
+        if self.subject == AUDIT {
+            return None;
+        }
+        let (partition, offset) = self.position?;
         Some(InputRecord { partition, epoch: 0, offset, subject, record: self.record })
     }
 
     /// Returns the subject on this server, unless it is remote or its header can be truncated.
     pub fn local_subject(&self) -> Option<Subject> {
         let is_known = !self.is_remote && self.subject.chars().count() < HEADER_CHARS_MAX;
-        Subject::from_canonical(self.subject.clone().into()).ok().filter(|_| is_known)
+        if is_known { Subject::from_canonical(self.subject.clone().into()).ok() } else { None }
     }
 }
 
@@ -158,13 +162,17 @@ impl DeadLetters {
             value = None;
             reason = "an audit event was rejected; the server's log has the reason";
         }
+
         let reply_to = properties.as_ref().and_then(|properties| properties.reply_to.clone());
         let properties = properties.map(|properties| Box::new(kept_properties(*properties)));
         let mut letter = Record { key, value, headers, properties, ..Record::default() };
         letter.guarantee = DeliveryGuarantee::AtLeastOnce;
+
         let mut add = |name: &'static str, text: &str| {
             let text = text.chars().take(HEADER_CHARS_MAX);
-            let text: String = text.map(|one| if one.is_control() { ' ' } else { one }).collect();
+            let text: String = text
+                .map(|character| if character.is_control() { ' ' } else { character })
+                .collect();
             letter.headers.push(Header { name: name.into(), value: Some(Bytes::from(text)) });
         };
         add(REASON_HEADER, reason);
@@ -214,15 +222,17 @@ impl DeadLetters {
         mut rejected: Vec<Rejected>,
     ) -> Result<(), TaskError> {
         self.drop_repeated(&mut rejected);
-        let send = |one: &Rejected| publish(client, self.subject.clone(), self.letter(one));
+        let send =
+            |original: &Rejected| publish(client, self.subject.clone(), self.letter(original));
         let replies: Vec<PendingReply> = rejected.iter().map(send).collect();
+
         let letters = rejected.len();
-        for (reply, one) in replies.into_iter().zip(rejected) {
+        for (reply, original) in replies.into_iter().zip(rejected) {
             let result = match reply.await {
                 Err(error) if is_record_error(&error) => {
                     let chars = HEADER_CHARS_MAX - OMITTED.len();
-                    let reason = format!("{:.chars$}{OMITTED}", one.reason);
-                    send(&Rejected { record: Record::default(), reason, ..one }).await
+                    let reason = format!("{:.chars$}{OMITTED}", original.reason);
+                    send(&Rejected { record: Record::default(), reason, ..original }).await
                 }
                 result => result,
             };
@@ -230,6 +240,7 @@ impl DeadLetters {
                 TaskError::failed(format!("publish a dead letter to {}", self.subject), error)
             })?;
         }
+
         self.count(letters);
         Ok(())
     }

@@ -27,6 +27,9 @@ impl FilterSet {
         }
         filters.sort_unstable();
         filters.dedup();
+
+        // The covering filter is one of the filters, or else a parent of the first, narrowest
+        // first.
         let first = filters[0].to_string();
         let parents = first.rmatch_indices('/').map(|(at, _)| format!("{}/#", &first[..at]));
         let parents = parents.filter_map(|text| Filter::mqtt(&text.into()).ok());

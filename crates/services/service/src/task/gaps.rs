@@ -18,7 +18,8 @@ const RANGES_MAX: usize = 64;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The pause per record and per byte of a size limit, in nanoseconds. The checks keep up with
 /// 200,000 records and 200 MB per second.
-const PAUSE_NANOS: (u64, u64) = (5_000, 5);
+const PAUSE_NANOS_PER_RECORD: u64 = 5_000;
+const PAUSE_NANOS_PER_BYTE: u64 = 5;
 
 /// The knowledge of a copier about the offsets of one partition for which it gets no record.
 #[derive(Debug, Default)]
@@ -33,9 +34,14 @@ impl Gaps {
     /// Returns the pause for [`Self::watch`], or `None` if a stream has no size limit by which a burst
     /// could remove records before a waiting read gets them.
     pub fn pause_for(retention: &Retention) -> Option<Duration> {
-        let limits = [(retention.max_records, PAUSE_NANOS.0), (retention.max_bytes, PAUSE_NANOS.1)];
-        let pauses = limits.iter().filter_map(|(max, nanos)| Some((*max)?.saturating_mul(*nanos)));
-        let by_size = Duration::from_nanos(pauses.min().filter(|_| !retention.discard_new)?);
+        if retention.discard_new {
+            return None;
+        }
+
+        let by_records =
+            retention.max_records.map(|max| max.saturating_mul(PAUSE_NANOS_PER_RECORD));
+        let by_bytes = retention.max_bytes.map(|max| max.saturating_mul(PAUSE_NANOS_PER_BYTE));
+        let by_size = Duration::from_nanos([by_records, by_bytes].into_iter().flatten().min()?);
         let by_age = retention.max_age_ms.map_or(PAUSE_MAX, |ms| Duration::from_millis(ms / 4));
         Some(by_size.min(by_age).min(PAUSE_MAX))
     }
@@ -62,6 +68,8 @@ impl Gaps {
         let mut start = passed.start;
         let mut missed = 0;
         let received = received.into_iter().filter(|offset| passed.contains(offset));
+
+        // Each `start..end` is a run of offsets without a received record.
         for end in received.chain([passed.end]) {
             if start < end {
                 let part = |range: &Range<u64>| range.start.max(start)..range.end.min(end);
@@ -97,16 +105,20 @@ impl Gaps {
                 calls::tail_partition(client, partition, origin, next).await?;
                 continue;
             }
-            let mut selected = end;
+
+            let mut first_selected = end;
             for filter in filters {
                 let found = calls::find_record(client, stream.clone(), partition, filter, next);
-                selected = selected.min(found.await?.unwrap_or(end));
+                first_selected = first_selected.min(found.await?.unwrap_or(end));
             }
+
             // Only the records that still exist after the search were certainly searched.
-            self.exclude(next.max(inspect().await?.contents.first)..selected);
-            if selected < end {
+            let searched_from = next.max(inspect().await?.contents.first);
+            self.exclude(searched_from..first_selected);
+            if first_selected < end {
                 return Ok(());
             }
+
             next = end;
             // A timer would extend a shorter pause.
             if pause >= Duration::from_millis(1) {

@@ -57,21 +57,30 @@ pub(super) struct Health {
 impl Health {
     /// Takes a sample, and returns the raised alarms.
     pub(super) fn sample(&mut self, status: &StreamTaskStatus, now: Instant) -> Vec<TaskAlarm> {
-        let all = [
+        // The checks update their state, so they also run for a paused task.
+        let alarms = [
             self.is_failing(status, now).then_some(TaskAlarm::Failing),
             self.has_many_letters(status, now).then_some(TaskAlarm::DeadLetters),
             self.is_growing(status, now).then_some(TaskAlarm::Backlog),
         ];
         self.previous.clone_from(status);
-        all.into_iter().flatten().filter(|_| status.state != StreamTaskState::Paused).collect()
+
+        if status.state == StreamTaskState::Paused {
+            return Vec::new();
+        }
+        alarms.into_iter().flatten().collect()
     }
 
     fn is_failing(&mut self, status: &StreamTaskStatus, now: Instant) -> bool {
         if status.error.is_none() || status.sent > self.previous.sent {
             self.failing_since = None;
         }
-        let since = status.error.as_ref().map(|_| *self.failing_since.get_or_insert(now));
-        since.is_some_and(|since| now - since >= FAILING_TIME || self.refused >= REFUSED_RECORDS)
+        if status.error.is_none() {
+            return false;
+        }
+
+        let since = *self.failing_since.get_or_insert(now);
+        now - since >= FAILING_TIME || self.refused >= REFUSED_RECORDS
     }
 
     fn has_many_letters(&mut self, status: &StreamTaskStatus, now: Instant) -> bool {
@@ -79,13 +88,16 @@ impl Health {
         if letters > 0 {
             self.last_letter_at = Some(now);
         }
+
         // A rule that filters out most records can still fail for all others.
         let used = |status: &StreamTaskStatus| status.received.saturating_sub(status.filtered);
         let records = used(status).saturating_sub(used(&self.previous)).max(letters) as f64;
+
         // The new records replace the oldest ones.
         let kept = ((RECENT_RECORDS - records) / self.recent_records.max(1.0)).clamp(0.0, 1.0);
         self.recent_records = self.recent_records * kept + records;
         self.recent_letters = self.recent_letters * kept + letters as f64;
+
         self.recent_letters >= LETTERS_MIN.max(LETTERS_SHARE * self.recent_records)
             && self.last_letter_at.is_some_and(|at| now - at < LETTERS_TIME)
     }
@@ -95,6 +107,8 @@ impl Health {
         let backlog = status.backlog.unwrap_or(0);
         let is_behind =
             age > BACKLOG_AGE + self.intended_delay && status.state != StreamTaskState::Paused;
+
+        // The period starts again when the backlog has fallen by a tenth of its peak.
         self.growth.take_if(|growth| !is_behind || backlog < growth.peak - growth.peak / 10);
         let growth = self.growth.get_or_insert(Growth { since: now, first: backlog, peak: 0 });
         growth.peak = growth.peak.max(backlog);

@@ -86,8 +86,10 @@ pub async fn find_streams(
     client: &LocalClient,
     input: &Input,
 ) -> Result<Vec<StreamStatus>, TaskError> {
-    let mut names = Vec::from_iter(input.stream.clone());
-    if input.stream.is_none() {
+    let mut names = Vec::new();
+    if let Some(name) = &input.stream {
+        names.push(name.clone());
+    } else {
         for filter in input.filter.iter() {
             let mut further = storing_streams(client, filter).await?;
             further.retain(|name| !names.contains(name));
@@ -101,6 +103,7 @@ pub async fn find_streams(
             input.filter
         )));
     }
+
     names.sort_by_key(|name| name == DEFAULT_STREAM);
     let mut streams = Vec::new();
     for name in names {
@@ -136,21 +139,35 @@ async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<St
     if let Some(births) = birth_of(text.as_bytes()).map(String::from_utf8_lossy) {
         return Err(TaskError(format!("certificates are not stored in a stream; read {births}")));
     }
+
     let page = StreamSelector::Page { overlapping: Some(filter.clone()), skip: 0, limit: 1_024 };
-    let found = calls::inspect(client, page).await;
-    let found = found.map_err(|error| TaskError::failed("list the streams", error))?;
-    let streams =
-        found.partitions.iter().filter(|one| one.partition == 0).map(|one| &one.declaration);
+    let listed = calls::inspect(client, page).await;
+    let listed = listed.map_err(|error| TaskError::failed("list the streams", error))?;
+    let streams = listed
+        .partitions
+        .iter()
+        .filter(|details| details.partition == 0)
+        .map(|details| &details.declaration);
     let streams = streams.filter(|stream| stream.name != DEFAULT_STREAM);
+
     // A stream captures the private subjects of only one protocol.
     let is_covered = !text.starts_with('$')
-        && streams.clone().flat_map(|stream| &stream.filters).any(|own| own.covers(filter));
+        && streams
+            .clone()
+            .flat_map(|stream| &stream.filters)
+            .any(|captured| captured.covers(filter));
+
     let mut names: Vec<_> = streams.map(|stream| stream.name.clone()).collect();
     for name in client.with_handle(|handle, _| handle.former_streams(filter)) {
         if !names.contains(&name) {
             names.push(name);
         }
     }
-    let names = names.iter().map(|name| String::from_utf8_lossy(name).into_owned());
-    Ok(names.chain((!is_covered).then(|| DEFAULT_STREAM.to_owned())).collect())
+
+    let mut names: Vec<_> =
+        names.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+    if !is_covered {
+        names.push(DEFAULT_STREAM.to_owned());
+    }
+    Ok(names)
 }

@@ -55,21 +55,24 @@ pub(super) struct Cursor {
 impl Cursor {
     /// Returns the offsets by stream, including the streams and partitions that the task has yet to open.
     async fn find_offsets(&self) -> Option<BTreeMap<[u8; 16], Vec<u64>>> {
-        let mut all: BTreeMap<_, _> =
-            self.streams.iter().map(|one| (one.stream_id, one.offsets.clone())).collect();
+        let mut offsets: BTreeMap<_, _> =
+            self.streams.iter().map(|stream| (stream.stream_id, stream.offsets.clone())).collect();
+
         let unused = self.unused_default.as_deref();
         for stream in find_wanted_streams(&self.client, &self.input, unused).await.ok()? {
             if let Some(kept) = &self.unused_default
                 && kept.stream_id == stream.id
             {
-                all.entry(stream.id).or_insert_with(|| kept.offsets.clone());
+                offsets.entry(stream.id).or_insert_with(|| kept.offsets.clone());
             }
+
+            // A stream that the task will open at its end has no backlog yet.
             let starts_at_end = stream.name == DEFAULT_STREAM && self.input.start == Start::New;
-            if !starts_at_end || all.contains_key(&stream.id) {
-                all.entry(stream.id).or_default().resize(stream.partitions as usize, 0);
+            if !starts_at_end || offsets.contains_key(&stream.id) {
+                offsets.entry(stream.id).or_default().resize(stream.partitions as usize, 0);
             }
         }
-        Some(all)
+        Some(offsets)
     }
 }
 
@@ -327,7 +330,8 @@ impl TaskMonitor {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        let (task, tasks) = (self.context.spawn(work), &mut self.lock().tasks);
+        let task = self.context.spawn(work);
+        let tasks = &mut self.lock().tasks;
         tasks.retain(|earlier| !earlier.is_finished());
         tasks.push(task.abort_handle());
         task
@@ -367,8 +371,10 @@ impl TaskMonitor {
     /// Lets other tasks run after a computation that has taken `elapsed`.
     pub async fn yield_after(&self, elapsed: Duration) {
         if self.creator.is_none() || elapsed < LONG_COMPUTATION {
-            return tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+            return;
         }
+
         // Each tenant has one place in the queue, however many tasks it has.
         let of_tenant = self.context.turn.clone().unwrap_or_default();
         let _place = of_tenant.computations.lock().await;
@@ -390,6 +396,7 @@ impl TaskMonitor {
             let value = paused.then(|| Bytes::from_static(PAUSED));
             let written = slot.write(&client, None, Vec::new(), value).await;
             written.map_err(|error| TaskError::failed("store the checkpoint", error))?;
+
             self.set_state(if paused {
                 StreamTaskState::Paused
             } else {
@@ -453,7 +460,9 @@ impl TaskMonitor {
             observed.measured_at = Some(Instant::now());
             observed.cursor.clone()
         };
+        // There is no cursor until the task has opened a local input.
         let Some(cursor) = cursor else { return };
+
         let backlog = count_backlog(&cursor).await;
         let oldest_ms = backlog.and_then(|(_, oldest_ms)| oldest_ms);
         self.update(|status| {
@@ -474,33 +483,41 @@ impl TaskMonitor {
     ) where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
     {
-        let own = self.clone();
+        let monitor = self.clone();
         self.spawn::<()>(async move {
             loop {
                 tokio::time::sleep(WATCH_INTERVAL).await;
-                own.measure().await;
+                monitor.measure().await;
             }
         });
+
         let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
             let before = self.status();
             let began = Instant::now();
+            // An attempt ends without an error when the task is paused or resumed.
             let Err(error) = self.run_attempt(&before.tenant, &attempt).await else { continue };
+
             if self.context.broker(&before.tenant).is_none() {
                 // The data of a deleted tenant is removed only when it has no client left.
                 self.lock().cursor = None;
             }
-            if self.creator.as_ref().is_some_and(|it| !it.has_tenant(&self.context, &before.tenant))
+            if let Some(creator) = &self.creator
+                && !creator.has_tenant(&self.context, &before.tenant)
             {
-                return self.stop();
+                self.stop();
+                return;
             }
+
             if self.status().sent > before.sent || began.elapsed() > 2 * LONGEST_RETRY {
                 backoff.reset();
             }
             // The jitter keeps many servers from reconnecting at the same moment.
             let delay = backoff.next_delay().mul_f64(0.75 + (now_ms() % 250) as f64 / 1000.0);
             self.report_failure(error, delay);
-            if tokio::time::timeout(delay, self.retry.notified()).await.is_ok() {
+            let is_retry_requested =
+                tokio::time::timeout(delay, self.retry.notified()).await.is_ok();
+            if is_retry_requested {
                 backoff.reset();
             }
         }
@@ -523,11 +540,16 @@ impl TaskMonitor {
     where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
     {
-        let (mut client, guard) = (self.connect_system()?, self.pause_lock.lock().await);
+        let mut client = self.connect_system()?;
+
+        // Under the lock, `changed` reports exactly the changes after this read.
+        let guard = self.pause_lock.lock().await;
         let mut changed = self.pause_changed.subscribe();
         let (_, is_paused) = self.read_pause_flag(&client).await?;
         drop(guard);
-        let creator = self.creator.as_ref().filter(|_| !is_paused);
+
+        // A paused attempt only reports its position, so it does not act as the creator.
+        let creator = if is_paused { None } else { self.creator.as_ref() };
         if let Some(creator) = creator {
             client = Arc::new(creator.connect(&self.context, tenant).await?);
         }
@@ -538,6 +560,7 @@ impl TaskMonitor {
                 None => std::future::pending().await,
             }
         };
+
         // The attempt is a task of its own, so that a panic ends only the attempt.
         let mut task = self.spawn(attempt(client, is_paused));
         let result = tokio::select! {
@@ -549,6 +572,7 @@ impl TaskMonitor {
             error = revoked => Err(error),
         };
         task.abort();
+
         // The attempt can have reported its own state after the change.
         if result.is_ok() && is_paused {
             self.set_state(StreamTaskState::Starting);
@@ -561,25 +585,29 @@ impl TaskMonitor {
 async fn count_backlog(cursor: &Cursor) -> Option<(u64, Option<i64>)> {
     let mut records = 0;
     let mut oldest_ms = None;
-    let mut positions = Vec::new();
     for (stream, offsets) in cursor.find_offsets().await? {
-        for (partition, at) in (0..).zip(offsets) {
-            positions
-                .extend(cursor.input.filter.iter().map(|filter| (stream, partition, at, filter)));
+        for (partition, offset) in (0..).zip(offsets) {
+            for filter in cursor.input.filter.iter() {
+                // The reply has the first matching record, and the number of further ones.
+                let get = GetRecords {
+                    stream: StreamRef::Id(stream),
+                    partition,
+                    selector: RecordSelector::From(filter.clone(), RecordBound::Offset(offset)),
+                    batch: Some(1),
+                    max_bytes: 1,
+                    direct: false,
+                };
+                let reply = cursor.client.request(Call::get_records(get)).await.ok()?;
+
+                records += reply.records.len() as u64 + reply.remaining;
+                oldest_ms = reply
+                    .records
+                    .iter()
+                    .map(|first| first.record.timestamp_ms)
+                    .chain(oldest_ms)
+                    .min();
+            }
         }
-    }
-    for (stream, partition, offset, filter) in positions {
-        let get = GetRecords {
-            stream: StreamRef::Id(stream),
-            partition,
-            selector: RecordSelector::From(filter.clone(), RecordBound::Offset(offset)),
-            batch: Some(1),
-            max_bytes: 1,
-            direct: false,
-        };
-        let found = cursor.client.request(Call::get_records(get)).await.ok()?;
-        records += found.records.len() as u64 + found.remaining;
-        oldest_ms = found.records.iter().map(|one| one.record.timestamp_ms).chain(oldest_ms).min();
     }
     Some((records, oldest_ms))
 }

@@ -217,15 +217,18 @@ impl CopyPosition {
             }
             Some(_) | None => {}
         }
+
         // Half of the limit is left to the epochs of other histories.
         let limit = epochs_max(partitions);
         let recent: Vec<Span> = history.spans(0..next).rev().take(limit / 2).collect();
         for Span { epoch, offsets } in recent.into_iter().rev() {
+            // The offsets before the oldest known epoch have no entry.
             let Some(epoch) = epoch else { continue };
             let end = self.end_of(epoch).unwrap_or(0).max(offsets.end);
             self.epochs.retain(|(id, _)| *id != epoch);
             self.epochs.push((epoch, end));
         }
+
         self.epochs.drain(..self.epochs.len().saturating_sub(limit));
         self.next = next;
     }

@@ -118,17 +118,20 @@ impl StreamReader {
             deleted_streams: 0,
         };
         let cx = reader.cx.clone();
+
         // A changed input that starts at the first record also wants the older records.
-        let is_kept = |stored: &&ReadPosition| {
-            cx.input.start == Start::New
-                || (cx.input.stream.is_none() && stored.has_filter_of(&cx.input))
-        };
-        reader.unused_default =
-            stored.as_ref().filter(is_kept).and_then(|stored| stored.unused_default.clone());
+        if let Some(stored) = &stored {
+            let is_same_input = cx.input.stream.is_none() && stored.has_filter_of(&cx.input);
+            if is_same_input || cx.input.start == Start::New {
+                reader.unused_default.clone_from(&stored.unused_default);
+            }
+        }
+
         // The end is read first, because the default stream can take the subjects over at any time.
         let default_end = Box::pin(find_default_end(&cx)).await;
         let unused = reader.unused_default.as_deref();
         let wanted = Box::pin(find_wanted_streams(&cx.client, &cx.input, unused)).await?;
+
         if let Some(stored) = &stored {
             reader.resume(stored, &wanted).await?;
         } else {
@@ -139,13 +142,15 @@ impl StreamReader {
             reader.can_have_skipped = cx.monitor.can_have_lost_checkpoint()
                 && (cx.input.start == Start::New || has_removals);
         }
-        let is_open = reader.streams.iter().any(|stream| stream.name == DEFAULT_STREAM);
-        let is_wanted = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
+
+        let reads_default = reader.streams.iter().any(|stream| stream.name == DEFAULT_STREAM);
+        let wants_default = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
         // An input that names another stream leaves matching records unread, which `first` can want later.
         let can_keep = cx.input.start == Start::New || cx.input.stream.is_none();
-        if can_keep && !is_open && !is_wanted && reader.unused_default.is_none() {
+        if can_keep && !reads_default && !wants_default && reader.unused_default.is_none() {
             reader.unused_default = default_end.ok();
         }
+
         reader.report_streams();
         reader.report_position();
         Ok(reader)
@@ -159,11 +164,11 @@ impl StreamReader {
         wanted: &[StreamStatus],
     ) -> Result<(), TaskError> {
         let cx = self.cx.clone();
-        let is_same = stored.has_filter_of(&cx.input);
+        let has_same_filter = stored.has_filter_of(&cx.input);
         for position in &stored.streams {
             if let Some(stream) = wanted.iter().find(|stream| stream.id == position.stream_id) {
                 self.add(stream, Origin::Stored(position)).await?;
-            } else if is_same && cx.input.stream.is_none() {
+            } else if has_same_filter && cx.input.stream.is_none() {
                 match find_former_stream(&cx.client, position.stream_id).await? {
                     Some(stream) => self.add(&stream, Origin::Stored(position)).await?,
                     None => self.deleted_streams += 1,
@@ -173,20 +178,23 @@ impl StreamReader {
         if !self.streams.is_empty() {
             return self.plan_change(wanted.to_vec()).await;
         }
+
+        // No stream of the stored position is left, so the wanted ones are opened at once.
         for stream in wanted {
             if let Some(position) = self.take_unused(stream) {
                 self.add(stream, Origin::Unused(&position)).await?;
                 continue;
             }
+
             let task = cx.monitor.label();
             let name = String::from_utf8_lossy(&stream.name);
             tracing::warn!(
                 "{task} has a position in another stream; reading {name} from its start"
             );
             // A new stream has only records that the task has wanted.
-            let is_new = is_same && stream.name != DEFAULT_STREAM;
-            self.add(stream, if is_new { Origin::Creation } else { Origin::At(Start::First) })
-                .await?;
+            let is_new = has_same_filter && stream.name != DEFAULT_STREAM;
+            let origin = if is_new { Origin::Creation } else { Origin::At(Start::First) };
+            self.add(stream, origin).await?;
         }
         Ok(())
     }
@@ -201,8 +209,10 @@ impl StreamReader {
 
     /// Returns the position that has been kept for a stream that is not being read.
     fn take_unused(&mut self, stream: &StreamStatus) -> Option<Box<StreamPosition>> {
-        let kept = self.unused_default.take_if(|_| stream.name == DEFAULT_STREAM);
-        kept.filter(|position| position.stream_id == stream.id)
+        if stream.name != DEFAULT_STREAM {
+            return None;
+        }
+        self.unused_default.take().filter(|position| position.stream_id == stream.id)
     }
 
     fn report_streams(&self) {
@@ -296,9 +306,11 @@ impl StreamReader {
         if self.changed.is_some() || Instant::now() >= self.check_at {
             Box::pin(self.follow_streams()).await?;
         }
+
         if self.is_empty() && !self.wait(deadline).await? {
             return Ok(false);
         }
+
         if self.merges() {
             for stream in &mut self.streams {
                 stream.refill().await?;
@@ -347,22 +359,27 @@ impl StreamReader {
     }
 
     /// Waits for records of any stream, and buffers all that have arrived.
+    /// Returns `false` if the wait has ended without a record.
     async fn wait(&mut self, deadline: Option<Instant>) -> Result<bool, TaskError> {
         let until = deadline.map_or(self.check_at, |deadline| deadline.min(self.check_at));
         loop {
             let streams = &mut self.streams;
             let replies = std::future::poll_fn(|cx| {
-                let all = streams.iter_mut().enumerate();
-                let ready: Vec<_> =
-                    all.filter_map(|(at, one)| Some((at, one.poll_reply(cx)?))).collect();
+                let mut ready = Vec::new();
+                for (index, stream) in streams.iter_mut().enumerate() {
+                    if let Some(reply) = stream.poll_reply(cx) {
+                        ready.push((index, reply));
+                    }
+                }
                 if ready.is_empty() { Poll::Pending } else { Poll::Ready(ready) }
             });
             let replies = tokio::select! {
                 replies = timeout_at(until, replies) => replies.unwrap_or_default(),
                 () = self.cx.monitor.replays().arrival() => return Ok(false),
             };
-            for (at, reply) in replies {
-                self.streams[at].store(reply).await?;
+
+            for (index, reply) in replies {
+                self.streams[index].store(reply).await?;
             }
             // With several filters, a reply can have only records of other subjects.
             if !self.is_empty() || self.changed.is_some() || Instant::now() >= until {
@@ -400,12 +417,14 @@ impl StreamReader {
                 self.plan_change(wanted).await?;
             }
         }
+
         for stream in &mut self.streams {
             if !stream.has_passed_mark().await? {
                 return Ok(());
             }
         }
         let Some(wanted) = self.changed.take() else { return Ok(()) };
+
         for stream in &wanted {
             if !self.reads(stream) {
                 let unused = self.take_unused(stream);
@@ -417,17 +436,24 @@ impl StreamReader {
                 self.add(stream, origin).await?;
             }
         }
-        for at in (0..self.streams.len()).rev() {
-            let is_wanted = wanted.iter().any(|stream| stream.id == self.streams[at].id);
-            if !is_wanted && self.streams[at].is_caught_up().await? {
-                let removed = self.streams.remove(at);
+        self.close_unwanted(&wanted).await?;
+
+        self.count_gaps();
+        self.report_streams();
+        Ok(())
+    }
+
+    /// Closes the streams that are not in `wanted`, unless they still have unread records.
+    async fn close_unwanted(&mut self, wanted: &[StreamStatus]) -> Result<(), TaskError> {
+        for index in (0..self.streams.len()).rev() {
+            let is_wanted = wanted.iter().any(|stream| stream.id == self.streams[index].id);
+            if !is_wanted && self.streams[index].is_caught_up().await? {
+                let removed = self.streams.remove(index);
                 if removed.name == DEFAULT_STREAM {
                     self.unused_default = Some(Box::new(removed.position()));
                 }
             }
         }
-        self.count_gaps();
-        self.report_streams();
         Ok(())
     }
 }
@@ -442,9 +468,11 @@ pub(super) async fn find_wanted_streams(
 ) -> Result<Vec<StreamStatus>, TaskError> {
     let mut wanted = find_streams(client, input).await?;
     let has_default = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
-    let Some(kept) = unused_default.filter(|_| input.stream.is_none() && !has_default) else {
+    if has_default || input.stream.is_some() {
         return Ok(wanted);
-    };
+    }
+    let Some(kept) = unused_default else { return Ok(wanted) };
+
     for (partition, offset) in kept.offsets.iter().enumerate() {
         let found = input.has_record(client, kept.stream_id, partition as u32, *offset);
         // A failure must not stop a task that does not read that stream. The next check tries again.

@@ -32,11 +32,14 @@ pub async fn recent_messages(
     let id = StreamRef::Id(stream.id);
     let name = String::from_utf8_lossy(&stream.name);
     let failed = |error: RequestError| TaskError::failed(format!("read stream {name}"), error);
+
     let mut messages = Vec::new();
     let mut partitions = 0;
     for partition in 0..stream.partitions {
         let start = find_start(system, &id, partition, filter, limit as u64).await;
+        // The partition can lack a recent record that matches.
         let Some(offset) = start.map_err(failed)? else { continue };
+
         let from = StartPosition::Offsets(vec![PartitionOffset { partition, offset }]);
         let stream = id.clone();
         let filter = filter.clone();
@@ -49,11 +52,13 @@ pub async fn recent_messages(
             // The records were removed after the search.
             Err(crate::CallError::Timeout) => break,
         }
+
         partitions += 1;
         if partitions == RECENT_PARTITIONS_MAX {
             break;
         }
     }
+
     messages.sort_by_key(|message| message.record.timestamp_ms);
     Ok(messages.split_off(messages.len().saturating_sub(limit)))
 }
@@ -67,7 +72,7 @@ async fn find_start(
     filter: &Filter,
     limit: u64,
 ) -> Result<Option<u64>, RequestError> {
-    let count = |offset: u64| async move {
+    let count_from = |offset: u64| async move {
         let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
         let stream = stream.clone();
         let batch = Some(1);
@@ -75,19 +80,22 @@ async fn find_start(
         let found = client.send(Call::get_records(get)).await?;
         Ok::<_, RequestError>(found.records.len() as u64 + found.remaining)
     };
+
     let details = calls::inspect_partition(client, stream.clone(), partition).await?;
     let History { first, end, .. } = details.contents.into();
+
+    // This is a binary search, in which `records` is the number of matches from `low` on.
     let mut low = first.max(end.saturating_sub(RECENT_OFFSETS_MAX));
     let mut high = end;
-    let mut records = if low < high { count(low).await? } else { 0 };
+    let mut records = if low < high { count_from(low).await? } else { 0 };
     while records > limit && low + 1 < high {
         let middle = low.midpoint(high);
-        match count(middle).await? {
-            enough if enough >= limit => {
-                low = middle;
-                records = enough;
-            }
-            _ => high = middle,
+        let from_middle = count_from(middle).await?;
+        if from_middle >= limit {
+            low = middle;
+            records = from_middle;
+        } else {
+            high = middle;
         }
     }
     Ok((records > 0).then_some(low))

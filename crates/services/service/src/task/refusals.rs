@@ -218,21 +218,31 @@ impl<T: Deliverable> Refusals<T> {
                 self.held.extend(rest);
             }
         }
+
         if self.skipped.is_some() {
             self.look_ahead(target, new, &mut done).await?;
         } else {
             self.settle(target, new, &mut done).await?;
             self.skip_excess();
         }
-        if done.sent > 0 || self.held.is_empty() {
+
+        self.schedule_retry(done.sent, is_due);
+        Ok(done)
+    }
+
+    /// Sets the time of the next retry after a delivery of `sent` records. `is_due` is `true` if
+    /// that delivery was itself a retry.
+    fn schedule_retry(&mut self, sent: usize, is_due: bool) {
+        if sent > 0 || self.held.is_empty() {
             self.backoff.reset();
             self.retry_at = None;
         }
         if !self.held.is_empty() && (is_due || self.retry_at.is_none()) {
             let delay = self.backoff.next_delay();
-            self.failed_retry = self.retry_at.replace(Instant::now() + delay).map(|_| delay);
+            // A time that is still set belongs to a retry that has delivered nothing.
+            self.failed_retry = if self.retry_at.is_some() { Some(delay) } else { None };
+            self.retry_at = Some(Instant::now() + delay);
         }
-        Ok(done)
     }
 
     /// Sends the records that follow the held ones. If one overtakes a refused record, a destination
@@ -243,17 +253,25 @@ impl<T: Deliverable> Refusals<T> {
         target: &mut impl Target<T>,
         records: Vec<T>,
     ) -> Result<(Answers<T>, bool), TaskError> {
-        let mut answers = send(target, records).await?;
-        let mut confirmed = 0;
         let is_refused = |(_, answer): &(T, Option<Rejection>)| {
             matches!(answer, Some(Rejection::Refused { .. } | Rejection::Failed(_)))
         };
-        while let Some(last) = answers.iter().rposition(|(_, answer)| answer.is_none())
-            && last >= confirmed
-            && (!self.held.is_empty() || answers[..last].iter().any(is_refused))
-            && Box::pin(target.undo()).await?
-        {
-            confirmed = self.held.len() + last + 1;
+
+        let mut answers = send(target, records).await?;
+        // This number of leading records has been sent again after the last of them was accepted.
+        let mut confirmed = 0;
+        while let Some(last_accepted) = answers.iter().rposition(|(_, answer)| answer.is_none()) {
+            let has_overtaken =
+                !self.held.is_empty() || answers[..last_accepted].iter().any(is_refused);
+            if last_accepted < confirmed || !has_overtaken {
+                break;
+            }
+            let is_undone = Box::pin(target.undo()).await?;
+            if !is_undone {
+                break;
+            }
+
+            confirmed = self.held.len() + last_accepted + 1;
             let mut records = take(&mut self.held);
             records.extend(answers.into_iter().map(|(record, _)| record));
             answers = send(target, records).await?;
@@ -269,10 +287,22 @@ impl<T: Deliverable> Refusals<T> {
         done: &mut Delivery<T>,
     ) -> Result<(), TaskError> {
         let (answers, is_confirmed) = self.send_in_order(target, records).await?;
-        let last_accepted = answers.iter().rposition(|(_, answer)| answer.is_none());
-        let decided = last_accepted.map_or(self.overtaken.min(answers.len()), |last| last + 1);
-        self.overtaken = if last_accepted.is_some() { 0 } else { self.overtaken - decided };
-        let mut earlier = if decided > 0 { take(&mut self.held) } else { Vec::new() };
+
+        // The first `decided` records are not held, because the destination has accepted them or a
+        // later one, now or in the previous attempt.
+        let decided = match answers.iter().rposition(|(_, answer)| answer.is_none()) {
+            Some(last_accepted) => {
+                self.overtaken = 0;
+                last_accepted + 1
+            }
+            None => {
+                let overtaken = self.overtaken.min(answers.len());
+                self.overtaken -= overtaken;
+                overtaken
+            }
+        };
+
+        let mut unconfirmed = if decided > 0 { take(&mut self.held) } else { Vec::new() };
         let mut accepted = None;
         let mut rejected = Vec::new();
         for (index, (record, answer)) in answers.into_iter().enumerate() {
@@ -284,7 +314,7 @@ impl<T: Deliverable> Refusals<T> {
                 Some(refusal) if index < decided && is_confirmed => {
                     rejected.push((record, refusal.describe()));
                 }
-                Some(_) if index < decided => earlier.push(record),
+                Some(_) if index < decided => unconfirmed.push(record),
                 Some(Rejection::Invalid(reason)) => rejected.push((record, reason)),
                 Some(refusal) if !record.can_wait() => rejected.push((record, refusal.describe())),
                 Some(refusal) => {
@@ -295,21 +325,25 @@ impl<T: Deliverable> Refusals<T> {
                 }
             }
         }
-        if confirm(target, earlier, done).await? > TRUSTED_FAILURES_MAX {
+
+        let failures = confirm(target, unconfirmed, done).await?;
+        if failures > TRUSTED_FAILURES_MAX {
             send_again(target, accepted).await?;
         }
         done.rejected.extend(rejected);
         Ok(())
     }
 
+    /// Skips the held records beyond the limits. The first record is always held.
     fn skip_excess(&mut self) {
         let mut bytes = 0;
-        let excess = (1..self.held.len()).find(|index| {
-            bytes += self.held[*index].record().size();
-            *index == HELD_RECORDS_MAX || bytes > HELD_BYTES_MAX
-        });
-        if let Some(rest) = excess.map(|index| self.held.split_off(index)) {
-            self.skipped = Some(Skipped { count: rest.len(), first: rest.into_iter().next() });
+        for index in 1..self.held.len() {
+            bytes += self.held[index].record().size();
+            if index == HELD_RECORDS_MAX || bytes > HELD_BYTES_MAX {
+                let rest = self.held.split_off(index);
+                self.skipped = Some(Skipped { count: rest.len(), first: rest.into_iter().next() });
+                return;
+            }
         }
     }
 
@@ -324,19 +358,24 @@ impl<T: Deliverable> Refusals<T> {
             let reason = format!("the records before it were refused: {}", self.cause.reason());
             done.rejected.push((record, reason));
         }
+
         if done.sent > 0 || self.held.is_empty() {
             self.rewind = Some(Rewind::Repaired);
             return Ok(());
         }
+
         for (record, answer) in send(target, records).await? {
             if answer.is_none() {
+                // The acceptance can have been a single success during an outage.
                 if matches!(self.cause, Rejection::Failed(_)) {
                     send_again(target, Some(record)).await?;
                 }
                 self.rewind = Some(Rewind::Overtaken(self.count()));
                 break;
             }
-            self.skipped.iter_mut().for_each(|skipped| skipped.count += 1);
+            if let Some(skipped) = &mut self.skipped {
+                skipped.count += 1;
+            }
         }
         Ok(())
     }
@@ -405,7 +444,9 @@ async fn confirm<T: Deliverable>(
                 None => done.sent += 1,
                 Some(Rejection::Failed(_)) if attempt < CONFIRMING_ATTEMPTS => records.push(record),
                 Some(rejection) => {
-                    failed += usize::from(matches!(rejection, Rejection::Failed(_)));
+                    if matches!(rejection, Rejection::Failed(_)) {
+                        failed += 1;
+                    }
                     done.rejected.push((record, rejection.describe()));
                 }
             }

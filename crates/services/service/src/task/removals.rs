@@ -73,19 +73,21 @@ impl SeenOffsets {
         if self.lock().stream != stream {
             *self.lock() = SeenRanges { stream, ..SeenRanges::default() };
         }
+
         loop {
             let batch = match calls::tail_partition(client, 0, origin.clone(), next).await {
                 Ok(batch) => batch,
                 Err(error) => return error,
             };
-            next = batch.next_offsets.first().map_or(next, |at| at.offset);
-            for (at, message) in &batch.messages {
+            next = batch.next_offsets.first().map_or(next, |position| position.offset);
+
+            for (position, message) in &batch.messages {
                 let Some(subject) = message.subject() else { continue };
                 let is_selected = filters.iter().any(|filter| filter.matches(subject));
                 let mut seen = self.lock();
                 let set = if is_selected { &mut seen.selected } else { &mut seen.unselected };
                 if set.len() < SEEN_RANGES_MAX {
-                    ranges::add(set, at.offset..at.offset + 1);
+                    ranges::add(set, position.offset..position.offset + 1);
                 }
             }
             tokio::task::consume_budget().await;
@@ -123,8 +125,9 @@ pub struct RemovalRules<'a> {
 }
 
 impl RemovalRules<'_> {
-    /// Counts the offsets of `unread` that a partition has removed.
-    fn count(&mut self, origin: &StreamDetails, unread: &[Range<u64>]) -> Missed {
+    /// Returns the offsets of `unread` that a partition has removed since the copier first saw it.
+    /// It uses up the initial holes among them.
+    fn take_removed(&mut self, origin: &StreamDetails, unread: &[Range<u64>]) -> Vec<Range<u64>> {
         let first = origin.contents.first;
         let lowest = if self.initial_holes.is_some() { first } else { first.max(self.initial_end) };
         let mut removed = ranges::from(&origin.contents.deleted, lowest);
@@ -133,7 +136,9 @@ impl RemovalRules<'_> {
         }
         let removed =
             ranges::subtract(&removed, &ranges::from(&origin.contents.skipped, self.seen_end));
+        // Subtracting twice gives the intersection with `unread`.
         let mut removed = ranges::subtract(unread, &ranges::subtract(unread, &removed));
+
         if let Some(holes) = self.initial_holes.as_mut() {
             for range in &mut removed {
                 let known = range.end.min(self.initial_end).saturating_sub(range.start).min(*holes);
@@ -142,6 +147,12 @@ impl RemovalRules<'_> {
             }
             removed.retain(|range| !range.is_empty());
         }
+        removed
+    }
+
+    /// Counts the offsets of `unread` that a partition has removed.
+    fn count(&mut self, origin: &StreamDetails, unread: &[Range<u64>]) -> Missed {
+        let removed = self.take_removed(origin, unread);
         let removed = ranges::subtract(&removed, &self.gaps.unselected);
         let removed = ranges::subtract(&removed, self.excluded);
         let (removed, unseen) = match self.seen.map(SeenOffsets::lock) {
@@ -152,12 +163,19 @@ impl RemovalRules<'_> {
                 (removed, unseen)
             }
         };
+
         if replaces_values(&origin.declaration) {
-            let purged = Some(origin.contents.purged_end).filter(|end| *end > self.initial_end);
-            let replaced_from = purged.max(is_near_limit(origin).then_some(first)).unwrap_or(0);
+            // A replaced value is no loss. Below `replaced_from`, a purge or a limit can have been
+            // the cause instead.
+            let contents = &origin.contents;
+            let purged_end =
+                if contents.purged_end > self.initial_end { contents.purged_end } else { 0 };
+            let limited_end = if is_near_limit(origin) { contents.first } else { 0 };
+            let replaced_from = purged_end.max(limited_end);
             let uncertain = length(&removed) - length(&ranges::from(&removed, replaced_from));
             return Missed { dropped: 0, uncertain };
         }
+
         let uncertain = if self.can_be_overtaken { unseen } else { 0 };
         Missed { dropped: length(&removed) - unseen, uncertain }
     }
@@ -180,8 +198,10 @@ pub async fn count_removals(
     let mut unread = ranges::gaps(&passed, &ranges::of(received.iter().copied()));
     while let Some(start) = unread.first().map(|range| range.start) {
         let details = calls::inspect_deleted(client, origin.clone(), start..passed.end).await?;
+        // A reply with the maximum number of ranges says nothing about the offsets after them.
         let last = details.contents.deleted.get(DELETED_RANGES_MAX - 1);
         let rest = ranges::from(&unread, last.map_or(passed.end, |last| last.end));
+
         let page = rules.count(&details, &ranges::subtract(&unread, &rest));
         missed.dropped += page.dropped;
         missed.uncertain += page.uncertain;

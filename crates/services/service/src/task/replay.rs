@@ -82,13 +82,14 @@ pub fn start_replay(monitor: &Arc<TaskMonitor>, filter: Filter, streams: Vec<Str
     if is_running {
         return;
     }
-    let own = monitor.clone();
+
+    let task = monitor.clone();
     monitor.spawn(async move {
-        if let Err(error) = Box::pin(replay(&own, &filter, &streams)).await {
-            tracing::warn!("{}: {error}; start the replay again", own.label());
-            own.update(|status| status.failures += 1);
+        if let Err(error) = Box::pin(replay(&task, &filter, &streams)).await {
+            tracing::warn!("{}: {error}; start the replay again", task.label());
+            task.update(|status| status.failures += 1);
         }
-        own.update(|status| status.replaying = false);
+        task.update(|status| status.replaying = false);
     });
 }
 
@@ -108,6 +109,7 @@ fn failed(error: RequestError) -> TaskError {
     TaskError::failed("replay the dead letters", error)
 }
 
+/// Gives the task its dead letters in batches, and stores the progress after each batch.
 async fn replay(
     monitor: &TaskMonitor,
     filter: &Filter,
@@ -122,6 +124,7 @@ async fn replay(
         Some(input) => find_streams(&client, &input).await?,
         None => Vec::new(),
     };
+
     // The records that fail again are stored after these ends, and wait for the next replay.
     let mut ends = Vec::new();
     for stream in streams {
@@ -131,27 +134,21 @@ async fn replay(
             ends.push((stream.id, partition, details.map_err(failed)?.contents.end));
         }
     }
+
     for (stream, partition, end) in ends {
         let key = format!("{:x}/{partition}", u128::from_be_bytes(stream));
         let mut next = offsets.get(&key).copied().filter(|next| *next <= end).unwrap_or(0);
         loop {
-            let mut found =
+            let mut records =
                 read(&client, stream, (partition, next), filter, Some(BATCH_RECORDS)).await?;
-            found.retain(|one| one.offset < end);
-            let Some(last) = found.last() else { break };
+            records.retain(|record| record.offset < end);
+            let Some(last) = records.last() else { break };
             next = last.offset + 1;
-            let mut letters = VecDeque::new();
-            for FoundRecord { record, .. } in found {
-                if let Some((task, mut letter)) = Rejected::of_letter(&record)
-                    && task == monitor.label()
-                    && letter.has_content()
-                    && restore(&client, &origins, &mut letter).await?
-                {
-                    letters.push_back(letter);
-                }
-            }
+
+            let letters = replayable_letters(&client, monitor, &origins, records).await?;
             let count = letters.len() as u64;
             monitor.replays().deliver(letters).await;
+
             offsets.insert(key.clone(), next);
             let value = Some(encode_position(&offsets)?);
             slot.write(&client, None, Vec::new(), value).await.map_err(failed)?;
@@ -159,6 +156,28 @@ async fn replay(
         }
     }
     Ok(())
+}
+
+/// Returns the dead letters among these records that belong to the task and can be processed again.
+async fn replayable_letters(
+    client: &LocalClient,
+    monitor: &TaskMonitor,
+    origins: &[StreamStatus],
+    records: Vec<FoundRecord>,
+) -> Result<VecDeque<Rejected>, TaskError> {
+    let mut letters = VecDeque::new();
+    for FoundRecord { record, .. } in records {
+        if let Some((task, mut letter)) = Rejected::of_letter(&record)
+            && task == monitor.label()
+            && letter.has_content()
+        {
+            let is_usable = restore(client, origins, &mut letter).await?;
+            if is_usable {
+                letters.push_back(letter);
+            }
+        }
+    }
+    Ok(letters)
 }
 
 async fn read(
@@ -184,16 +203,21 @@ async fn restore(
     letter: &mut Rejected,
 ) -> Result<bool, TaskError> {
     letter.record.properties_mut().sender = None;
-    let Some((subject, position)) = letter.local_subject().zip(letter.position) else {
-        return Ok(true);
-    };
+    let Some(subject) = letter.local_subject() else { return Ok(true) };
+    let Some((partition, offset)) = letter.position else { return Ok(true) };
+
     let is_event = is_server_event(subject.as_bytes());
     let filter = Filter::literal(&subject);
     for stream in origins {
-        if position.0 < stream.partitions
-            && (!is_event || stream.name == DEFAULT_STREAM)
-            && let Some(original) = read(client, stream.id, position, &filter, None).await?.pop()
-            && original.offset == position.1
+        let can_have_original =
+            partition < stream.partitions && (!is_event || stream.name == DEFAULT_STREAM);
+        if !can_have_original {
+            continue;
+        }
+
+        let candidate = read(client, stream.id, (partition, offset), &filter, None).await?.pop();
+        if let Some(original) = candidate
+            && original.offset == offset
             && original.record.value == letter.record.value
         {
             letter.record = Record { retain: false, ..original.record };
@@ -201,5 +225,6 @@ async fn restore(
             return Ok(true);
         }
     }
+
     Ok(!is_event)
 }

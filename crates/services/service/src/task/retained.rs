@@ -25,6 +25,7 @@ pub async fn set_retained(
     client: &LocalClient,
     records: &[(Subject, Record)],
 ) -> Result<(), RequestError> {
+    // Only the last retained record of each subject needs a write.
     let mut seen = HashSet::new();
     let mut latest = Vec::new();
     for entry @ (subject, record) in records.iter().rev() {
@@ -32,15 +33,18 @@ pub async fn set_retained(
             latest.push(entry);
         }
     }
-    for chunk in latest.rchunks(CONCURRENT_WRITES) {
+    latest.reverse();
+
+    for chunk in latest.chunks(CONCURRENT_WRITES) {
         let mut replies = Vec::with_capacity(chunk.len());
-        for (subject, record) in chunk.iter().rev() {
+        for (subject, record) in chunk {
             let mut publish = Publish::new(Address::shared(subject.clone()), record.clone());
             publish.record.make_persistent();
             publish.ack_level = AckLevel::Stored;
             publish.retain_only = true;
             replies.push((subject, client.send(Request::Publish(publish))));
         }
+
         for (subject, reply) in replies {
             let Err(error) = reply.await else { continue };
             // The broker counts these rejections, and they must not stop the other records.

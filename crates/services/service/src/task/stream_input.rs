@@ -113,7 +113,7 @@ impl StreamInput {
         number: u32,
         origin: Origin<'_>,
     ) -> Result<Self, TaskError> {
-        let mut own = Self {
+        let mut reader = Self {
             cx,
             name: String::from_utf8_lossy(&stream.name).into_owned(),
             id: stream.id,
@@ -124,30 +124,35 @@ impl StreamInput {
             new_gaps: 0,
             has_removals: false,
         };
+
         for partition in 0..stream.partitions as usize {
-            let history = History::from(own.inspect(partition).await?.contents);
-            own.has_removals |= history.first > history.start();
+            let history = History::from(reader.inspect(partition).await?.contents);
+            reader.has_removals |= history.first > history.start();
+
             let creation = CopyPosition::at(history.start());
             let mut passed = match origin {
                 // An added partition has only records that the task has wanted.
-                Origin::Stored(all) | Origin::Unused(all) => {
-                    all.of_partition(partition).unwrap_or(creation)
+                Origin::Stored(stored) | Origin::Unused(stored) => {
+                    stored.of_partition(partition).unwrap_or(creation)
                 }
                 Origin::Creation => creation,
                 Origin::At(Start::First) => CopyPosition::at(history.first),
                 Origin::At(Start::New) => CopyPosition::at(history.end),
             };
-            let gaps = passed.rewind(&history, own.cx.monitor.label());
-            // The gaps before the first read are not losses.
-            let (gaps, next) = match origin {
-                Origin::Stored(_) | Origin::Creation => (gaps, passed.next),
-                Origin::Unused(_) | Origin::At(_) => (0, passed.next.max(history.first)),
+
+            let gaps = passed.rewind(&history, reader.cx.monitor.label());
+            let next = match origin {
+                Origin::Stored(_) | Origin::Creation => {
+                    reader.new_gaps += gaps;
+                    passed.next
+                }
+                // The gaps before the first read are not losses.
+                Origin::Unused(_) | Origin::At(_) => passed.next.max(history.first),
             };
-            own.new_gaps += gaps;
             passed.advance(&history, next, stream.partitions as usize);
-            own.partitions.push(Partition::new(passed));
+            reader.partitions.push(Partition::new(passed));
         }
-        Ok(own)
+        Ok(reader)
     }
 
     /// Checks that the task can still read all records of its input in this stream.
@@ -161,15 +166,19 @@ impl StreamInput {
 
     /// Returns the position of the first record that was not popped.
     pub(super) fn position(&self) -> StreamPosition {
-        let of_partition = |one: &Partition| {
-            let mut position = one.passed.clone();
-            position.advance(&one.history, one.position(), self.partitions.len());
-            (one.position(), position.epochs)
-        };
-        let (offsets, epochs) = self.partitions.iter().map(of_partition).unzip();
-        let passed = self.partitions.iter().map(|one| &one.passed).enumerate();
-        let gaps = passed.filter(|(_, passed)| passed.origin_gaps > 0);
-        let origin_gaps = gaps.map(|(at, passed)| (at.to_string(), passed.origin_gaps)).collect();
+        let mut offsets = Vec::with_capacity(self.partitions.len());
+        let mut epochs = Vec::with_capacity(self.partitions.len());
+        let mut origin_gaps = BTreeMap::new();
+        for (index, partition) in self.partitions.iter().enumerate() {
+            let mut passed = partition.passed.clone();
+            passed.advance(&partition.history, partition.position(), self.partitions.len());
+
+            offsets.push(partition.position());
+            epochs.push(passed.epochs);
+            if partition.passed.origin_gaps > 0 {
+                origin_gaps.insert(index.to_string(), partition.passed.origin_gaps);
+            }
+        }
         StreamPosition { stream_id: self.id, offsets, epochs, origin_gaps }
     }
 
@@ -276,27 +285,34 @@ impl StreamInput {
         // After a new deny, the broker withholds records, which the position must not pass.
         self.authorize()?;
         let batch = reply.map_err(|error| self.failed(error))?;
+
         // A client can copy records of any subject into its own stream, and so imitate events.
-        let has_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
-        let has_copies =
+        let trusts_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
+        let skips_copies =
             self.cx.input.stream.is_none() && broker_api::is_site_buffer(self.name.as_ref());
-        let has_others = self.cx.input.filter.iter().len() > 1;
+        // The request has one covering filter, which can match further subjects.
+        let needs_filtering = self.cx.input.filter.iter().len() > 1;
+
         for (PartitionOffset { partition, offset }, message) in batch.messages {
-            if let (Some(one), Some(subject)) =
-                (self.partitions.get_mut(partition as usize), message.subject())
-                && (!has_others || self.cx.input.filter.matches(subject))
-                && !(has_copies && broker_api::is_buffered_copy(&message.record))
-                && (has_events || !is_server_event(subject.as_bytes()))
-                && (subject.as_bytes() != AUDIT.as_bytes() || self.name == AUDIT_STREAM)
-            {
-                let subject = subject.clone();
-                let record = message.record.clone();
-                one.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });
+            let Some(state) = self.partitions.get_mut(partition as usize) else { continue };
+            let Some(subject) = message.subject() else { continue };
+            let is_skipped = (needs_filtering && !self.cx.input.filter.matches(subject))
+                || (skips_copies && broker_api::is_buffered_copy(&message.record))
+                || (!trusts_events && is_server_event(subject.as_bytes()))
+                || (subject.as_bytes() == AUDIT.as_bytes() && self.name != AUDIT_STREAM);
+            if is_skipped {
+                continue;
             }
+
+            let subject = subject.clone();
+            let record = message.record.clone();
+            state.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });
         }
+
         self.first = batch.next_offsets.first().map_or(0, |first| first.partition as usize);
         for PartitionOffset { partition, offset } in batch.next_offsets {
             let partition = partition as usize;
+            // The reply also reports the partitions that were added to the stream.
             while self.partitions.len() <= partition {
                 self.partitions.push(Partition::new(CopyPosition::default()));
             }
@@ -311,13 +327,15 @@ impl StreamInput {
     /// Moves a partition to the offset after a read, and counts the records that the read has missed.
     fn pass(&mut self, partition: usize, history: &History, next: u64) {
         let count = self.partitions.len();
-        let one = &mut self.partitions[partition];
-        let unread = one.next..one.buffer.front().map_or(next, |first| first.offset);
-        self.cx.monitor.count_expired(history.missed(unread) + history.lost_in(one.next..next));
-        one.passed.advance(&one.history, one.next, count);
-        one.history = history.excerpt(one.next..next);
-        one.next = next;
-        for input in &mut one.buffer {
+        let state = &mut self.partitions[partition];
+        let unread = state.next..state.buffer.front().map_or(next, |first| first.offset);
+        self.cx.monitor.count_expired(history.missed(unread) + history.lost_in(state.next..next));
+
+        state.passed.advance(&state.history, state.next, count);
+        state.history = history.excerpt(state.next..next);
+        state.next = next;
+
+        for input in &mut state.buffer {
             let epoch = history.epochs.iter().rfind(|(_, first)| *first <= input.offset);
             input.epoch = epoch.map_or(0, |(id, _)| *id);
         }
@@ -331,6 +349,7 @@ impl StreamInput {
         if history.end <= next {
             return Ok(false);
         }
+
         let found =
             self.cx.input.has_record(&self.cx.client, self.id, partition as u32, next).await;
         let has_more = found.map_err(|error| self.failed(error))?;

@@ -65,6 +65,7 @@ impl SubjectTemplate {
                 (SUBJECT | GROUP, _) => "+/#".to_owned(),
                 (literal, _) => literal.to_owned(),
             });
+            // No level can follow `#`, which already matches the rest.
             if levels.last().is_some_and(|last| last.ends_with('#')) {
                 break;
             }

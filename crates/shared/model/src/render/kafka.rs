@@ -41,11 +41,15 @@ pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if let Some(&byte) = name.iter().find(|&&byte| byte != b'.' && !is_in_alphabet(byte)) {
         return Err(SubjectError::Byte(byte));
     }
-    let escaped = name.windows(2).any(|pair| pair == b"_x");
-    if escaped && !name.strip_suffix(ENDING).is_some_and(is_forbidden) {
-        return read_dotted(name, read_token);
-    }
-    let tokens = if escaped { name.strip_suffix(ENDING).unwrap_or(name) } else { name };
+
+    let has_escapes = name.windows(2).any(|pair| pair == b"_x");
+    let tokens = match name.strip_suffix(ENDING) {
+        // Here the suffix is not an escape: `write` adds it to a name that Kafka forbids.
+        Some(stem) if is_forbidden(stem) => stem,
+        _ if has_escapes => return read_dotted(name, read_token),
+        _ => name,
+    };
+
     let mut canonical = BytesMut::with_capacity(tokens.len());
     extend_replaced(&mut canonical, tokens, b'.', b'/');
     finish(canonical)
@@ -66,6 +70,7 @@ pub fn write(subject: &Subject, out: &mut BytesMut) -> Result<(), RenderError> {
     } else {
         write_dotted(subject, out, write_token);
     }
+
     if out.get(start..).is_some_and(is_forbidden) {
         out.extend_from_slice(ENDING);
     }

@@ -30,15 +30,16 @@ pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if name.is_empty() {
         return Err(SubjectError::Empty);
     }
+
     // A short name cannot exceed the limits.
     if name.len() < 2 * SUBJECT_LEVELS_MAX {
         let mut canonical = Box::<[u8]>::from(name);
-        if is_plain(name, b'.', |at| canonical[at] = b'/')
-            && (name.is_ascii() || check_utf8(name).is_ok())
-        {
+        let needs_no_escapes = is_plain(name, b'.', |separator| canonical[separator] = b'/');
+        if needs_no_escapes && (name.is_ascii() || check_utf8(name).is_ok()) {
             return Ok(Subject::from_checked(canonical.into()));
         }
     }
+
     check_utf8(name)?;
     read_dotted(name, read_token)
 }
@@ -47,11 +48,13 @@ pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
 pub fn write(subject: &Subject, out: &mut BytesMut) {
     let canonical = subject.as_bytes();
     let start = out.len();
+    // Most names need no escapes, so the separators are first replaced in a plain copy.
     out.extend_from_slice(canonical);
     let name = &mut out[start..];
     if is_plain(canonical, b'/', |at| name[at] = b'.') {
         return;
     }
+
     out.truncate(start);
     if canonical.is_empty() {
         out.put_slice(b"%00");
@@ -103,7 +106,9 @@ pub(crate) fn read_token(text: &[u8], canonical: &mut BytesMut) -> Result<(), Su
     if let Some(&blank) = text.iter().find(|&&byte| is_blank(byte)) {
         return Err(SubjectError::Byte(blank));
     }
+
     match WHOLE.decode_whole(text) {
+        // `%00` is the empty token.
         Some(WholeToken::Byte(0)) => {}
         Some(WholeToken::Byte(byte)) => CANONICAL.encode(&[byte], canonical),
         Some(WholeToken::Text(raw)) => CANONICAL.encode(&raw, canonical),

@@ -28,7 +28,7 @@ pub(super) struct Lookaround {
 impl Lookaround {
     pub(super) fn new(text: &str) -> Result<Self, String> {
         let tree = Expr::parse_tree(text).map_err(|error| error.to_string())?;
-        let weight = weight(&tree.expr, false)?;
+        let weight = weight(&tree.expr, Nesting::OutsideLookaround)?;
         let cost = weight * COST_PER_WEIGHT;
 
         // Each choice can double the number of states, as in `.*a.{20}`.
@@ -42,8 +42,9 @@ impl Lookaround {
             .backtrack_limit(STEPS_MAX)
             .delegate_size_limit(PART_BYTES_MAX)
             .delegate_dfa_size_limit(PART_BYTES_MAX)
-            .build();
-        Ok(Self { regex: regex.map_err(|error| error.to_string())?, cost, memory })
+            .build()
+            .map_err(|error| error.to_string())?;
+        Ok(Self { regex, cost, memory })
     }
 }
 
@@ -52,22 +53,33 @@ pub(super) fn is_in(text: &str) -> bool {
     ["(?!", "(?=", "(?<!", "(?<="].into_iter().any(|start| text.contains(start))
 }
 
+/// The place of a subexpression.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Nesting {
+    OutsideLookaround,
+    InsideLookaround,
+}
+
 /// Returns the number of elements of an expression whose counted repetitions are written out.
-fn weight(expr: &Expr, is_in_lookaround: bool) -> Result<usize, String> {
+fn weight(expr: &Expr, nesting: Nesting) -> Result<usize, String> {
     let is_lookaround = matches!(expr, Expr::LookAround(..));
     let is_plain = matches!(expr, Expr::Empty | Expr::Any { .. } | Expr::Literal { .. })
         || matches!(expr, Expr::Assertion(_) | Expr::Delegate { .. } | Expr::Repeat { .. })
         || matches!(expr, Expr::Concat(_) | Expr::Alt(_) | Expr::Group(_));
-    if !is_plain && (!is_lookaround || is_in_lookaround) {
+    let is_supported = is_plain || (is_lookaround && nesting == Nesting::OutsideLookaround);
+    if !is_supported {
         return Err("nested lookarounds, backreferences and atomic groups are not supported".into());
     }
+
+    let child_nesting = if is_lookaround { Nesting::InsideLookaround } else { nesting };
     let mut sum = if is_lookaround { LOOKAROUND_WEIGHT } else { 1 };
     for child in expr.children_iter() {
-        sum += weight(child, is_in_lookaround || is_lookaround)?;
+        sum += weight(child, child_nesting)?;
     }
     if let Expr::Repeat { lo, hi, .. } = *expr {
         sum = sum.saturating_mul(copies(lo, hi));
     }
+
     if sum > WEIGHT_MAX {
         return Err("it is too large for a pattern with lookarounds; use several policies".into());
     }

@@ -27,6 +27,8 @@ use crate::fs::vfs::{Vfs, VfsFile};
 const OPEN_MAX: usize = 256;
 /// The memory that the cache itself needs for each index, which is as much as a small index has.
 const INDEX_ENTRY_BYTES: usize = 128;
+/// The unreadable offsets of damage that affects no record.
+const NO_RECORDS: std::ops::Range<Offset> = 0..0;
 
 /// Opens data files on demand and runs queries on their extents.
 #[derive(Debug)]
@@ -85,16 +87,25 @@ impl DataFileCache {
         }
         let kind = self.kinds.read().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
         let Some(kind) = kind else { return Ok(None) };
-        let opened = DataFile::open(&self.vfs, id, kind).map(Arc::new);
-        if let Ok(data_file) = &opened {
-            lock(&self.open).insert(id, data_file.clone(), data_file::names(id, kind).count());
-        }
-        let opened = opened.or_else(|error| {
-            let Some(damage) = damage.filter(|_| error.is_damage()) else { return Err(error) };
-            let unchecked = DataFile::open_unchecked(&self.vfs, id, kind)?;
-            damage.skip(0..0, &error);
-            Ok(Arc::new(unchecked))
-        });
+
+        let opened = match (DataFile::open(&self.vfs, id, kind), damage) {
+            (Ok(data_file), _) => {
+                let data_file = Arc::new(data_file);
+                let handles = data_file::names(id, kind).count();
+                lock(&self.open).insert(id, data_file.clone(), handles);
+                Ok(data_file)
+            }
+            // The unchecked file is not cached, so a reader without a sink still gets the error.
+            (Err(error), Some(damage)) if error.is_damage() => {
+                let unchecked = DataFile::open_unchecked(&self.vfs, id, kind);
+                if unchecked.is_ok() {
+                    damage.skip(NO_RECORDS, &error);
+                }
+                unchecked.map(Arc::new)
+            }
+            (Err(error), _) => Err(error),
+        };
+
         match opened {
             // A merge may have removed the file since the lookup.
             Err(_) if !self.knows(id) => Ok(None),
@@ -109,9 +120,10 @@ impl DataFileCache {
         damage: &dyn DamageSink,
     ) -> Result<Vec<data_file::ExtentMeta>, FetchError> {
         let read = || self.open(id, None)?.map(|data_file| data_file.directory()).transpose();
+        // A failure counts as damage only if it repeats.
         let directory = read().or_else(|_| read()).map_err(|error| {
             if error.is_damage() {
-                damage.skip(0..0, &error);
+                damage.skip(NO_RECORDS, &error);
             }
             unreadable(&error)
         });
@@ -145,13 +157,13 @@ impl DataFileCache {
     /// Like [`Self::queries`], for the extents of an object.
     pub(crate) fn object_queries<'a>(
         &'a self,
-        found: &ObjectExtent,
+        extent: &ObjectExtent,
         name: String,
         file: Arc<dyn VfsFile>,
         damage: Option<&'a dyn DamageSink>,
     ) -> ExtentQueries<'a> {
-        let (id, clock_shift_ms) =
-            found.link.map_or((found.extent.file, 0), |link| (link.pack, link.clock_shift_ms));
+        let id = extent.link.map_or(extent.extent.file, |link| link.pack);
+        let clock_shift_ms = extent.link.map_or(0, |link| link.clock_shift_ms);
         let object = Some(Arc::new(DataFile::from_pack(FileId(id), name, file)));
         ExtentQueries { cache: self, damage, object, clock_shift_ms }
     }
@@ -188,22 +200,32 @@ impl ExtentQueries<'_> {
             let Some(data_file) = data_file else { return Ok(None) };
             Ok(Some((self.cache.index(&data_file, extent)?, data_file)))
         };
-        let (index, data_file) = match (open(), self.damage) {
-            (Err(error), Some(damage)) if error.is_damage() => match open() {
-                Err(error) if error.is_damage() => {
-                    damage.skip(extent.base..extent.last + 1, &error);
-                    return damage.check_fatal().map(|()| T::default());
-                }
-                again => again,
-            },
-            (opened, _) => opened,
+
+        let mut opened = open();
+        if let Some(damage) = self.damage
+            && opened.as_ref().is_err_and(DataFileError::is_damage)
+        {
+            // A failure counts as damage only if it repeats.
+            opened = open();
+            if let Err(error) = &opened
+                && error.is_damage()
+            {
+                damage.skip(extent.base..extent.last + 1, error);
+                damage.check_fatal()?;
+                return Ok(T::default());
+            }
         }
-        .map_err(|error| unreadable(&error))?
-        .ok_or(FetchError::Moved)?;
+        let opened = opened.map_err(|error| unreadable(&error))?;
+        // A merge has removed the file, so the caller must look up the extent again.
+        let Some((index, data_file)) = opened else { return Err(FetchError::Moved) };
+
         let mut reader = data_file.reader(&index);
         reader.damage = self.damage;
-        let found = query(&reader).map_err(|error| unreadable(&error))?;
-        self.damage.map_or(Ok(()), DamageSink::check_fatal).map(|()| found)
+        let result = query(&reader).map_err(|error| unreadable(&error))?;
+        if let Some(damage) = self.damage {
+            damage.check_fatal()?;
+        }
+        Ok(result)
     }
 
     /// Returns the last visible offset of each subject in an extent.
@@ -333,8 +355,8 @@ fn record_filter<'a>(
     hidden: &DeletedOffsets,
     hides: &'a dyn Fn(Offset) -> bool,
 ) -> RecordFilter<'a> {
-    let any = hidden.first > extent.base || hidden.any_deleted(extent.base, extent.last);
-    RecordFilter { filter, hidden: any.then_some(hides) }
+    let has_hidden = hidden.first > extent.base || hidden.any_deleted(extent.base, extent.last);
+    RecordFilter { filter, hidden: has_hidden.then_some(hides) }
 }
 
 fn stored(batch: FlushedBatch) -> StoredBatch {
@@ -411,6 +433,7 @@ impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
         }
     }
 
+    /// Evicts entries until the new one fits or the cache is empty, and then adds it.
     fn insert(&mut self, key: K, value: V, weight: usize) {
         while self.weight + weight > self.limit
             && let Some(oldest) = self.order.pop_front()
@@ -421,11 +444,12 @@ impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
                     self.order.push_back(oldest);
                 }
                 Some(_) => self.evict(&oldest),
-                None => {}
+                None => debug_assert!(false, "every key in the eviction order has an entry"),
             }
         }
-        if let Some(before) = self.map.insert(key, Entry { value, weight, used: false }) {
-            self.weight -= before.weight;
+
+        if let Some(replaced) = self.map.insert(key, Entry { value, weight, used: false }) {
+            self.weight -= replaced.weight;
         } else {
             self.order.push_back(key);
         }

@@ -31,6 +31,18 @@ use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length, put_n
 use crate::format::frame::Frame;
 
 const DATA_HEADER_BYTES: usize = 34;
+/// The positions of two fields in the header of a DATA frame's body.
+const CODEC_AT: usize = 20;
+const PAYLOAD_LENGTH_AT: usize = 30;
+
+/// The low byte of a record batch's attributes, and its bits that name the compression codec.
+const BATCH_ATTRIBUTES_AT: usize = 22;
+const BATCH_CODEC_MASK: u8 = 0b111;
+
+/// The encoded sizes of list items.
+const TARGET_BYTES: usize = 21;
+const DEDUP_ID_BYTES: usize = 20;
+const REF_STATE_BYTES: usize = 20;
 
 /// Appends the body of a DATA frame. `payload` appends the record batch.
 pub(crate) fn put_batch(
@@ -47,11 +59,15 @@ pub(crate) fn put_batch(
     out.put_u8(mutation.is_copy.into());
     out.put_u32_le(0);
     payload(out);
+
+    // The two zeros in the header stand for the codec and the length, which are known only now.
     let length = out.len() - start - DATA_HEADER_BYTES;
     let length = u32::try_from(length).expect("a frame is at most 264 MiB");
-    let codec = out.get(start + DATA_HEADER_BYTES + 22).copied().unwrap_or_default() & 7;
-    crate::format::frame::put(out, start + 20, &[codec]);
-    crate::format::frame::put(out, start + 30, &length.to_le_bytes());
+    let attributes = out.get(start + DATA_HEADER_BYTES + BATCH_ATTRIBUTES_AT);
+    let codec = attributes.copied().unwrap_or_default() & BATCH_CODEC_MASK;
+    crate::format::frame::put(out, start + CODEC_AT, &[codec]);
+    crate::format::frame::put(out, start + PAYLOAD_LENGTH_AT, &length.to_le_bytes());
+
     put_subjects(out, &mutation.subjects, mutation.count());
     put_length(out, mutation.targets.len());
     for target in &mutation.targets {
@@ -60,6 +76,7 @@ pub(crate) fn put_batch(
         out.put_u64_le(target.queue_offset);
         out.put_u8(target.priority);
     }
+
     match &mutation.producer {
         None => out.put_u8(0),
         Some(producer) => {
@@ -70,17 +87,20 @@ pub(crate) fn put_batch(
             out.put_i32_le(producer.count);
         }
     }
+
     put_length(out, mutation.dedup_ids.len());
     for (index, id) in &mutation.dedup_ids {
         out.put_u32_le(*index);
         out.put_u128_le(*id);
     }
+
     if mutation.is_copy {
         out.put_i64_le(mutation.appended_ms);
     }
     sizes::encode(out, &mutation.sizes);
 }
 
+/// Appends the subjects of `count` records as runs of equal subjects.
 fn put_subjects(out: &mut Vec<u8>, subjects: &Subjects, count: usize) {
     let put_run = |out: &mut Vec<u8>, records: usize, subject: &Subject| {
         put_length(out, records);
@@ -110,7 +130,7 @@ fn put_subjects(out: &mut Vec<u8>, subjects: &Subjects, count: usize) {
 /// Returns [`EntryError`] if the body is not a valid DATA entry.
 pub(crate) fn payload(frame: &Frame) -> Result<Bytes, EntryError> {
     let bad = EntryError("payload");
-    let mut header = frame.body.get(30..DATA_HEADER_BYTES).ok_or(bad)?;
+    let mut header = frame.body.get(PAYLOAD_LENGTH_AT..DATA_HEADER_BYTES).ok_or(bad)?;
     let length = usize::try_from(header.get_u32_le()).map_err(|_| bad)?;
     let end = DATA_HEADER_BYTES.checked_add(length).filter(|end| *end <= frame.body.len());
     Ok(frame.body.slice(DATA_HEADER_BYTES..end.ok_or(bad)?))
@@ -124,7 +144,7 @@ pub(crate) fn payload_position(frame: &Frame) -> usize {
 /// Returns the record batch in a freshly encoded DATA frame. `frame` starts at the frame header.
 pub(crate) fn payload_of(frame: &[u8]) -> Option<&[u8]> {
     let body = frame.get(crate::format::frame::HEADER_BYTES..)?;
-    let length = usize::try_from(crate::format::frame::u32_at(body, 30)?).ok()?;
+    let length = usize::try_from(crate::format::frame::u32_at(body, PAYLOAD_LENGTH_AT)?).ok()?;
     body.get(DATA_HEADER_BYTES..DATA_HEADER_BYTES + length)
 }
 
@@ -139,20 +159,23 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
     let log = LogId(head.u64()?);
     let base = head.u64()?;
     let count = head.u32()?;
-    head.take(1)?;
+    let _codec = head.u8()?;
     let max_timestamp_ms = head.u64()?.cast_signed();
     let is_copy = head.u8()? != 0;
     let last = base.checked_add(u64::from(count)).and_then(|end| end.checked_sub(1));
     let last = last.filter(|last| *last >= base).ok_or(EntryError("count"))?;
+
     let mut fields = FieldReader { rest: frame.body.clone(), field: "subjects" };
     fields.take(DATA_HEADER_BYTES + payload.len())?;
     let subjects = subjects(&mut fields, count)?;
+
     fields.field = "targets";
-    let targets = fields.list(21, |fields| {
+    let targets = fields.list(TARGET_BYTES, |fields| {
         let index = fields.u32()?;
         let queue = LogId(fields.u64()?);
         Ok(BatchRef { index, queue, queue_offset: fields.u64()?, priority: fields.u8()? })
     })?;
+
     fields.field = "producer";
     let producer = match fields.u8()? {
         0 => None,
@@ -164,8 +187,10 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
             count: fields.u32()?.cast_signed(),
         }),
     };
+
     fields.field = "deduplication ids";
-    let dedup_ids = fields.list(20, |fields| Ok((fields.u32()?, fields.u128()?)))?;
+    let dedup_ids = fields.list(DEDUP_ID_BYTES, |fields| Ok((fields.u32()?, fields.u128()?)))?;
+
     Ok(BatchMeta {
         log,
         base,
@@ -181,6 +206,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
     })
 }
 
+/// Reads the runs of [`put_subjects`], which must cover exactly `count` records.
 fn subjects(fields: &mut FieldReader, count: u32) -> Result<Subjects, EntryError> {
     let bad = EntryError("subjects");
     let runs = fields.list(8, |fields| {
@@ -188,10 +214,12 @@ fn subjects(fields: &mut FieldReader, count: u32) -> Result<Subjects, EntryError
         let name = fields.bytes()?;
         Ok((records, Subject::from_canonical(Bytes::copy_from_slice(&name)).map_err(|_| bad)?))
     })?;
+
     let count = usize::try_from(count).map_err(|_| bad)?;
     if runs.iter().try_fold(0_usize, |sum, (records, _)| sum.checked_add(*records)) != Some(count) {
         return Err(bad);
     }
+
     match runs.as_slice() {
         [(_, subject)] => Ok(Subjects::One(subject.clone())),
         several => {
@@ -313,6 +341,7 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             out.put_i64_le(*clock_ms);
             put_bytes(out, encoded);
         }
+
         Mutation::UpdateRefs { queue, states } => {
             out.put_u8(tag::RELEASE);
             out.put_u64_le(queue.0);
@@ -328,6 +357,7 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             out.put_u64_le(queue.0);
             put_numbers(out, queue_offsets);
         }
+
         Mutation::Cursor { name, log, state } => {
             out.put_u8(tag::CURSOR);
             put_bytes(out, name);
@@ -379,6 +409,8 @@ pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
     Ok(row)
 }
 
+/// The flag of a policy with `indexes_cursors`.
+const INDEXES_CURSORS: u8 = 1;
 /// The flag of a policy that is followed by `[local age: u64][local bytes: u64]`.
 const LOCAL_LIMITS: u8 = 2;
 /// The flag of a policy that ends with `[erasure limit: u64]`.
@@ -389,15 +421,27 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u64_le(policy.max_bytes.unwrap_or(u64::MAX));
     out.put_u32_le(policy.max_per_subject.unwrap_or(0));
     out.put_u8(u8::from(policy.discard == DiscardPolicy::New));
-    let local = [policy.local_max_age_ms, policy.local_max_bytes];
-    let has_local = local != [None, None];
-    let erasure = policy.erase_within_ms.map_or(0, |_| ERASURE_LIMIT);
-    out.put_u8(
-        u8::from(policy.indexes_cursors) | erasure | if has_local { LOCAL_LIMITS } else { 0 },
-    );
+
+    let local_limits = [policy.local_max_age_ms, policy.local_max_bytes];
+    let has_local_limits = local_limits != [None, None];
+    let mut flags = 0;
+    if policy.indexes_cursors {
+        flags |= INDEXES_CURSORS;
+    }
+    if has_local_limits {
+        flags |= LOCAL_LIMITS;
+    }
+    if policy.erase_within_ms.is_some() {
+        flags |= ERASURE_LIMIT;
+    }
+    out.put_u8(flags);
     out.put_u64_le(policy.dedup_window_ms);
-    for limit in local.into_iter().filter(|_| has_local) {
-        out.put_u64_le(limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1)));
+
+    if has_local_limits {
+        // `u64::MAX` stands for `None`, so a limit that is set must stay below it.
+        for limit in local_limits {
+            out.put_u64_le(limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1)));
+        }
     }
     if let Some(limit) = policy.erase_within_ms {
         out.put_u64_le(limit);
@@ -405,23 +449,22 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
 }
 
 pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryError> {
-    let some = |limit: u64| (limit != u64::MAX).then_some(limit);
-    let flags;
+    let limit = |stored: u64| (stored != u64::MAX).then_some(stored);
+    let max_records = limit(fields.u64()?);
+    let max_bytes = limit(fields.u64()?);
+    let max_per_subject = Some(fields.u32()?).filter(|stored| *stored > 0);
+    let discard = if fields.u8()? == 0 { DiscardPolicy::Old } else { DiscardPolicy::New };
+    let flags = fields.u8()?;
+
     Ok(RetentionPolicy {
-        max_records: some(fields.u64()?),
-        max_bytes: some(fields.u64()?),
-        max_per_subject: Some(fields.u32()?).filter(|limit| *limit > 0),
-        discard: match fields.u8()? {
-            0 => DiscardPolicy::Old,
-            _ => DiscardPolicy::New,
-        },
-        indexes_cursors: {
-            flags = fields.u8()?;
-            flags & 1 != 0
-        },
+        max_records,
+        max_bytes,
+        max_per_subject,
+        discard,
+        indexes_cursors: flags & INDEXES_CURSORS != 0,
         dedup_window_ms: fields.u64()?,
-        local_max_age_ms: if flags & LOCAL_LIMITS == 0 { None } else { some(fields.u64()?) },
-        local_max_bytes: if flags & LOCAL_LIMITS == 0 { None } else { some(fields.u64()?) },
+        local_max_age_ms: if flags & LOCAL_LIMITS == 0 { None } else { limit(fields.u64()?) },
+        local_max_bytes: if flags & LOCAL_LIMITS == 0 { None } else { limit(fields.u64()?) },
         erase_within_ms: if flags & ERASURE_LIMIT == 0 { None } else { Some(fields.u64()?) },
     })
 }
@@ -500,6 +543,7 @@ pub(crate) fn mutations(frame: &Frame) -> Result<Vec<Mutation>, EntryError> {
     Ok(mutations)
 }
 
+/// Reads one mutation of [`put_mutation`].
 fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
     Ok(match fields.u8()? {
         tag::LOG => Mutation::Log(log(fields)?),
@@ -526,17 +570,19 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
             extent: extent(fields)?,
             subjects: subject_offsets(fields)?,
         },
+
         tag::SETTLE => {
             Mutation::Settle { queue: LogId(fields.u64()?), queue_offsets: fields.numbers()? }
         }
         tag::RELEASE => Mutation::UpdateRefs {
             queue: LogId(fields.u64()?),
-            states: fields.list(20, |fields| {
+            states: fields.list(REF_STATE_BYTES, |fields| {
                 let queue_offset = fields.u64()?;
                 let deliveries = fields.u32()?;
                 Ok(RefState { queue_offset, deliveries, expires_ms: fields.i64()? })
             })?,
         },
+
         tag::CURSOR => {
             // The state keeps the name until the next checkpoint, and must not keep the group too.
             let name = Bytes::copy_from_slice(&fields.bytes()?);

@@ -30,34 +30,47 @@ pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -
     if is_valid(bytes) {
         return Some(bytes.clone());
     }
+
+    // The bit is in the first invalid frame, or in the padding after it or after the last frame.
     let seed = frame::seed(uuid);
-    let mut at = HEADER_BYTES;
-    while let Ok(frame) = frame::decode(bytes, at, seed) {
-        at += frame::padded(frame.length);
+    let mut start = HEADER_BYTES;
+    while let Ok(frame) = frame::decode(bytes, start, seed) {
+        start += frame::padded(frame.length);
     }
-    // The bit is in the checked part of this frame, in the padding, or in its length or checksum.
-    let end = match at < header.length {
-        true => at.saturating_add(u32_at(bytes, at)? as usize),
-        false => at,
-    };
-    let checked = bytes.get(at + 8..end).and_then(|checked| {
-        let difference = crc32c::crc32c_append(seed, checked) ^ u32_at(bytes, at + 4)?;
-        Some((at + 8) * 8 + locate(difference, checked.len())?)
+    let has_invalid_frame = start < header.length;
+    let length = if has_invalid_frame { u32_at(bytes, start)? as usize } else { 0 };
+    let end = start.saturating_add(length);
+
+    // A frame starts with its length and its checksum, which locates a bit in the rest.
+    let crc_at = start + size_of::<u32>();
+    let checked_at = crc_at + size_of::<u32>();
+    let checked_bit = bytes.get(checked_at..end).and_then(|checked| {
+        let difference = crc32c::crc32c_append(seed, checked) ^ u32_at(bytes, crc_at)?;
+        Some(checked_at * 8 + locate(difference, checked.len())?)
     });
-    let mut after = bytes.iter().enumerate().skip(end);
-    let padding = after.find(|(_, byte)| **byte != 0);
-    let padding = padding.map(|(at, byte)| at * 8 + byte.trailing_zeros() as usize);
-    let bits = checked.into_iter().chain(padding).chain(at * 8..(at + 8) * 8);
-    bits.filter_map(|bit| with_flipped(bytes, bit)).find(is_valid)
+
+    // Padding consists of zeros, so its first set bit is a candidate.
+    let first_nonzero = bytes.iter().enumerate().skip(end).find(|(_, byte)| **byte != 0);
+    let padding_bit =
+        first_nonzero.map(|(position, byte)| position * 8 + byte.trailing_zeros() as usize);
+
+    let length_and_crc_bits = start * 8..checked_at * 8;
+    let candidates = checked_bit.into_iter().chain(padding_bit).chain(length_and_crc_bits);
+    candidates.filter_map(|bit| with_flipped(bytes, bit)).find(is_valid)
 }
 
 /// Returns the bit of a message of `length` bytes that changes its checksum by `difference`.
-fn locate(difference: u32, length: usize) -> Option<usize> {
+pub(crate) fn locate(difference: u32, length: usize) -> Option<usize> {
+    // The checksum is linear: each bit changes it by a value that depends only on the distance of
+    // that bit from the end.
     let mut change = 1_u32;
-    (0..length * 8).rev().find(|_| {
+    for bit in (0..length * 8).rev() {
         change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
-        change == difference
-    })
+        if change == difference {
+            return Some(bit);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -112,11 +112,16 @@ pub(crate) fn encode(
     ext(out);
     let ext_length = u16::try_from(out.len() - start - HEADER_BYTES);
     body(out);
+
     let length = out.len() - start;
-    let (Ok(ext_length), true) = (ext_length, length <= FRAME_BYTES_MAX) else {
-        out.truncate(start);
-        return Err(FrameError::Length);
+    let ext_length = match ext_length {
+        Ok(ext_length) if length <= FRAME_BYTES_MAX => ext_length,
+        Ok(_) | Err(_) => {
+            out.truncate(start);
+            return Err(FrameError::Length);
+        }
     };
+
     let length_wire = u32::try_from(length).expect("checked against FRAME_BYTES_MAX");
     put(out, start, &length_wire.to_le_bytes());
     put(out, start + 8, &[kind as u8, flags]);
@@ -148,6 +153,7 @@ pub(crate) fn decode_unsealed(bytes: &Bytes, at: usize) -> Result<Frame, FrameEr
     decode_with(bytes, at, |_| 0)
 }
 
+/// Decodes the frame at position `at`. `checksum` computes the value that its header must have.
 fn decode_with(
     bytes: &Bytes,
     at: usize,
@@ -158,17 +164,16 @@ fn decode_with(
     if !(HEADER_BYTES..=FRAME_BYTES_MAX).contains(&length) {
         return Err(FrameError::Length);
     }
-    let all = bytes.get(at..at + length).ok_or(FrameError::Length)?;
-    let (head, _) = all.split_at(HEADER_BYTES);
-    let &[_, _, _, _, c0, c1, c2, c3, kind, flags, e0, e1, ..] = head else {
-        return Err(FrameError::Length);
-    };
-    let checked = all.get(8..).ok_or(FrameError::Length)?;
-    if checksum(checked) != u32::from_le_bytes([c0, c1, c2, c3]) {
+
+    let frame = bytes.get(at..at + length).ok_or(FrameError::Length)?;
+    let checked = frame.get(8..).ok_or(FrameError::Length)?;
+    if u32_at(frame, 4) != Some(checksum(checked)) {
         return Err(FrameError::Checksum);
     }
+
+    let &[kind, flags, ext_low, ext_high, ..] = checked else { return Err(FrameError::Length) };
     let kind = FrameKind::from_wire(kind).ok_or(FrameError::Kind(kind))?;
-    let ext_end = HEADER_BYTES + usize::from(u16::from_le_bytes([e0, e1]));
+    let ext_end = HEADER_BYTES + usize::from(u16::from_le_bytes([ext_low, ext_high]));
     if ext_end > length {
         return Err(FrameError::Length);
     }
@@ -176,10 +181,11 @@ fn decode_with(
     if padding.iter().any(|byte| *byte != 0) {
         return Err(FrameError::Padding);
     }
+
     Ok(Frame {
         kind,
         flags,
-        entries: u32_at(head, 28).ok_or(FrameError::Length)?,
+        entries: u32_at(frame, 28).ok_or(FrameError::Length)?,
         ext: bytes.slice(at + HEADER_BYTES..at + ext_end),
         body: bytes.slice(at + ext_end..at + length),
         at,

@@ -55,10 +55,14 @@ impl GroupHeader {
         if !magic_matches || crc32c::crc32c_append(seed, head.get(..60)?) != u32_at(head, 60)? {
             return None;
         }
+
+        // This includes the flags, which must be 0.
         let format = u32_at(head, 4)?;
         let length = usize::try_from(u32_at(head, 40)?).ok()?;
-        let known = format == u32::from(FORMAT);
-        (known && (HEADER_BYTES..=GROUP_BYTES_MAX).contains(&length)).then_some(())?;
+        if format != u32::from(FORMAT) || !(HEADER_BYTES..=GROUP_BYTES_MAX).contains(&length) {
+            return None;
+        }
+
         Some(Self {
             lsn: u64_at(head, 24)?,
             durable_lsn: u64_at(head, 32)?,
@@ -102,9 +106,12 @@ pub fn decode_frames(
     header: &GroupHeader,
     uuid: &Uuid,
 ) -> Result<Vec<Frame>, GroupError> {
+    if bytes.len() < header.length {
+        return Err(GroupError::Short);
+    }
+    let body = bytes.slice(..header.length);
+
     let seed = frame::seed(uuid);
-    let body = bytes.get(..header.length).map(|_| bytes.slice(..header.length));
-    let body = body.ok_or(GroupError::Short)?;
     let mut frames = Vec::new();
     let mut crc = seed;
     let mut at = HEADER_BYTES;
@@ -115,12 +122,14 @@ pub fn decode_frames(
         at += frame::padded(frame.length);
         frames.push(frame);
     }
+
     if at != header.length || frames.len() as u64 != u64::from(header.frames) {
         return Err(GroupError::Frames);
     }
     if crc != header.frames_crc {
         return Err(GroupError::Frames);
     }
+
     let end = usize::try_from(header.padded()).map_err(|_| GroupError::Short)?;
     let padding = bytes.get(header.length..end).ok_or(GroupError::Short)?;
     if padding.iter().any(|byte| *byte != 0) {
@@ -280,12 +289,15 @@ pub(crate) fn reseal(
     seal(bytes, &frames, &GroupHeader { durable_lsn, ..*header }, uuid)
 }
 
+/// Sets the checksums of the frames at these positions, and writes the header. Returns `None` if a
+/// frame is out of bounds.
 fn seal(bytes: &mut [u8], frames: &[usize], header: &GroupHeader, uuid: &Uuid) -> Option<()> {
     let seed = frame::seed(uuid);
     let mut crc = seed;
     for start in frames {
         crc = crc32c::crc32c_append(crc, frame::seal(bytes, *start, seed)?);
     }
+
     put(bytes, 0, &MAGIC.to_le_bytes());
     put(bytes, 4, &u32::from(FORMAT).to_le_bytes());
     put(bytes, 8, uuid);

@@ -35,6 +35,14 @@ const PURGE: u8 = 4;
 const COMMIT: u8 = 5;
 const CONTENT_VERSION: u8 = 1;
 
+/// The stored kind of each entry payload.
+mod payload_kind {
+    pub(super) const BLANK: u8 = 0;
+    pub(super) const MEMBERSHIP: u8 = 1;
+    pub(super) const EPOCH: u8 = 2;
+    pub(super) const GROUP: u8 = 3;
+}
+
 /// The header of a planned group's content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContentHeader {
@@ -55,7 +63,8 @@ impl ContentHeader {
     pub(crate) fn decode(content: &[u8]) -> Result<Self, EntryError> {
         let clock_ms = frame::u64_at(content, 8).unwrap_or_default().cast_signed();
         let header = Self { clock_ms, is_control: content.get(1) == Some(&1) };
-        content.starts_with(&header.encode()).then_some(header).ok_or(EntryError("header"))
+        // Encoding it again also checks the version and the zeros.
+        if content.starts_with(&header.encode()) { Ok(header) } else { Err(EntryError("header")) }
     }
 }
 
@@ -117,20 +126,24 @@ pub(crate) fn push_entry(
     entry: &Entry,
     is_effective: bool,
 ) -> Result<usize, FrameError> {
-    let mut frames: &[u8] = &[];
+    let frames: &[u8] = if let EntryPayload::Group(planned) = &entry.payload {
+        planned.content.get(HEADER_BYTES..).unwrap_or_default()
+    } else {
+        &[]
+    };
+
     let body = |out: &mut Vec<u8>| {
         put_id(out, entry.id);
         match &entry.payload {
-            EntryPayload::Blank => out.put_u8(0),
+            EntryPayload::Blank => out.put_u8(payload_kind::BLANK),
             EntryPayload::Membership(members) => {
-                out.put_u8(1);
+                out.put_u8(payload_kind::MEMBERSHIP);
                 out.put_slice(members);
             }
-            EntryPayload::Epoch => out.put_u8(2),
+            EntryPayload::Epoch => out.put_u8(payload_kind::EPOCH),
             EntryPayload::Group(planned) => {
                 let header = ContentHeader::decode(&planned.content).unwrap_or_default();
-                frames = planned.content.get(HEADER_BYTES..).unwrap_or_default();
-                out.put_u8(3);
+                out.put_u8(payload_kind::GROUP);
                 out.put_u64_le(planned.epoch);
                 out.put_u64_le(planned.sequence);
                 out.put_u8(u8::from(is_effective));
@@ -140,6 +153,7 @@ pub(crate) fn push_entry(
             }
         }
     };
+
     group.push(FrameKind::Raft, ENTRY, 1, |_| {}, body)?;
     Ok(group.extend(frames))
 }
@@ -149,37 +163,44 @@ pub(crate) fn records(frames: &[Frame]) -> Result<Vec<Record>, EntryError> {
     let mut records = Vec::new();
     let mut rest = frames;
     while let Some(frame) = rest.split_off_first() {
+        // An entry takes its DATA and META frames, so none is left between records.
+        if frame.kind != FrameKind::Raft {
+            return Err(EntryError("frame type"));
+        }
+
         let mut fields = FieldReader { rest: frame.body.clone(), field: "Raft record" };
-        records.push(match (frame.kind == FrameKind::Raft).then_some(frame.flags) {
-            Some(ENTRY) => {
+        records.push(match frame.flags {
+            ENTRY => {
                 let (entry, is_effective) = entry(fields, &mut rest)?;
                 let frames_at = frame.at + frame::padded(frame.length);
                 Record::Entry { entry, is_effective, frames_at }
             }
-            Some(METADATA) => Record::Control(Control::Metadata(frame.body.to_vec().into())),
-            Some(TRUNCATE) => Record::Control(Control::Truncate(fields.u64()?)),
-            Some(PURGE) => Record::Control(Control::Purge(id(&mut fields)?)),
-            Some(COMMIT) => Record::Control(Control::Commit(fields.u64()?)),
-            Some(_) | None => return Err(EntryError("frame type")),
+            METADATA => Record::Control(Control::Metadata(frame.body.to_vec().into())),
+            TRUNCATE => Record::Control(Control::Truncate(fields.u64()?)),
+            PURGE => Record::Control(Control::Purge(id(&mut fields)?)),
+            COMMIT => Record::Control(Control::Commit(fields.u64()?)),
+            _ => return Err(EntryError("frame type")),
         });
     }
     Ok(records)
 }
 
-/// Decodes an entry, and takes its frames from `following`.
+/// Decodes an entry, and takes its frames from `following`. Also returns whether it is effective.
 fn entry(mut fields: FieldReader, following: &mut &[Frame]) -> Result<(Entry, bool), EntryError> {
     let id = id(&mut fields)?;
     let mut is_effective = true;
     let payload = match fields.u8()? {
-        0 => EntryPayload::Blank,
-        1 => EntryPayload::Membership(Bytes::copy_from_slice(&fields.rest)),
-        2 => EntryPayload::Epoch,
-        3 => {
+        payload_kind::BLANK => EntryPayload::Blank,
+        payload_kind::MEMBERSHIP => EntryPayload::Membership(Bytes::copy_from_slice(&fields.rest)),
+        payload_kind::EPOCH => EntryPayload::Epoch,
+        payload_kind::GROUP => {
             let epoch = fields.u64()?;
             let sequence = fields.u64()?;
             is_effective = fields.u8()? != 0;
-            let frames = following.split_off(..fields.u32()? as usize);
+            let frame_count = fields.u32()? as usize;
             let header = ContentHeader { clock_ms: fields.i64()?, is_control: fields.u8()? != 0 };
+
+            let frames = following.split_off(..frame_count);
             let content = frames.and_then(|frames| content(header, frames));
             let content = content.ok_or(EntryError("frames"))?;
             EntryPayload::Group(PlannedGroup { epoch, sequence, content })

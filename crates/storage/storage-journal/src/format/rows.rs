@@ -40,6 +40,26 @@ use storage::{LogId, Offset, RetentionPolicy};
 use crate::format::codec::{EntryError, FieldReader, put_length, put_numbers};
 use crate::format::entry;
 
+/// The first byte of each kind of key.
+mod tag {
+    pub(super) const LOG: u8 = 1;
+    pub(super) const CURSOR: u8 = 2;
+    pub(super) const PRODUCER: u8 = 3;
+    pub(super) const ROW: u8 = 4;
+    pub(super) const SUBJECT: u8 = 5;
+    pub(super) const REFS: u8 = 6;
+    pub(super) const DELETED: u8 = 7;
+    pub(super) const DEDUP_ID: u8 = 8;
+    pub(super) const UNPINNED: u8 = 9;
+    pub(super) const TRANSACTION: u8 = 18;
+    pub(super) const EXCLUDED: u8 = 19;
+    pub(super) const SIZES: u8 = 20;
+    pub(super) const HISTORY: u8 = 21;
+}
+
+/// The size of a run of references without its gaps.
+const REF_RUN_BYTES: usize = 41;
+
 /// Encodes a key.
 pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
     let mut out = Vec::new();
@@ -47,57 +67,58 @@ pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
         out.put_u8(tag);
         out.put_u64(log.0);
     };
+
     match key {
-        RowKey::Log(log) => of_log(&mut out, 1, log),
+        RowKey::Log(log) => of_log(&mut out, tag::LOG, log),
         RowKey::Cursor(name, log) => {
-            of_log(&mut out, 2, log);
+            of_log(&mut out, tag::CURSOR, log);
             out.put_slice(name);
         }
         RowKey::Producer(log, id) => {
-            of_log(&mut out, 3, log);
+            of_log(&mut out, tag::PRODUCER, log);
             out.put_i64(*id);
         }
         RowKey::Row(table, key) => {
-            out.put_u8(4);
+            out.put_u8(tag::ROW);
             out.put_u8(u8::try_from(table.len()).expect("a table's name is at most 64 bytes"));
             out.put_slice(table.as_bytes());
             out.put_slice(key);
         }
         RowKey::Subject(log, subject) => {
-            of_log(&mut out, 5, log);
+            of_log(&mut out, tag::SUBJECT, log);
             out.put_slice(subject.as_bytes());
         }
         RowKey::Refs(queue, block) => {
-            of_log(&mut out, 6, queue);
+            of_log(&mut out, tag::REFS, queue);
             out.put_u64(*block);
         }
         RowKey::Deleted(log, block) => {
-            of_log(&mut out, 7, log);
+            of_log(&mut out, tag::DELETED, log);
             out.put_u64(*block);
         }
         RowKey::DedupId(log, id) => {
-            of_log(&mut out, 8, log);
+            of_log(&mut out, tag::DEDUP_ID, log);
             out.put_u128(*id);
         }
         RowKey::Unpinned(log, block) => {
-            of_log(&mut out, 9, log);
+            of_log(&mut out, tag::UNPINNED, log);
             out.put_u64(*block);
         }
         RowKey::Transaction(log, id) => {
-            of_log(&mut out, 18, log);
+            of_log(&mut out, tag::TRANSACTION, log);
             out.put_i64(*id);
         }
         RowKey::Sizes(log, offset) => {
-            of_log(&mut out, 20, log);
+            of_log(&mut out, tag::SIZES, log);
             out.put_u64(*offset);
         }
         RowKey::History(log, end, subject) => {
-            of_log(&mut out, 21, log);
+            of_log(&mut out, tag::HISTORY, log);
             out.put_u64(*end);
             out.put_slice(subject.as_bytes());
         }
         RowKey::Excluded(log, block) => {
-            of_log(&mut out, 19, log);
+            of_log(&mut out, tag::EXCLUDED, log);
             out.put_u64(*block);
         }
     }
@@ -138,6 +159,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
         RowValue::History(offsets) => put_numbers(&mut out, offsets),
         RowValue::Refs(refs) => put_refs(&mut out, &refs.iter_from(0).collect::<Vec<_>>()),
         RowValue::Records(ranges) => {
+            // The block in the key has the upper bits of these offsets.
             put_length(&mut out, ranges.len());
             for range in ranges {
                 out.put_u16_le(range.start as u16);
@@ -175,57 +197,61 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
     let bad = EntryError("row key");
     let mut rest = key.clone();
     let tag = rest.try_get_u8().map_err(|_| bad)?;
-    if tag == 4 {
+
+    // All other keys continue with a log.
+    if tag == tag::ROW {
         let length = usize::from(rest.try_get_u8().map_err(|_| bad)?);
         let table = rest.get(..length).ok_or(bad)?;
         let table: Arc<str> = Arc::from(std::str::from_utf8(table).map_err(|_| bad)?);
         rest.advance(length);
         return Ok((RowKey::Row(table, rest), RowValue::Row(value)));
     }
+
     let log = LogId(rest.try_get_u64().map_err(|_| bad)?);
     let mut fields = FieldReader { rest: value, field: "row value" };
     Ok(match tag {
-        1 => (RowKey::Log(log), RowValue::Log(log_value(&mut fields)?)),
-        2 => (RowKey::Cursor(rest, log), RowValue::Cursor(entry::cursor(&mut fields)?)),
-        3 => {
+        tag::LOG => (RowKey::Log(log), RowValue::Log(log_value(&mut fields)?)),
+        tag::CURSOR => (RowKey::Cursor(rest, log), RowValue::Cursor(entry::cursor(&mut fields)?)),
+        tag::PRODUCER => {
             let id = rest.try_get_i64().map_err(|_| bad)?;
             (RowKey::Producer(log, id), RowValue::Producer(entry::producer_state(&mut fields)?))
         }
-        5 => {
+        tag::SUBJECT => {
             let subject = Subject::from_canonical(rest).map_err(|_| bad)?;
             let first = fields.u64()?;
             let last = fields.u64()?;
             let newest = fields.list(8, FieldReader::u64)?;
             (RowKey::Subject(log, subject), RowValue::Subject { first, last, newest })
         }
-        6 => {
+        tag::REFS => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
-            let runs = fields.list(41, run_of_refs)?;
+            let runs = fields.list(REF_RUN_BYTES, run_of_refs)?;
             (RowKey::Refs(log, block), RowValue::Refs(runs.into_iter().flatten().collect()))
         }
-        7 | 9 => {
+        tag::DELETED | tag::UNPINNED => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
-            let key = if tag == 7 { RowKey::Deleted } else { RowKey::Unpinned };
+            let key = if tag == tag::DELETED { RowKey::Deleted } else { RowKey::Unpinned };
             (key(log, block), RowValue::Records(records(block, &mut fields)?))
         }
-        8 => {
+        tag::DEDUP_ID => {
             let id = rest.try_get_u128().map_err(|_| bad)?;
             (RowKey::DedupId(log, id), RowValue::DedupId(fields.u64()?, fields.i64()?))
         }
-        18 => {
+        tag::TRANSACTION => {
             let id = rest.try_get_i64().map_err(|_| bad)?;
             (RowKey::Transaction(log, id), RowValue::Ranges(entry::ranges(&mut fields)?))
         }
-        19 => {
+        tag::EXCLUDED => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
             (RowKey::Excluded(log, block), RowValue::Records(records(block, &mut fields)?))
         }
-        20 => {
+        tag::SIZES => {
             let offset = rest.try_get_u64().map_err(|_| bad)?;
+            // The value stays encoded, so this only validates it.
             storage::sizes::decode(&fields.rest).ok_or(EntryError("sizes"))?;
             (RowKey::Sizes(log, offset), RowValue::Sizes(fields.rest))
         }
-        21 => {
+        tag::HISTORY => {
             let end = rest.try_get_u64().map_err(|_| bad)?;
             let subject = Subject::from_canonical(rest).map_err(|_| bad)?;
             (RowKey::History(log, end, subject), RowValue::History(fields.numbers()?))
@@ -256,23 +282,27 @@ fn log_value(fields: &mut FieldReader) -> Result<LogValue, EntryError> {
 /// Appends references in runs. The references of a run have consecutive queue offsets and differ
 /// only in their ascending record offsets, so each after the first usually takes one byte.
 fn put_refs(out: &mut Vec<u8>, refs: &[(u64, StoredRef)]) {
-    let runs = refs.chunk_by(|(place, one), (next_place, next)| {
-        place + 1 == *next_place
-            && one.offset <= next.offset
-            && *next == StoredRef { offset: next.offset, ..*one }
+    let runs = refs.chunk_by(|(queue_offset, reference), (next_queue_offset, next)| {
+        queue_offset + 1 == *next_queue_offset
+            && reference.offset <= next.offset
+            && *next == StoredRef { offset: next.offset, ..*reference }
     });
     let runs: Vec<_> = runs.collect();
+
     put_length(out, runs.len());
     for run in runs {
-        let (place, first) = run[0];
-        out.put_u64_le(place);
+        let (queue_offset, first) = run[0];
+        out.put_u64_le(queue_offset);
         out.put_u64_le(first.log.0);
         out.put_u64_le(first.offset);
         out.put_u8(first.priority);
         out.put_u32_le(first.deliveries);
         out.put_i64_le(first.expires_ms);
+
         let mut gaps = Vec::new();
-        run.windows(2).for_each(|pair| put_varint(&mut gaps, pair[1].1.offset - pair[0].1.offset));
+        for ((_, previous), (_, next)) in run.iter().zip(&run[1..]) {
+            put_varint(&mut gaps, next.offset - previous.offset);
+        }
         put_length(out, gaps.len());
         out.put_slice(&gaps);
     }
@@ -280,19 +310,20 @@ fn put_refs(out: &mut Vec<u8>, refs: &[(u64, StoredRef)]) {
 
 /// Reads one run of [`put_refs`].
 fn run_of_refs(fields: &mut FieldReader) -> Result<Vec<(u64, StoredRef)>, EntryError> {
-    let mut place = fields.u64()?;
+    let mut queue_offset = fields.u64()?;
     let log = LogId(fields.u64()?);
     let offset = fields.u64()?;
     let priority = fields.u8()?;
     let deliveries = fields.u32()?;
     let expires_ms = fields.i64()?;
     let mut reference = StoredRef { log, offset, priority, deliveries, expires_ms };
-    let mut run = vec![(place, reference)];
+
+    let mut run = vec![(queue_offset, reference)];
     let mut gaps = &fields.bytes()?[..];
     while !gaps.is_empty() {
-        place = place.wrapping_add(1);
+        queue_offset = queue_offset.wrapping_add(1);
         reference.offset = reference.offset.wrapping_add(take_varint(&mut gaps));
-        run.push((place, reference));
+        run.push((queue_offset, reference));
     }
     Ok(run)
 }

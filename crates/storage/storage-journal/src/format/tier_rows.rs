@@ -137,7 +137,9 @@ impl TierEpoch {
 
     /// Returns the id of the object with a name, or `None` if no uploader creates this name.
     pub(crate) fn parse_name(&self, name: &str) -> Option<u64> {
-        let (epoch, number) = name.rsplit_once('/')?.1.split_once('.')?.0.split_once('-')?;
+        let (_, file_name) = name.rsplit_once('/')?;
+        let (stem, _) = file_name.split_once('.')?;
+        let (epoch, number) = stem.split_once('-')?;
         let id = Self { epoch: epoch.parse().ok()?, ..*self }.object_id(number.parse().ok()?);
         (epoch_of(id) > 0 && self.object(id, 0).name == name).then_some(id)
     }
@@ -334,7 +336,9 @@ impl ObjectRow {
             value.put_u64_le(log.0);
             value.put_u64_le(*last);
         }
-        self.link.inspect(|link| link.put(&mut value));
+        if let Some(link) = &self.link {
+            link.put(&mut value);
+        }
         if let Some(since_ms) = self.stale_since_ms {
             value.put_i64_le(since_ms);
         }
@@ -398,14 +402,16 @@ impl ObjectExtent {
     }
 
     pub(crate) fn decode((mut key, value): (Bytes, Bytes)) -> Result<Self, TierRowError> {
-        let key = key.try_get_u128().map_err(|_| TierRowError)?;
+        let log = LogId(key.try_get_u64().map_err(|_| TierRowError)?);
+        let last = key.try_get_u64().map_err(|_| TierRowError)?;
+
         let mut fields = fields(value)?;
         let base = fields.u64()?;
         let file = fields.u64()?;
         let object_length = fields.u64()?;
         let extent = Extent {
             base,
-            last: key as u64,
+            last,
             file,
             section: (fields.u64()?, fields.u32()?),
             bytes: fields.u32()?,
@@ -414,7 +420,6 @@ impl ObjectExtent {
         };
         let oldest_appended_ms = fields.i64()?;
         let live_records = fields.u64()?;
-        let log = LogId((key >> 64) as u64);
         let link = Link::decode(file, &mut fields)?;
         Ok(Self { log, extent, object_length, link, oldest_appended_ms, live_records })
     }
@@ -422,17 +427,22 @@ impl ObjectExtent {
     pub(crate) fn put(&self) -> Op {
         let Extent { base, last, file, section, bytes, max_timestamp_ms, appended_ms } =
             self.extent;
+        let (section_position, section_length) = section;
+
         let mut value = vec![VERSION];
-        for number in [base, file, self.object_length, section.0] {
+        for number in [base, file, self.object_length, section_position] {
             value.put_u64_le(number);
         }
-        value.put_u32_le(section.1);
+        value.put_u32_le(section_length);
         value.put_u32_le(bytes);
         for time in [max_timestamp_ms, appended_ms, self.oldest_appended_ms] {
             value.put_i64_le(time);
         }
         value.put_u64_le(self.live_records);
-        self.link.inspect(|link| link.put(&mut value));
+        if let Some(link) = &self.link {
+            link.put(&mut value);
+        }
+
         let key = Bytes::copy_from_slice(&extent_key(self.log, last));
         Op::Put { table: EXTENTS, key, value: value.into() }
     }

@@ -50,14 +50,18 @@ pub(super) fn protect(file: &File) -> io::Result<()> {
 /// closed. After any failure, closing the handle frees the file at once.
 pub(super) fn before_close(file: &File) {
     let is_large_and_deleted =
-        file.metadata().is_ok_and(|it| it.nlink() == 0 && it.len() > STEP_BYTES);
+        file.metadata().is_ok_and(|metadata| metadata.nlink() == 0 && metadata.len() > STEP_BYTES);
     if !is_large_and_deleted || !has_ample_space(file) || file.try_lock().is_err() {
         return;
     }
     let Ok(file) = file.try_clone() else { return };
+
     let mut waiting = waiting();
-    if waiting.is_none() && thread::Builder::new().name("file-deleter".into()).spawn(run).is_ok() {
-        *waiting = Some(VecDeque::new());
+    if waiting.is_none() {
+        let spawned = thread::Builder::new().name("file-deleter".into()).spawn(run);
+        if spawned.is_ok() {
+            *waiting = Some(VecDeque::new());
+        }
     }
     if let Some(files) = waiting.as_mut().filter(|files| files.len() < FILES_MAX) {
         files.push_back(file);
@@ -70,7 +74,7 @@ fn has_ample_space(file: &File) -> bool {
 
 fn run() {
     while let Some(file) = take_next() {
-        let mut length = file.metadata().map_or(0, |it| it.len());
+        let mut length = file.metadata().map_or(0, |metadata| metadata.len());
         while length > 0 && has_ample_space(&file) {
             length = length.saturating_sub(STEP_BYTES);
             if file.set_len(length).is_err() {

@@ -259,6 +259,7 @@ pub(crate) fn read_damaged(file: &dyn VfsFile, position: u64, length: u64) -> io
     if read_full(file, &mut bytes, position).is_ok() {
         return Ok(bytes);
     }
+
     for (sector, at) in bytes.chunks_mut(SECTOR_BYTES).zip((position..).step_by(SECTOR_BYTES)) {
         match read_full(file, sector, at) {
             Ok(_) => {}
@@ -295,6 +296,7 @@ pub(crate) fn read_bytes(file: &dyn VfsFile, position: u64, length: usize) -> io
         let is_whole = cached.len() == length;
         return if is_whole { Ok(cached.into()) } else { Err(io::ErrorKind::WouldBlock.into()) };
     }
+
     let mut buffer = vec![0; length];
     let read = read_full(file, &mut buffer, position)?;
     buffer.truncate(read);
@@ -436,15 +438,16 @@ impl Vfs for RealFs {
 
     fn space(&self) -> Option<DiskSpace> {
         // btrfs, zfs and bcachefs.
-        const NEW_BLOCKS: [u64; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
-        let found = rustix::fs::statfs(&self.root).ok()?;
-        let block = u64::try_from(found.f_bsize).ok()?;
-        let kind = u64::try_from(found.f_type).ok()?;
-        let reserved = found.f_bfree.saturating_sub(found.f_bavail);
+        const COPY_ON_WRITE_TYPES: [u64; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
+
+        let stats = rustix::fs::statfs(&self.root).ok()?;
+        let block = u64::try_from(stats.f_bsize).ok()?;
+        let kind = u64::try_from(stats.f_type).ok()?;
+        let reserved = stats.f_bfree.saturating_sub(stats.f_bavail);
         Some(DiskSpace {
-            total: found.f_blocks.saturating_sub(reserved).saturating_mul(block),
-            available: found.f_bavail.saturating_mul(block),
-            rewrites: !NEW_BLOCKS.contains(&kind),
+            total: stats.f_blocks.saturating_sub(reserved).saturating_mul(block),
+            available: stats.f_bavail.saturating_mul(block),
+            rewrites: !COPY_ON_WRITE_TYPES.contains(&kind),
         })
     }
 }
@@ -483,18 +486,21 @@ impl VfsFile for RealFile {
     fn read_cached(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
         use libc::{c_long, iovec};
         use std::os::fd::AsRawFd;
+
         let mut buffer = Vec::<u8>::with_capacity(length);
         let vector = iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: length };
         let file = c_long::from(self.file.as_raw_fd());
         let flags = c_long::from(libc::RWF_NOWAIT);
         let count: c_long = 1;
         let position_high: c_long = 0;
+
         // SAFETY: the file is open, and `vector` describes the `length` bytes that `buffer` has
         // allocated. Older C libraries have no wrapper for this system call.
         let read = unsafe {
             let vectors = &raw const vector;
             libc::syscall(libc::SYS_preadv2, file, vectors, count, position, position_high, flags)
         };
+
         let read = usize::try_from(read).map_err(|_| io::Error::last_os_error())?;
         // SAFETY: the kernel has initialized the first `read` bytes, which are at most `length`.
         unsafe { buffer.set_len(read) };

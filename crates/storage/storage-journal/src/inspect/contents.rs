@@ -64,8 +64,9 @@ impl DataDir {
     /// is corrupt.
     pub fn contents(&self) -> Result<Contents, InspectError> {
         let read = manifest::read(self.vfs.as_ref());
-        let known = ManifestBounds::of(&read);
+        let bounds = ManifestBounds::of(&read);
         let content = read.map_err(|error| InspectError::Corrupt(manifest_corruption(&error)))?;
+
         let mut state = State::new();
         let data_files = DataFileCache::new(self.vfs.clone(), INDEX_BYTES);
         if let Some(content) = &content {
@@ -76,21 +77,24 @@ impl DataDir {
                 data_files.add(*id, data_file.kind);
             }
         }
+
         let names = self.names()?;
         let invalid = |reason| InspectError::Corrupt(state_corruption(&LoadError::Row(reason)));
-        let mut replay = LogReplay::new(&state, known.oldest).map_err(invalid)?;
-        let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |group| {
+        let mut replay = LogReplay::new(&state, bounds.oldest).map_err(invalid)?;
+        let scan = wal_scan::scan(self.vfs.as_ref(), &names, bounds, &mut |group| {
             replay.replay(&mut state, group)
         });
         replay.finish(&mut state).map_err(invalid)?;
+
         let clock =
             Clock::new(Clocks { engine_ms: scan.clock_ms, wall_ms: 0 }, &Options::default());
+        let tail_cache_bytes = 0;
         let read_state = ReadState::new(
             state,
             scan.open.clone(),
             data_files,
             Quarantine::default(),
-            0,
+            tail_cache_bytes,
             WriteThrottle::UNLIMITED,
             clock,
         );
@@ -103,13 +107,7 @@ fn state_corruption(error: &LoadError) -> Corruption {
     match error {
         LoadError::Table(error) => table_corruption(error),
         LoadError::Row(reason) => {
-            let reason = format!("invalid row: {reason}");
-            Corruption {
-                file: "a state table".to_owned(),
-                position: 0,
-                reason,
-                part: FileRole::State,
-            }
+            Corruption::of_file("a state table", format!("invalid row: {reason}"), FileRole::State)
         }
     }
 }
@@ -175,6 +173,7 @@ impl Contents {
         let bounds = self.read_state.state().bounds(log).ok_or(ReadError::NoLog)?;
         let mut from = from.max(bounds.first);
         let limits = ReadLimits { max_bytes: PAGE_BYTES, include_pinned: false };
+
         while from < bounds.end {
             let batches = self.read_state.strict_reader().query().read(log, from, limits)?;
             let Some(newest) = batches.last() else { return Ok(()) };

@@ -111,6 +111,8 @@ impl DataDir {
             ..Inventory::default()
         };
         inventory.leftovers.extend(contents.scan.leftovers.iter().cloned());
+
+        // Without a manifest, there are no state tables and no data files.
         let Some(content) = content else { return Ok(inventory) };
         inventory.tables = self.tables(content);
         for (id, file) in &content.data_files {
@@ -134,9 +136,10 @@ impl DataDir {
     fn inventory_from_files(&self, corruption: Corruption) -> Result<Inventory, InspectError> {
         let names = self.names()?;
         let read = manifest::read(self.vfs.as_ref());
-        let known = ManifestBounds::of(&read);
+        let bounds = ManifestBounds::of(&read);
         let content = read.ok().flatten();
-        let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |_| Ok(()));
+        let scan = wal_scan::scan(self.vfs.as_ref(), &names, bounds, &mut |_| Ok(()));
+
         let mut corruptions = vec![corruption];
         corruptions.extend(scan.corruptions);
         Ok(Inventory {
@@ -182,10 +185,12 @@ impl ManifestSummary {
 impl Contents {
     /// Counts the logs, records and dead records of a data file.
     fn count(&self, id: FileId, summary: &mut DataFileSummary) {
+        // An unreadable file keeps its counts of 0. `verify` reports it.
         let Some(directory) = self.data_file(id).and_then(|data_file| data_file.directory().ok())
         else {
             return;
         };
+
         let state = self.read_state.state();
         for meta in directory {
             let needed = match state.extent_in(meta.log, id.0, meta.base) {
@@ -211,6 +216,7 @@ pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Ve
         needed.extend(content.state.iter().map(|file| state_table::name(file.id)));
         needed.extend(content.state.iter().map(|file| state_table::copy_name(file.id)));
     }
+
     let kept = |name: &&String| {
         needed.contains(name)
             || crate::wal::durable_mark::parse_name(name).is_some()

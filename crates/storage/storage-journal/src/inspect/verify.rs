@@ -43,27 +43,24 @@ impl DataDir {
     pub fn verify(&self) -> Result<VerifyReport, InspectError> {
         let mut report = VerifyReport::default();
         let names = self.names()?;
+
         let read = manifest::read(self.vfs.as_ref());
-        let mut known = ManifestBounds::of(&read);
+        let mut bounds = ManifestBounds::of(&read);
         if matches!(read, Ok(None)) && names.iter().any(|name| maintenance::needs_manifest(name)) {
-            known.unreadable = true;
-            let file = "CURRENT".to_owned();
-            let reason = "the manifest is missing".to_owned();
-            report.corruptions.push(Corruption {
-                file,
-                position: 0,
-                reason,
-                part: FileRole::Manifest,
-            });
+            bounds.unreadable = true;
+            let reason = "the manifest is missing";
+            report.corruptions.push(Corruption::of_file("CURRENT", reason, FileRole::Manifest));
         }
         let content = self.verify_manifest(read, &mut report);
-        let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |_| Ok(()));
+
+        let scan = wal_scan::scan(self.vfs.as_ref(), &names, bounds, &mut |_| Ok(()));
         report.segments = scan.segments.len() as u64;
         report.groups = scan.segments.iter().map(|segment| segment.groups).sum();
         report.bytes += scan.segments.iter().map(|segment| segment.end).sum::<u64>();
         report.durable_lsn = scan.durable_lsn;
         report.last_lsn = scan.last_lsn;
         report.corruptions.extend(scan.corruptions);
+
         if let Some(content) = &content {
             self.verify_tables(content, &mut report);
             self.verify_data_files(content, &mut report);
@@ -71,54 +68,57 @@ impl DataDir {
         if report.corruptions.iter().all(|corruption| corruption.part != FileRole::Wal) {
             self.verify_consistency(&mut report);
         }
+
         report.leftovers = super::inventory::leftovers(&names, content.as_ref());
         report.leftovers.extend(scan.leftovers);
         Ok(report)
     }
 
+    /// Reports the corruption of the manifest, and returns its state if that is readable.
     fn verify_manifest(
         &self,
         read: Result<Option<ManifestState>, manifest::OpenError>,
         report: &mut VerifyReport,
     ) -> Option<ManifestState> {
-        match read {
-            Ok(content) => {
-                match manifest::benign_corruptions(self.vfs.as_ref()) {
-                    Ok(found) => report.corruptions.extend(found.into_iter().map(
-                        |(file, position, reason)| {
-                            let reason = reason.to_owned();
-                            Corruption { file, position, reason, part: FileRole::CommitMarker }
-                        },
-                    )),
-                    Err(error) => report.corruptions.push(manifest_corruption(&error)),
-                }
-                content
-            }
+        let content = match read {
+            Ok(content) => content,
             Err(error) => {
                 report.corruptions.push(manifest_corruption(&error));
-                None
+                return None;
             }
+        };
+
+        match manifest::benign_corruptions(self.vfs.as_ref()) {
+            Ok(markers) => {
+                for marker in markers {
+                    report.corruptions.push(Corruption {
+                        file: marker.file,
+                        position: marker.position,
+                        reason: marker.reason.to_owned(),
+                        part: FileRole::CommitMarker,
+                    });
+                }
+            }
+            Err(error) => report.corruptions.push(manifest_corruption(&error)),
         }
+        content
     }
 
     fn verify_tables(&self, content: &ManifestState, report: &mut VerifyReport) {
         for file in &content.state {
             report.tables += 1;
             report.bytes += file.bytes;
-            let found = state_table::verify(self.vfs.as_ref(), file.id);
-            let good = found.is_empty();
-            report.corruptions.extend(found.iter().map(table_corruption));
+            let errors = state_table::verify(self.vfs.as_ref(), file.id);
+            report.corruptions.extend(errors.iter().map(table_corruption));
+
             if let Some(error) = state_table::copy_damage(self.vfs.as_ref(), file.id) {
                 let file = state_table::copy_name(file.id);
                 report.corruptions.push(Corruption { file, ..table_corruption(&error) });
             }
-            if good {
-                self.verify_length(
-                    &[state_table::name(file.id)],
-                    file.bytes,
-                    FileRole::State,
-                    report,
-                );
+
+            if errors.is_empty() {
+                let names = [state_table::name(file.id)];
+                self.verify_length(&names, file.bytes, FileRole::State, report);
             }
         }
     }
@@ -128,10 +128,10 @@ impl DataDir {
             report.data_files += 1;
             report.bytes += file.bytes;
             let kind = file.kind;
-            let found = self.verify_data_file(*id, kind);
-            let good = found.is_empty();
-            report.corruptions.extend(found);
-            if good {
+            let corruptions = self.verify_data_file(*id, kind);
+            let is_intact = corruptions.is_empty();
+            report.corruptions.extend(corruptions);
+            if is_intact {
                 let names: Vec<_> = data_file::names(*id, kind).collect();
                 self.verify_length(&names, file.bytes, FileRole::DataFile, report);
             }
@@ -146,18 +146,15 @@ impl DataDir {
             let reason = "the file is referenced by the manifest but missing".to_owned();
             return vec![Corruption { file, position: 0, reason, part: FileRole::DataFile }];
         }
+
         if let Err(error @ DataFileError::OtherVersion { .. }) = DataFile::open(&self.vfs, id, kind)
         {
             let (file, reason) = error.describe();
-            return vec![Corruption {
-                file: file.to_owned(),
-                position: 0,
-                reason,
-                part: FileRole::OtherVersion,
-            }];
+            return vec![Corruption::of_file(file, reason, FileRole::OtherVersion)];
         }
-        let found = data_file::verify(&self.vfs, id, kind).into_iter();
-        found
+
+        data_file::verify(&self.vfs, id, kind)
+            .into_iter()
             .map(|data_file::Corruption { file, position, reason }| Corruption {
                 file,
                 position,
@@ -186,19 +183,23 @@ impl DataDir {
 
     /// Checks that the intact files can be loaded and are consistent with each other.
     fn verify_consistency(&self, report: &mut VerifyReport) {
-        if report.corruptions.iter().any(|corruption| {
+        let prevents_loading = report.corruptions.iter().any(|corruption| {
             matches!(corruption.part, FileRole::Manifest | FileRole::State | FileRole::OtherVersion)
-        }) {
+        });
+        if prevents_loading {
             return;
         }
+
         match self.contents() {
             Ok(contents) => {
-                let reported = contents.corruptions().iter();
-                let new = reported.filter(|corruption| !report.corruptions.contains(corruption));
-                let new: Vec<_> = new.cloned().collect();
-                report.corruptions.extend(new);
-                if report.corruptions.iter().all(|corruption| corruption.part != FileRole::DataFile)
-                {
+                // Unlike the first scan, this one also finds groups that cannot be replayed.
+                let mut unreported = contents.corruptions().to_vec();
+                unreported.retain(|corruption| !report.corruptions.contains(corruption));
+                report.corruptions.extend(unreported);
+
+                let are_data_files_intact =
+                    report.corruptions.iter().all(|known| known.part != FileRole::DataFile);
+                if are_data_files_intact {
                     contents.verify_extents(&mut report.corruptions);
                 }
             }
@@ -207,14 +208,12 @@ impl DataDir {
             Err(
                 error @ (InspectError::InUse | InspectError::NotADataDir | InspectError::Io { .. }),
             ) => {
-                let file = "the data directory".to_owned();
-                let reason = error.to_string();
-                report.corruptions.push(Corruption {
+                let file = "the data directory";
+                report.corruptions.push(Corruption::of_file(
                     file,
-                    position: 0,
-                    reason,
-                    part: FileRole::Wal,
-                });
+                    error.to_string(),
+                    FileRole::Wal,
+                ));
             }
         }
     }
@@ -230,6 +229,7 @@ impl Contents {
                 let data_file = self.data_file(id);
                 let directory =
                     data_file.and_then(|data_file| data_file.directory().ok()).unwrap_or_default();
+
                 let meta = directory.iter().find(|meta| meta.log == log);
                 if meta.map(|meta| flush::extent_of(id, meta)) != Some(extent) {
                     let file = format!("file {id}");
@@ -238,12 +238,7 @@ impl Contents {
                              they are missing",
                         extent.base, extent.last, log.0
                     );
-                    corruptions.push(Corruption {
-                        file,
-                        position: 0,
-                        reason,
-                        part: FileRole::State,
-                    });
+                    corruptions.push(Corruption::of_file(file, reason, FileRole::State));
                 }
             }
         }

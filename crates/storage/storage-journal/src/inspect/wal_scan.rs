@@ -103,13 +103,16 @@ pub(super) fn scan(
         scan.durable_lsn = scan.durable_lsn.max(segment.header.durable_lsn);
         scan.clock_ms = scan.clock_ms.max(segment.header.clock_ms);
     }
+
+    // The visitor gets groups only while this holds. One bad copy of a header loses nothing.
     let mut intact =
         scan.corruptions.iter().all(|corruption| corruption.part == FileRole::HeaderCopy);
-    let nexts = chain.iter().skip(1).map(|next| Some(next.header)).chain([None]);
-    for (segment, next) in chain.iter().zip(nexts) {
-        let gaps = scan_segment(segment, next.as_ref(), &mut scan, &mut intact, visit);
+    for (index, segment) in chain.iter().enumerate() {
+        let next = chain.get(index + 1).map(|next| &next.header);
+        let gaps = scan_segment(segment, next, &mut scan, &mut intact, visit);
         report_gaps(segment, next.is_none(), gaps, &mut scan);
     }
+
     if chain.is_empty() && bounds.oldest > 0 {
         let reason = "the segment is referenced by the manifest but missing";
         scan.corruptions.push(missing(bounds.oldest, reason));
@@ -119,18 +122,18 @@ pub(super) fn scan(
     scan
 }
 
-/// Returns the readable segments in order, and reports broken links between them.
-fn find(
+/// Returns the segments that have a valid header in order, each with its file name.
+fn open_all<'a>(
     vfs: &dyn Vfs,
-    names: &[String],
+    names: &'a [String],
     bounds: ManifestBounds,
     scan: &mut WalScan,
-) -> Vec<Arc<Segment>> {
-    let mut found: Vec<(Arc<Segment>, &String)> = Vec::new();
+) -> Vec<(Arc<Segment>, &'a String)> {
+    let mut opened: Vec<(Arc<Segment>, &String)> = Vec::new();
     for name in names.iter().filter(|name| name.ends_with(".seg")) {
         let mut corruptions = Vec::new();
         match open(vfs, name, &mut corruptions) {
-            Some(segment) => found.push((segment, name)),
+            Some(segment) => opened.push((segment, name)),
             // The manifest has released this segment, so recovery ignores its contents too.
             None if segment::parse_name(name).is_some_and(|sequence| sequence < bounds.oldest) => {
                 scan.leftovers.push(name.clone());
@@ -140,14 +143,30 @@ fn find(
         }
         scan.corruptions.append(&mut corruptions);
     }
-    found.sort_by_key(|(segment, _)| segment.header.sequence);
-    let newest = found.last().map(|(segment, _)| segment.header);
+
+    opened.sort_by_key(|(segment, _)| segment.header.sequence);
+    opened
+}
+
+/// Returns the readable segments in order, and reports broken links between them.
+fn find(
+    vfs: &dyn Vfs,
+    names: &[String],
+    bounds: ManifestBounds,
+    scan: &mut WalScan,
+) -> Vec<Arc<Segment>> {
+    let opened = open_all(vfs, names, bounds, scan);
+    let newest = opened.last().map(|(segment, _)| segment.header);
     let mut oldest = newest.map_or(0, |header| header.oldest).max(bounds.oldest);
-    if bounds.unreadable {
-        oldest = oldest.max(found.first().map_or(0, |(segment, _)| segment.header.sequence));
+    if bounds.unreadable
+        && let Some((first, _)) = opened.first()
+    {
+        // The manifest may have released more segments than the headers record.
+        oldest = oldest.max(first.header.sequence);
     }
+
     let mut chain: Vec<Arc<Segment>> = Vec::new();
-    for (segment, name) in found {
+    for (segment, name) in opened {
         let header = segment.header;
         if header.sequence < oldest {
             // A replica keeps flushed segments for the other replicas.
@@ -156,18 +175,14 @@ fn find(
             }
             continue;
         }
+
         let expected = chain.last().map_or(oldest, |previous| previous.header.sequence + 1);
         let link = chain.last().map(|previous| previous.header.uuid);
         if header.sequence != expected {
             scan.corruptions.push(missing(expected, "the segment is missing"));
         } else if link.is_some_and(|uuid| uuid != header.previous_uuid) {
-            let reason = "the header does not link to the previous segment".to_owned();
-            scan.corruptions.push(Corruption {
-                file: name.clone(),
-                position: 0,
-                reason,
-                part: FileRole::Wal,
-            });
+            let reason = "the header does not link to the previous segment";
+            scan.corruptions.push(Corruption::of_file(name, reason, FileRole::Wal));
         }
         chain.push(segment);
     }
@@ -175,28 +190,28 @@ fn find(
 }
 
 fn missing(sequence: u64, reason: &str) -> Corruption {
-    let file = segment::name(sequence);
-    let reason = reason.to_owned();
-    Corruption { file, position: 0, reason, part: FileRole::Wal }
+    Corruption::of_file(segment::name(sequence), reason, FileRole::Wal)
 }
 
 /// Opens a segment if at least one copy of its header is valid.
 fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<Arc<Segment>> {
     let corruption =
         |position, reason, part| Corruption { file: name.to_owned(), position, reason, part };
+
     let mut bytes = vec![0; FIRST_GROUP as usize];
-    let read = vfs.open(name).and_then(|file| {
-        let read = vfs::read_full(file.as_ref(), &mut bytes, 0)?;
-        Ok((file.length()?, read, file))
+    let opened = vfs.open(name).and_then(|file| {
+        let count = vfs::read_full(file.as_ref(), &mut bytes, 0)?;
+        bytes.truncate(count);
+        Ok((file.length()?, file))
     });
-    let (length, read, file) = match read {
-        Ok(read) => read,
+    let (length, file) = match opened {
+        Ok(opened) => opened,
         Err(error) => {
             corruptions.push(corruption(0, format!("read failed: {error}"), FileRole::Wal));
             return None;
         }
     };
-    bytes.truncate(read);
+
     match SegmentHeader::decode(&bytes) {
         Ok(header) => {
             for at in SegmentHeader::bad_copies(&bytes) {
@@ -217,6 +232,8 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
 }
 
 /// Scans the groups of one segment and returns the gaps.
+/// `next` is the header of its successor. Groups go to `visit` while `intact` holds, which ends at
+/// the first corruption.
 fn scan_segment(
     segment: &Segment,
     next: Option<&SegmentHeader>,
@@ -230,6 +247,7 @@ fn scan_segment(
     let mut lsn = segment.header.first_lsn;
     let mut groups = 0;
     let mut valid_end = position;
+
     while position < end {
         match group_at(segment, position, lsn) {
             Ok((header, frames)) => {
@@ -249,13 +267,14 @@ fn scan_segment(
             }
             Err(reason) => {
                 gaps.push(Gap { position, lsn, reason });
-                match next_group(segment, position + ALIGN, lsn, end) {
-                    Some(found) => (position, lsn) = found,
-                    None => break,
-                }
+                let resumed = next_group(segment, position + ALIGN, lsn, end);
+                let Some((next_position, next_lsn)) = resumed else { break };
+                position = next_position;
+                lsn = next_lsn;
             }
         }
     }
+
     if let Some(next) = next
         && gaps.is_empty()
         && (position != end || lsn != next.first_lsn)
@@ -265,6 +284,7 @@ fn scan_segment(
     }
     // Only the newest segment can have a torn tail. In any other segment a gap is corruption.
     *intact = *intact && (next.is_none() || gaps.is_empty());
+
     scan.segments.push(SegmentSummary {
         file: segment::name(segment.header.sequence),
         sequence: segment.header.sequence,
@@ -306,6 +326,7 @@ fn visit_group(
     let group =
         RecoveredGroup { lsn, clock_ms, segment: sequence, position, frames, is_corrected: false };
     let Err(reason) = visit(&group) else { return true };
+
     let reason = format!("group {lsn} cannot be replayed: {reason}");
     let file = segment::name(sequence);
     scan.corruptions.push(Corruption { file, position, reason, part: FileRole::Wal });

@@ -43,8 +43,6 @@ pub(crate) fn is_worthwhile(
 /// Returns `true` if a segment has no row and no batch outside `ranges`, up to the position `end`.
 /// The index of an adopted file would not list them, so no erasure would find them.
 pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, end: u64) -> bool {
-    let is_row =
-        |it: &Mutation| matches!(it, Mutation::Row { table, .. } if !is_engine_table(table));
     let mut position = FIRST_GROUP;
     let mut lsn = segment.header.first_lsn;
     let mut batches = 0;
@@ -53,16 +51,26 @@ pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, en
         else {
             return false;
         };
-        let mut changes =
-            frames.iter().filter(|it| it.kind == FrameKind::Meta).map(entry::mutations);
-        if !changes.all(|all| all.is_ok_and(|all| !all.iter().any(is_row))) {
-            return false;
+
+        for frame in &frames {
+            if frame.kind == FrameKind::Data {
+                batches += 1;
+            } else if frame.kind == FrameKind::Meta {
+                let Ok(mutations) = entry::mutations(frame) else { return false };
+                if mutations.iter().any(is_erasable_row) {
+                    return false;
+                }
+            }
         }
-        batches += frames.iter().filter(|frame| frame.kind == FrameKind::Data).count() as u64;
         position += header.padded();
         lsn += 1;
     }
+
     batches == ranges.iter().map(|range| range.batches).sum::<u64>()
+}
+
+fn is_erasable_row(mutation: &Mutation) -> bool {
+    matches!(mutation, Mutation::Row { table, .. } if !is_engine_table(table))
 }
 
 /// Links a segment as a data file and writes its index. On failure, nothing is left of the file.
@@ -75,40 +83,52 @@ pub(crate) fn write(
     ranges: &[FlushRange],
 ) -> io::Result<WrittenFile> {
     let sequence = segment.header.sequence;
-    let own = u32::try_from(sequence).map_err(io::Error::other)?;
+    let segment_id = u32::try_from(sequence).map_err(io::Error::other)?;
     // A recycled file has older records after the end.
     if !segment.file().is_linked() {
         segment.truncate(end)?;
     }
-    let mut missing: u64 = ranges.iter().map(|range| range.batches).sum();
-    let indexed =
-        DataFileWriter::adopt(vfs, id, &segment::name(sequence)).and_then(|mut writer| {
-            for range in ranges {
-                for batch in flush::batches(read_state, range, own) {
-                    missing -= 1;
-                    let (position, length) = match batch.location {
-                        BatchLocation::Disk { segment, position, length } if segment == own => {
-                            (u64::from(position), length as usize)
-                        }
-                        BatchLocation::Disk { .. } | BatchLocation::Memory(_) => {
-                            return Err(io::Error::other("a batch is outside the segment"));
-                        }
-                    };
-                    let frame = segment.read_frame(position, length).map_err(io::Error::other)?;
-                    let entry = Entry {
-                        log: range.log,
-                        base: batch.base,
-                        last: batch.last,
-                        max_timestamp_ms: batch.max_timestamp_ms,
-                        appended_ms: batch.appended_ms,
-                        subjects: &batch.subjects,
-                        bytes: &entry::payload(&frame).map_err(io::Error::other)?,
-                    };
-                    writer
-                        .push_in_place(entry, position + entry::payload_position(&frame) as u64)?;
-                }
-            }
-            if missing == 0 { Ok(writer) } else { Err(io::Error::other("a batch was deleted")) }
-        });
+
+    let indexed = DataFileWriter::adopt(vfs, id, &segment::name(sequence))
+        .and_then(|writer| index_batches(writer, read_state, segment, segment_id, ranges));
     flush::finish(vfs.as_ref(), id, DataFileKind::Adopted, indexed)
+}
+
+/// Adds the batches of `ranges` to the index of an adopted file, at their positions in the segment.
+fn index_batches(
+    mut writer: DataFileWriter,
+    read_state: &ReadState,
+    segment: &Segment,
+    segment_id: u32,
+    ranges: &[FlushRange],
+) -> io::Result<DataFileWriter> {
+    let mut missing: u64 = ranges.iter().map(|range| range.batches).sum();
+    for range in ranges {
+        for batch in flush::batches(read_state, range, segment_id) {
+            missing -= 1;
+            let (position, length) = match batch.location {
+                BatchLocation::Disk { segment, position, length } if segment == segment_id => {
+                    (u64::from(position), length as usize)
+                }
+                BatchLocation::Disk { .. } | BatchLocation::Memory(_) => {
+                    return Err(io::Error::other("a batch is outside the segment"));
+                }
+            };
+
+            let frame = segment.read_frame(position, length).map_err(io::Error::other)?;
+            let entry = Entry {
+                log: range.log,
+                base: batch.base,
+                last: batch.last,
+                max_timestamp_ms: batch.max_timestamp_ms,
+                appended_ms: batch.appended_ms,
+                subjects: &batch.subjects,
+                bytes: &entry::payload(&frame).map_err(io::Error::other)?,
+            };
+            writer.push_in_place(entry, position + entry::payload_position(&frame) as u64)?;
+        }
+    }
+
+    // The index does not list a batch that was deleted meanwhile, so no erasure would find it.
+    if missing == 0 { Ok(writer) } else { Err(io::Error::other("a batch was deleted")) }
 }

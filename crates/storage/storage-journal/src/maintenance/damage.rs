@@ -14,7 +14,7 @@ use storage::replica::RecordRange;
 use super::flush::Skipped;
 use super::merge::FileInfo;
 use super::{Maintenance, MaintenanceError, SyncBarrier};
-use crate::files::{data_file, state_table};
+use crate::files::{FileId, data_file, state_table};
 use crate::fs::vfs;
 use crate::patch::PatchTarget;
 use crate::read_state::Counters;
@@ -26,20 +26,21 @@ const REWRITE_RETRY: Duration = Duration::from_secs(60);
 impl Maintenance {
     /// Quarantines the data files that are missing or do not have their recorded length.
     pub(super) fn check_lengths(&self) {
+        // Without a manifest, there are no data files.
         let Some(manifest) = &self.manifest else { return };
         for (id, meta) in &manifest.content().data_files {
             let names = data_file::names(*id, meta.kind);
-            let reason = match names
-                .map(|name| self.vfs.open(&name)?.length())
-                .sum::<io::Result<u64>>()
-            {
+            let length: io::Result<u64> = names.map(|name| self.vfs.open(&name)?.length()).sum();
+            let reason = match length {
                 Ok(bytes) if bytes == meta.bytes => continue,
                 Ok(bytes) => format!("the data file has {bytes} bytes instead of {}", meta.bytes),
                 Err(error) if vfs::is_damage(&error) => {
                     format!("failed to open the data file: {error}")
                 }
+                // Other errors say nothing about the contents of the file.
                 Err(_) => continue,
             };
+
             if let Some(name) = data_file::names(*id, meta.kind).next() {
                 self.read_state.report_damage(&name, &reason, None);
             }
@@ -58,6 +59,7 @@ impl Maintenance {
             self.is_manifest_damaged = false;
             return Ok(true);
         }
+
         let Some(damaged) = self.damaged_file() else { return Ok(false) };
         self.optional = true;
         let merged = self.merge(&[damaged], &HashSet::new(), sync);
@@ -81,7 +83,8 @@ impl Maintenance {
 
     /// Fails while a replica waits for records.
     pub(super) fn check_fetched(&self, target: PatchTarget) -> Result<(), MaintenanceError> {
-        let is_waiting = self.read_state.repairs().is_some_and(|it| it.is_waiting(target));
+        let is_waiting =
+            self.read_state.repairs().is_some_and(|repairs| repairs.is_waiting(target));
         if is_waiting { Err(MaintenanceError::MissingRecords) } else { Ok(()) }
     }
 
@@ -104,8 +107,24 @@ impl Maintenance {
     /// Has a damaged segment flushed early. Returns `true` if the writer must be woken to seal it.
     pub(super) fn flush_early(&self, sequence: u64) -> bool {
         self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
-        self.segments.range().is_some_and(|(_, current)| current == sequence)
-            && !self.read_state.wants_seal.swap(true, Ordering::AcqRel)
+        let is_current = self.segments.range().is_some_and(|(_, current)| current == sequence);
+        if !is_current {
+            return false;
+        }
+        let was_requested = self.read_state.wants_seal.swap(true, Ordering::AcqRel);
+        !was_requested
+    }
+
+    /// Returns `true` if the manifest lists a data file.
+    pub(super) fn is_listed(&self, id: FileId) -> bool {
+        self.manifest
+            .as_ref()
+            .is_some_and(|manifest| manifest.content().data_files.contains_key(&id))
+    }
+
+    /// Returns `true` if `name` is a state table of the current checkpoint.
+    pub(super) fn is_checkpoint_table(&self, name: &str) -> bool {
+        self.checkpoint.files().iter().any(|table| state_table::name(table.id) == name)
     }
 
     /// Starts the repairs of a replica, and ends those that are complete. Returns `true` if the
@@ -113,32 +132,38 @@ impl Maintenance {
     pub(super) fn track_repairs(&mut self) -> bool {
         let read_state = self.read_state.clone();
         let Some(repairs) = read_state.repairs() else { return false };
+
         let mut must_wake = false;
+        // The places whose fetched records are still needed.
         let mut targets = Vec::new();
         for Damage { file, reason, .. } in repairs.files.entries() {
+            // A repair replaces the file, so it is complete when the file is no longer in use.
             let is_in_use = if let Some((id, _)) = data_file::parse_name(&file) {
-                let listed = self.manifest.as_ref().map(|it| &it.content().data_files);
                 targets.push(PatchTarget::DataFile(id));
-                self.unlisted.contains_key(&id) || listed.is_some_and(|all| all.contains_key(&id))
+                self.unlisted.contains_key(&id) || self.is_listed(id)
             } else if let Some(sequence) = segment::parse_name(&file) {
                 // Its entries cannot be sent, so a replica that lacks them gets a snapshot.
                 read_state.overdue_below.fetch_max(sequence + 1, Ordering::Relaxed);
                 must_wake |= self.flush_early(sequence);
                 let is_flushed = sequence < read_state.needed_from.load(Ordering::Acquire);
-                targets.extend((!is_flushed).then_some(PatchTarget::Wal));
+                if !is_flushed {
+                    targets.push(PatchTarget::Wal);
+                }
                 self.segments.get(sequence).is_some()
-            } else if self.checkpoint.files().iter().any(|it| state_table::name(it.id) == file) {
+            } else if self.is_checkpoint_table(&file) {
                 self.checkpoint.set_damaged(&file, &reason);
                 true
             } else {
                 self.is_manifest_damaged
             };
+
             if !is_in_use {
                 repairs.files.remove(&file);
                 Counters::add(&read_state.counters.repaired_files, 1);
                 tracing::warn!("repaired the damaged file {file}; check the disk");
             }
         }
+
         repairs.retain(|target| targets.contains(&target), |range| read_state.is_needed(range));
         must_wake
     }

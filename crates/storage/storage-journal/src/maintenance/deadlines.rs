@@ -26,6 +26,8 @@ use crate::wal::BatchLocation;
 /// The table of the stored deadlines.
 pub(crate) const TABLE: &str = ".deadlines";
 const KEY: &[u8] = b"erasures";
+/// The erasure limit of work to which only the server's limit applies.
+const NO_OWN_LIMIT: u64 = u64::MAX;
 
 /// The work that shares a deadline. Shorter limits sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,19 +87,25 @@ impl Deadlines {
         erase_within_ms: u64,
         tier: Option<TierOptions>,
     ) -> Self {
-        let (waiting, passes) = Default::default();
-        let mut all = Self { erase_within_ms, tier, waiting, passes, collected_ms: wal_since_ms };
+        let mut deadlines = Self {
+            erase_within_ms,
+            tier,
+            waiting: BTreeMap::new(),
+            passes: BTreeMap::new(),
+            collected_ms: wal_since_ms,
+        };
+
         match state.get(TABLE, KEY) {
             Some(mut row) => {
                 while let (Ok(limit), Ok(since_ms)) = (row.try_get_u64_le(), row.try_get_i64_le()) {
-                    all.add_erasure(limit, since_ms);
+                    deadlines.add_erasure(limit, since_ms);
                 }
             }
             // The checkpoint of a repair can lack the row, and then any file can have dead records.
-            None if state.is_checkpointed(1) => all.add_erasure(u64::MAX, wal_since_ms),
+            None if state.is_checkpointed(1) => deadlines.add_erasure(NO_OWN_LIMIT, wal_since_ms),
             None => {}
         }
-        all
+        deadlines
     }
 
     /// Puts the deadlines into the state. The caller takes the rows under the same lock.
@@ -119,19 +127,27 @@ impl Deadlines {
     pub(super) fn collect(&mut self, state: &mut State<BatchLocation>, now_ms: i64) {
         let work = state.take_timed_work();
         let since_ms = std::mem::replace(&mut self.collected_ms, now_ms);
+
         for limit_ms in work.erasures.millis() {
-            self.add_erasure(limit_ms.unwrap_or(u64::MAX), since_ms);
+            self.add_erasure(limit_ms.unwrap_or(NO_OWN_LIMIT), since_ms);
         }
         if work.is_erasure_requested {
-            self.add_erasure(u64::MAX, now_ms.saturating_sub_unsigned(self.erase_within_ms / 2));
+            // A pass starts after half of its limit, so this one is due at once.
+            self.add_erasure(
+                NO_OWN_LIMIT,
+                now_ms.saturating_sub_unsigned(self.erase_within_ms / 2),
+            );
         }
+
         if state.take_flush_request() {
             self.upload_now(now_ms);
         }
+        // Without an object tier, nothing is uploaded.
         let Some(tier) = self.tier else { return };
         for age_ms in work.uploads.millis() {
-            let age_ms = [age_ms, tier.local_max_age_ms].into_iter().flatten();
-            let limit_ms = age_ms.fold(tier.upload_within_ms, u64::min).max(TimeLimit::MIN_MS);
+            let ages_ms = [age_ms, tier.local_max_age_ms].into_iter().flatten();
+            let shortest_ms = ages_ms.fold(tier.upload_within_ms, u64::min);
+            let limit_ms = shortest_ms.max(TimeLimit::MIN_MS);
             self.add(Task { limit_ms, is_erasure: false }, since_ms);
         }
     }
@@ -168,6 +184,7 @@ impl Deadlines {
             }
             !starts
         });
+
         let mut tasks: Vec<Task> = self.passes.keys().copied().collect();
         tasks.sort_by_key(|task| self.passes[task].since_ms.saturating_add_unsigned(task.limit_ms));
         tasks

@@ -38,7 +38,9 @@ impl DrainingFiles {
         if now < counted_at + interval {
             return true;
         }
-        let is_draining = !interval.is_zero() && before.saturating_sub(live) * INTERVALS_MAX > live;
+
+        let consumed = before.saturating_sub(live);
+        let is_draining = !interval.is_zero() && consumed * INTERVALS_MAX > live;
         if is_draining {
             self.0.insert(id, (now, live));
         } else {

@@ -48,35 +48,42 @@ impl DeadRecordFinder {
                 io::Error::other(format!("data file {file} is unreadable"))
             }
         })?;
+
         let mut logs = HashSet::new();
         for meta in directory {
-            let own = read_state.state().erasure_limit(meta.log);
-            if own.is_none_or(|own| own.as_millis() <= limit_ms)
-                && self.has_dead_records(read_state, file, &meta)?
-            {
+            let log_limit = read_state.state().erasure_limit(meta.log);
+            let is_covered = log_limit.is_none_or(|limit| limit.as_millis() <= limit_ms);
+            if is_covered && self.has_dead_records(read_state, file, &meta)? {
                 logs.insert(meta.log);
             }
         }
+
         if logs.is_empty() {
             self.clean_up_to_ms.insert(file, limit_ms);
         }
         Ok(logs)
     }
 
+    /// Returns `true` if the extent that `meta` describes still stores a dead record.
     fn has_dead_records(
         &mut self,
         read_state: &ReadState,
         file: FileId,
         meta: &ExtentMeta,
     ) -> io::Result<bool> {
-        let (log, state) = (meta.log, read_state.state());
-        // An evicted extent counts too, because its deletions no longer touch the file.
+        let log = meta.log;
+        let state = read_state.state();
+        // An extent that the index no longer has in this file is dead. So is an evicted one,
+        // because its deletions no longer touch the file.
         let Some(extent) = state.extent_in(log, file.0, meta.base) else { return Ok(true) };
         let dead = state.dead_in(log, meta.base, meta.last);
         drop(state);
-        if dead == 0 || self.erased.get(&file).and_then(|logs| logs.get(&log)) == Some(&dead) {
+
+        let already_erased = self.erased.get(&file).and_then(|logs| logs.get(&log));
+        if dead == 0 || already_erased == Some(&dead) {
             return Ok(false);
         }
+
         // The directory does not say which offsets an earlier copy has left out.
         let reader = read_state.reader(log);
         for batches in merge::batches(&reader, &extent, extent.base) {

@@ -23,6 +23,17 @@ use crate::wal::BatchLocation;
 /// A pass that takes longer than this is followed by a pause of [`PAUSE_FACTOR`] times its length.
 const SHORT_PASS: Duration = Duration::from_millis(5);
 const PAUSE_FACTOR: u32 = 10;
+/// The number of objects that one pass checks for a rewrite.
+const OBJECTS_PER_PASS: usize = 1_000;
+
+/// The evidence about an object that the eviction of its records requires.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ObjectCheck {
+    /// The object has been seen in the store recently.
+    Confirmed,
+    /// The object is not known to be lost.
+    NotLost,
+}
 
 /// Returns the number of bytes by which the usage of a disk exceeds the limit of the tier.
 pub(super) fn excess(tier: &ObjectTier, space: Option<DiskSpace>) -> u64 {
@@ -68,39 +79,43 @@ impl Evictor {
             return false;
         }
         self.resize_rewritten(read_state);
-        // The clock of a follower can differ from that of the shard, which only shifts evictions.
+
         let mut findings = Findings::default();
+        // The clock of a follower can differ from that of the shard, which only shifts evictions.
         let clock_ms = read_state.clocks().engine_ms;
         for log in self.local_logs(read_state, manifest) {
             examine(&read_state.state(), tier, clock_ms, log, &mut findings);
         }
         let Findings { mut expired, mut retained, backlog, backlog_bytes, backlog_age_ms } =
             findings;
+
         let delay_ms = backlog_age_ms.saturating_sub(tier.options.upload_within_ms);
         read_state.counters.upload_delay_ms.store(delay_ms, Ordering::Relaxed);
         let unflushed_bytes = read_state.state().unflushed_bytes();
         tier.set_backlog(backlog, backlog_bytes + unflushed_bytes);
+
         let row = |id: u64| read_state.state().get(tier_rows::OBJECTS, &id.to_be_bytes());
         tier.lost().prune(|id| ObjectRow::in_use(id, row(id)).is_some());
-        // A disk that is too full cannot wait for tests.
-        expired
-            .retain(|(log, extent)| is_safe_to_evict(tier, read_state, log, extent, excess == 0));
-        retained.retain(|(log, extent)| {
-            excess > 0 && is_safe_to_evict(tier, read_state, log, extent, false)
-        });
-        let size = |extents: &[(LogId, Extent)]| -> u64 {
-            extents.iter().map(|(_, extent)| u64::from(extent.bytes)).sum()
-        };
-        let excess = excess.saturating_sub(size(&expired));
-        expired.extend(oldest_files(retained, excess));
-        expired.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
-        for (log, extent) in &expired {
+        // A disk that is too full cannot wait for confirmations.
+        let check = if excess == 0 { ObjectCheck::Confirmed } else { ObjectCheck::NotLost };
+        expired.retain(|(log, extent)| is_safe_to_evict(tier, read_state, log, extent, check));
+        if excess > 0 {
+            retained.retain(|(log, extent)| is_safe_to_evict(tier, read_state, log, extent, check));
+        }
+
+        let remaining_excess = excess.saturating_sub(total_bytes(&expired));
+        let mut evicted = expired;
+        evicted.extend(oldest_files(retained, remaining_excess));
+        evicted.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
+        for (log, extent) in &evicted {
             read_state.state_mut().evict(*log, extent);
         }
-        tier.evicted_bytes.fetch_add(size(&expired), Ordering::Relaxed);
+        tier.evicted_bytes.fetch_add(total_bytes(&evicted), Ordering::Relaxed);
+
         let took = began.elapsed();
-        self.not_before = (took > SHORT_PASS && excess == 0).then(|| began + took * PAUSE_FACTOR);
-        !expired.is_empty()
+        let pauses = took > SHORT_PASS && remaining_excess == 0;
+        self.not_before = pauses.then(|| began + took * PAUSE_FACTOR);
+        !evicted.is_empty()
     }
 
     /// Returns the logs that can have an extent in a data file.
@@ -119,20 +134,26 @@ impl Evictor {
     /// Reduces the sizes of the evicted extents whose objects were rewritten, as a merge would.
     fn resize_rewritten(&mut self, read_state: &ReadState) {
         let from = self.next_object.to_be_bytes();
-        let rows = read_state.state().scan(tier_rows::OBJECTS, &from, 1_000);
+        let rows = read_state.state().scan(tier_rows::OBJECTS, &from, OBJECTS_PER_PASS);
         let mut logs = BTreeSet::new();
         for row in rows.into_iter().flat_map(ObjectRow::decode) {
             self.next_object = row.id + 1;
-            logs.extend(row.extents.iter().filter(|_| row.is_rewritten).map(|(log, _)| *log));
+            if row.is_rewritten {
+                logs.extend(row.extents.iter().map(|(log, _)| *log));
+            }
         }
+
         for log in logs {
             let extents = read_state.state().extents(log);
             for extent in extents.into_iter().filter(Extent::is_evicted) {
                 let bytes = bytes_in_objects(&read_state.state(), log, &extent);
+                // The size is an estimate, so a difference of up to an eighth is ignored.
                 if bytes >= extent.bytes - extent.bytes / 8 {
                     continue;
                 }
+
                 let mut state = read_state.state_mut();
+                // The extent can have been removed while the state was unlocked.
                 if state.extent_in(log, extent.file, extent.base) == Some(extent) {
                     state.remove_extent(log, &extent);
                     state.add_extent(log, Extent { bytes, ..extent });
@@ -142,25 +163,36 @@ impl Evictor {
     }
 }
 
-/// Returns `false` if an object with records of an extent is lost or, with `needs_test`, has not
-/// been seen recently. The disk could have the last copy.
+fn total_bytes(extents: &[(LogId, Extent)]) -> u64 {
+    extents.iter().map(|(_, extent)| u64::from(extent.bytes)).sum()
+}
+
+/// Returns `false` if an object with records of an extent fails the check. The disk could then have
+/// the last copy.
 fn is_safe_to_evict(
     tier: &ObjectTier,
     read_state: &ReadState,
     log: &LogId,
     extent: &Extent,
-    needs_test: bool,
+    check: ObjectCheck,
 ) -> bool {
     let state = read_state.state();
-    let all = object_extents(&state, *log, extent.base).flatten();
-    let objects: Vec<_> = all.take_while(|found| found.extent.base <= extent.last).collect();
+    let parts: Vec<_> = object_extents(&state, *log, extent.base)
+        .flatten()
+        .take_while(|part| part.extent.base <= extent.last)
+        .collect();
     let epoch = state.get(tier_rows::EPOCH, tier_rows::EPOCH_KEY).map(TierEpoch::decode);
     drop(state);
-    objects.iter().all(|found| match (found.extent.file, epoch) {
-        (id, Some(Ok(epoch))) if needs_test => {
-            tier.lost().confirm(&*tier.store, id, &found.object(epoch))
+
+    parts.iter().all(|part| {
+        let id = part.extent.file;
+        if check == ObjectCheck::Confirmed
+            && let Some(Ok(epoch)) = epoch
+        {
+            tier.lost().confirm(&*tier.store, id, &part.object(epoch))
+        } else {
+            !tier.lost().contains(id)
         }
-        (id, _) => !tier.lost().contains(id),
     })
 }
 
@@ -176,15 +208,18 @@ fn examine(
     let max_age_ms = policy.local_max_age_ms.or(tier.options.local_max_age_ms);
     let max_bytes = policy.local_max_bytes.or(tier.options.local_max_bytes);
     let mut newer_bytes = state.log_bytes(log);
+
     for extent in state.extents(log) {
         newer_bytes = newer_bytes.saturating_sub(extent.bytes.into());
         if extent.is_evicted() {
             continue;
         }
+
         let age_ms = u64::try_from(clock_ms.saturating_sub(extent.appended_ms)).unwrap_or(0);
         if let Some(first) = first_missing(state, log, &extent) {
             findings.backlog_age_ms = findings.backlog_age_ms.max(age_ms);
             findings.backlog_bytes += u64::from(extent.bytes);
+            // The backlog has one range per log, from its first record that is not uploaded.
             match findings.backlog.last_mut().filter(|range| range.log == log) {
                 Some(range) => range.offsets.end = extent.last + 1,
                 None => {
@@ -193,6 +228,7 @@ fn examine(
             }
             continue;
         }
+
         let is_expired = max_age_ms.is_some_and(|max| age_ms >= max)
             || max_bytes.is_some_and(|max| newer_bytes >= max);
         let list = if is_expired { &mut findings.expired } else { &mut findings.retained };
@@ -226,12 +262,13 @@ fn oldest_files(mut extents: Vec<(LogId, Extent)>, mut bytes: u64) -> Vec<(LogId
     extents.sort_unstable_by_key(|(_, extent)| extent.file);
     let mut files: Vec<_> = extents.chunk_by(|(_, one), (_, next)| one.file == next.file).collect();
     files.sort_by_cached_key(|file| file.iter().map(|(_, extent)| extent.appended_ms).max());
+
     let mut selected = Vec::new();
     for file in files {
         if bytes == 0 {
             break;
         }
-        bytes = bytes.saturating_sub(file.iter().map(|(_, extent)| u64::from(extent.bytes)).sum());
+        bytes = bytes.saturating_sub(total_bytes(file));
         selected.extend_from_slice(file);
     }
     selected

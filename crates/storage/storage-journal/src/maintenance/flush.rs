@@ -17,6 +17,7 @@ use storage::{LogId, Offset};
 use crate::files::FileId;
 use crate::files::data_file::{self, DataFileKind, DataFileWriter, Entry, ExtentMeta, WrittenFile};
 use crate::fs::vfs::Vfs;
+use crate::maintenance::DEDICATED_FILES_MAX;
 use crate::patch::PatchTarget;
 use crate::read_state::{LogReader, ReadState};
 use crate::wal::BatchLocation;
@@ -26,7 +27,7 @@ const LOOKUP_BATCHES: usize = 1_000;
 /// The number of batches that are looked up per lock acquisition while writing.
 const WRITE_BATCHES: usize = 100;
 /// Maximum size of an extent in bytes. Its checkpoint row stores the size as a `u32`.
-const EXTENT_BYTES_MAX: u64 = 1 << 30;
+pub(super) const EXTENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Consecutive batches of one log that become one extent. A flush can have a million ranges.
 #[derive(Debug)]
@@ -77,63 +78,81 @@ pub(crate) fn flush_ranges(read_state: &ReadState, segment_id: u32) -> Vec<Flush
     for part in listed.chunks(LOOKUP_BATCHES) {
         let state = read_state.state();
         for (log, base) in part {
+            // The batch can have been deleted since it was listed.
             let Some(batch) = state.flush_candidate(*log, *base, segment_id) else { continue };
             let bytes = storage::state::Location::bytes(&batch.location);
-            let follows = ranges.last().is_some_and(|range| {
+
+            if let Some(range) = ranges.last_mut() {
                 let gap = range.last + 1..batch.base;
-                range.log == *log
+                let continues_range = range.log == *log
                     && range.bytes + bytes <= EXTENT_BYTES_MAX
-                    && (gap.is_empty() || state.is_gap_hidden(*log, gap))
-            });
-            match ranges.last_mut().filter(|_| follows) {
-                Some(range) => {
+                    && (gap.is_empty() || state.is_gap_hidden(*log, gap));
+                if continues_range {
                     range.bytes += bytes;
                     range.batches += 1;
                     range.last = batch.last;
-                }
-                None => {
-                    let log = *log;
-                    let base = batch.base;
-                    let last = batch.last;
-                    ranges.push(FlushRange { log, base, last, bytes, batches: 1 });
+                    continue;
                 }
             }
+            ranges.push(FlushRange {
+                log: *log,
+                base: batch.base,
+                last: batch.last,
+                bytes,
+                batches: 1,
+            });
         }
     }
     ranges
 }
 
-/// Assigns extents to files. Up to `dedicated_max` extents of at least `dedicated_min_bytes` get a
-/// dedicated file. The others go into packs, with at most one extent per log in each.
-pub(crate) fn assign_files<T>(
+/// The properties of a new extent that determine its file.
+#[derive(Debug)]
+pub(super) struct ExtentSummary {
+    pub(super) log: LogId,
+    pub(super) base: Offset,
+    pub(super) bytes: u64,
+}
+
+/// Assigns extents to files. Up to [`DEDICATED_FILES_MAX`] extents of at least
+/// `dedicated_min_bytes` get a dedicated file. The others go into packs, with at most one extent
+/// per log in each.
+pub(super) fn assign_files<T>(
     extents: Vec<T>,
     dedicated_min_bytes: u64,
-    dedicated_max: usize,
-    describe: impl Fn(&T) -> (LogId, Offset, u64),
+    describe: impl Fn(&T) -> ExtentSummary,
 ) -> Vec<(DataFileKind, Vec<T>)> {
     let mut dedicated = Vec::new();
     let mut packs: Vec<Vec<T>> = Vec::new();
-    let mut seen: BTreeMap<LogId, usize> = BTreeMap::new();
+    let mut next_pack_of_log: BTreeMap<LogId, usize> = BTreeMap::new();
     for extent in extents {
-        let (log, base, bytes) = describe(&extent);
-        if bytes >= dedicated_min_bytes && dedicated.len() < dedicated_max {
+        let ExtentSummary { log, base, bytes } = describe(&extent);
+        if bytes >= dedicated_min_bytes && dedicated.len() < DEDICATED_FILES_MAX {
             dedicated.push((DataFileKind::Dedicated { base }, vec![extent]));
             continue;
         }
-        let number = seen.entry(log).or_default();
-        match packs.get_mut(*number) {
+
+        let next_pack = next_pack_of_log.entry(log).or_default();
+        match packs.get_mut(*next_pack) {
             Some(pack) => pack.push(extent),
             None => packs.push(vec![extent]),
         }
-        *number += 1;
+        *next_pack += 1;
     }
-    dedicated.extend(packs.into_iter().map(|pack| (DataFileKind::Pack, pack)));
-    dedicated
+
+    let packs = packs.into_iter().map(|pack| (DataFileKind::Pack, pack));
+    dedicated.into_iter().chain(packs).collect()
 }
 
-/// Returns the log, base offset and size of a range, for [`assign_files`].
-pub(crate) fn measure(range: &FlushRange) -> (LogId, Offset, u64) {
-    (range.log, range.base, range.bytes)
+/// Returns the files that a flush of the segments up to `segment_id` writes, with their ranges.
+pub(crate) fn plan(
+    read_state: &ReadState,
+    segment_id: u32,
+    dedicated_min_bytes: u64,
+) -> Vec<(DataFileKind, Vec<FlushRange>)> {
+    let describe =
+        |range: &FlushRange| ExtentSummary { log: range.log, base: range.base, bytes: range.bytes };
+    assign_files(flush_ranges(read_state, segment_id), dedicated_min_bytes, describe)
 }
 
 /// Writes ranges from the segments up to `segment_id` to a new data file. `on_progress` receives
@@ -151,28 +170,42 @@ pub(crate) fn write(
     let mut writer = create(vfs, id, kind)?;
     let result = ranges.iter().try_for_each(|range| {
         let reader = read_state.copy_reader(range.log, PatchTarget::Wal);
-        let copied = batches(read_state, range, segment_id).try_for_each(|batch| {
-            let mut push = |bytes: &Bytes| {
-                on_progress(bytes.len());
-                writer.push(Entry {
-                    log: range.log,
-                    base: batch.base,
-                    last: batch.last,
-                    max_timestamp_ms: batch.max_timestamp_ms,
-                    appended_ms: batch.appended_ms,
-                    subjects: &batch.subjects,
-                    bytes,
-                })
-            };
-            match fetch(&reader, &batch)? {
-                Some(bytes) => push(&bytes),
-                None => reader.patch_skipped(&mut |fetched| push(&fetched.bytes)),
-            }
-        });
+        let copied = batches(read_state, range, segment_id)
+            .try_for_each(|batch| copy_batch(&reader, &mut writer, range.log, &batch, on_progress));
         skipped.extend(reader.into_skipped());
         copied
     });
+
     finish(vfs.as_ref(), id, kind, result.map(|()| writer))
+}
+
+/// Copies one batch from its segment to a data file.
+#[inline]
+fn copy_batch(
+    reader: &LogReader<'_>,
+    writer: &mut DataFileWriter,
+    log: LogId,
+    batch: &FlushCandidate<BatchLocation>,
+    on_progress: &mut dyn FnMut(usize),
+) -> io::Result<()> {
+    let mut push = |bytes: &Bytes| {
+        on_progress(bytes.len());
+        writer.push(Entry {
+            log,
+            base: batch.base,
+            last: batch.last,
+            max_timestamp_ms: batch.max_timestamp_ms,
+            appended_ms: batch.appended_ms,
+            subjects: &batch.subjects,
+            bytes,
+        })
+    };
+
+    match fetch(reader, batch)? {
+        Some(bytes) => push(&bytes),
+        // A replica can have fetched a damaged batch from another one.
+        None => reader.patch_skipped(&mut |fetched| push(&fetched.bytes)),
+    }
 }
 
 /// Returns the batches of a range that are still live.
@@ -213,9 +246,11 @@ pub(crate) fn finish(
         Ok(extents) => {
             let lengths = data_file::names(id, kind).map(|name| vfs.open(&name)?.length());
             let lengths = lengths.collect::<io::Result<Vec<u64>>>()?;
+            let bytes = lengths.iter().sum();
+            // The batches of an adopted segment, which are the first file, were not written again.
             let written_bytes =
-                lengths.iter().skip(usize::from(kind == DataFileKind::Adopted)).sum();
-            Ok(WrittenFile { id, kind, bytes: lengths.iter().sum(), written_bytes, extents })
+                if kind == DataFileKind::Adopted { lengths.iter().skip(1).sum() } else { bytes };
+            Ok(WrittenFile { id, kind, bytes, written_bytes, extents })
         }
         Err(error) => {
             remove(vfs, id, kind);

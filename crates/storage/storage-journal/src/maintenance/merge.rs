@@ -14,16 +14,17 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use storage::batch::BatchHeader;
 use storage::state::query::FetchError;
-use storage::state::{Extent, removed_subject};
+use storage::state::{Extent, State, removed_subject};
 use storage::{LogId, Offset, Subjects, batch};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, Entry, ExtentMeta, FlushedBatch, WrittenFile};
 use crate::format::tier_rows;
 use crate::fs::vfs::Vfs;
-use crate::maintenance::{DEDICATED_FILES_MAX, flush};
+use crate::maintenance::flush::{self, EXTENT_BYTES_MAX, ExtentSummary};
 use crate::patch::PatchTarget;
 use crate::read_state::{LogReader, ReadState};
+use crate::wal::BatchLocation;
 
 /// The number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
@@ -38,7 +39,7 @@ const PACK_BYTES_MAX: u64 = 2 << 30;
 
 /// Dedicated files of this size or more are excluded from size-tiered merges, because eight of them
 /// must fit into one extent.
-const DEDICATED_BYTES_MAX: u64 = (1 << 30) / TIER as u64 - (1 << 20);
+const DEDICATED_BYTES_MAX: u64 = EXTENT_BYTES_MAX / TIER as u64 - (1 << 20);
 
 /// The id, kind and size of an existing data file.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +47,14 @@ pub(crate) struct FileInfo {
     pub(crate) id: FileId,
     pub(crate) kind: DataFileKind,
     pub(crate) bytes: u64,
+}
+
+/// A dedicated file with its place in its log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DedicatedFile {
+    pub(crate) log: LogId,
+    pub(crate) base: Offset,
+    pub(crate) info: FileInfo,
 }
 
 /// Returns similarly sized packs that should be merged, if there are enough.
@@ -58,10 +67,9 @@ pub(crate) fn pack_tier(data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
         .copied()
         .collect();
     packs.sort_unstable_by_key(|data_file| (data_file.bytes, data_file.id));
-    let alike = packs.windows(TIER).find(|window| {
-        let (Some(least), Some(most)) = (window.first(), window.last()) else { return false };
-        most.bytes / RATIO <= least.bytes
-    })?;
+
+    let alike =
+        packs.windows(TIER).find(|window| window[TIER - 1].bytes / RATIO <= window[0].bytes)?;
     Some(alike.to_vec())
 }
 
@@ -73,18 +81,16 @@ pub(crate) fn is_small_dedicated(data_file: &FileInfo) -> bool {
 
 /// Returns adjacent, similarly sized dedicated files of one log that should be merged. This keeps
 /// the file count logarithmic in the size of the log.
-pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Option<Vec<FileInfo>> {
-    files.sort_unstable_by_key(|(log, base, data_file)| (*log, *base, data_file.id));
+pub(crate) fn dedicated_tier(mut files: Vec<DedicatedFile>) -> Option<Vec<FileInfo>> {
+    files.sort_unstable_by_key(|file| (file.log, file.base, file.info.id));
     let alike = files.windows(TIER).find(|window| {
-        let sizes = window.iter().map(|(.., data_file)| data_file.bytes);
-        let least = sizes.clone().min();
-        let most = sizes.max();
-        let (Some((first, ..)), Some((last, ..))) = (window.first(), window.last()) else {
-            return false;
-        };
-        first == last && most.unwrap_or_default() / RATIO < least.unwrap_or_default()
+        let sizes = window.iter().map(|file| file.info.bytes);
+        let smallest = sizes.clone().min().unwrap_or_default();
+        let largest = sizes.max().unwrap_or_default();
+        let is_one_log = window[0].log == window[TIER - 1].log;
+        is_one_log && largest / RATIO < smallest
     })?;
-    Some(alike.iter().map(|(.., data_file)| *data_file).collect())
+    Some(alike.iter().map(|file| file.info).collect())
 }
 
 /// Returns the log of a dedicated file, or `None` if the file is unreadable.
@@ -104,16 +110,16 @@ pub(crate) fn needed_records(
 ) -> Result<(u64, u64), FetchError> {
     let directory = directory(read_state, data_file.id)?;
     let mut needed = 0;
-    let mut all = 0;
+    let mut total = 0;
     for meta in directory {
-        all += meta.records;
+        total += meta.records;
         let state = read_state.state();
         if state.extent_in(meta.log, data_file.id.0, meta.base).is_some() {
             let records = state.needed_in(meta.log, meta.base, meta.last);
             needed += records.min(meta.records);
         }
     }
-    Ok((needed, all))
+    Ok((needed, total))
 }
 
 /// Adjacent extents of one log that become one extent.
@@ -125,6 +131,24 @@ pub(crate) struct MergeSource {
     /// The source has only the batches that begin in this range.
     bases: Range<Offset>,
     bytes: u64,
+}
+
+impl MergeSource {
+    /// Returns `true` if one extent can hold this source and a later extent of the same log.
+    fn can_join(&self, state: &State<BatchLocation>, extent: &Extent) -> bool {
+        if self.bytes + u64::from(extent.bytes) >= EXTENT_BYTES_MAX {
+            return false;
+        }
+        let last = self.extents.last().map_or(0, |extent| extent.last);
+        let gap = last + 1..extent.base;
+        if gap.is_empty() {
+            return true;
+        }
+
+        // The new extent must not overlap one in a file that is not merged.
+        state.is_gap_hidden(self.log, gap.clone())
+            && !state.extents(self.log).iter().any(|other| gap.contains(&other.base))
+    }
 }
 
 /// The damaged records that a merge has found.
@@ -157,7 +181,10 @@ impl Damaged {
 
     fn uploaded_of(&self, log: LogId) -> impl Iterator<Item = &Range<Offset>> {
         let first = self.uploaded.partition_point(|(other, _)| *other < log);
-        self.uploaded[first..].iter().take_while(move |it| it.0 == log).map(|it| &it.1)
+        self.uploaded[first..]
+            .iter()
+            .take_while(move |(other, _)| *other == log)
+            .map(|(_, offsets)| offsets)
     }
 
     /// Returns the evicted extents that replace the damaged parts of an extent.
@@ -182,9 +209,9 @@ impl Damaged {
 }
 
 /// Returns the log, base offset and size of a source, for [`flush::assign_files`].
-fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
+fn measure(source: &MergeSource) -> ExtentSummary {
     let base = source.extents.first().map_or(0, |extent| extent.base);
-    (source.log, base.max(source.bases.start), source.bytes)
+    ExtentSummary { log: source.log, base: base.max(source.bases.start), bytes: source.bytes }
 }
 
 /// Assigns sources to files. The logs in `erased` are likely to have further deletions, so they are
@@ -195,14 +222,17 @@ pub(crate) fn assign_files(
     damaged: &Damaged,
     dedicated_min_bytes: u64,
 ) -> Vec<(DataFileKind, Vec<MergeSource>)> {
-    let (erased, others): (Vec<_>, _) =
-        sources.into_iter().partition(|it| erased.contains(&it.log));
-    let erased = erased.into_iter().flat_map(|it| split(it, dedicated_min_bytes)).collect();
-    let assign = |all: Vec<_>| {
-        let all = all.into_iter().flat_map(|source| damaged.split(source)).collect();
-        flush::assign_files(all, dedicated_min_bytes, DEDICATED_FILES_MAX, measure)
-    };
-    [erased, others].into_iter().flat_map(assign).collect()
+    let (of_erased, others): (Vec<_>, _) =
+        sources.into_iter().partition(|source| erased.contains(&source.log));
+    let of_erased: Vec<_> =
+        of_erased.into_iter().flat_map(|source| split(source, dedicated_min_bytes)).collect();
+
+    let mut files = Vec::new();
+    for sources in [of_erased, others] {
+        let parts = sources.into_iter().flat_map(|source| damaged.split(source)).collect();
+        files.extend(flush::assign_files(parts, dedicated_min_bytes, measure));
+    }
+    files
 }
 
 /// Splits a source by offset, unless the parts would have less than `min_bytes`.
@@ -220,46 +250,41 @@ fn split(source: MergeSource, min_bytes: u64) -> Vec<MergeSource> {
     }
 }
 
-/// Returns the extents of these files that are still in the index, joining adjacent ones.
-pub(crate) fn sources(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<MergeSource> {
-    let mut all: Vec<(LogId, Extent)> = Vec::new();
+/// Returns the extents of these files that are still in the index, sorted by log and offset.
+fn indexed_extents(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<(LogId, Extent)> {
+    let mut extents: Vec<(LogId, Extent)> = Vec::new();
     for data_file in data_files {
         let Ok(directory) = directory(read_state, data_file.id) else {
-            all.extend(read_state.state().extents_in(data_file.id.0));
+            // Without a readable directory, the index must be searched for the file.
+            extents.extend(read_state.state().extents_in(data_file.id.0));
             continue;
         };
         let state = read_state.state();
-        let extents = directory.iter().filter_map(|meta| {
-            let extent = state.extent_in(meta.log, data_file.id.0, meta.base)?;
-            Some((meta.log, extent))
-        });
-        all.extend(extents);
-    }
-    all.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
-    let mut sources: Vec<MergeSource> = Vec::new();
-    for (log, extent) in all {
-        let state = read_state.state();
-        let joins = sources.last().is_some_and(|source| {
-            let last = source.extents.last().map_or(0, |extent| extent.last);
-            let gap = last + 1..extent.base;
-            let others = state.extents(log);
-            source.log == log
-                && source.bytes + u64::from(extent.bytes) < 1 << 30
-                && (gap.is_empty()
-                    || (state.is_gap_hidden(log, gap.clone())
-                        && !others.iter().any(|other| gap.contains(&other.base))))
-        });
-        match sources.last_mut().filter(|_| joins) {
-            Some(source) => {
-                source.bytes += u64::from(extent.bytes);
-                source.extents.push(extent);
+        for meta in &directory {
+            if let Some(extent) = state.extent_in(meta.log, data_file.id.0, meta.base) {
+                extents.push((meta.log, extent));
             }
-            None => sources.push(MergeSource {
-                log,
-                extents: vec![extent],
-                bases: 0..Offset::MAX,
-                bytes: extent.bytes.into(),
-            }),
+        }
+    }
+
+    extents.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
+    extents
+}
+
+/// Returns the extents of these files that are still in the index, joining adjacent ones.
+pub(crate) fn sources(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<MergeSource> {
+    let mut sources: Vec<MergeSource> = Vec::new();
+    for (log, extent) in indexed_extents(read_state, data_files) {
+        let state = read_state.state();
+        let bytes = u64::from(extent.bytes);
+        if let Some(source) = sources.last_mut()
+            && source.log == log
+            && source.can_join(&state, &extent)
+        {
+            source.bytes += bytes;
+            source.extents.push(extent);
+        } else {
+            sources.push(MergeSource { log, extents: vec![extent], bases: 0..Offset::MAX, bytes });
         }
     }
     sources
@@ -279,24 +304,28 @@ pub(crate) fn write(
     let mut pushed = false;
     let result = sources.iter().try_for_each(|source| {
         let reader = read_state.copy_reader(source.log, damaged.target);
-        let copied = source.extents.iter().try_for_each(|extent| {
-            copy(read_state, &reader, source, extent, &mut |batch, bytes| {
-                on_progress(bytes.len());
-                pushed = true;
-                writer.push(Entry {
-                    log: source.log,
-                    base: batch.base,
-                    last: batch.last,
-                    max_timestamp_ms: batch.max_timestamp_ms,
-                    appended_ms: batch.appended_ms,
-                    subjects: &live_subjects(read_state, source.log, batch),
-                    bytes,
-                })
+        let mut push = |batch: &FlushedBatch, bytes: &Bytes| {
+            on_progress(bytes.len());
+            pushed = true;
+            writer.push(Entry {
+                log: source.log,
+                base: batch.base,
+                last: batch.last,
+                max_timestamp_ms: batch.max_timestamp_ms,
+                appended_ms: batch.appended_ms,
+                subjects: &live_subjects(read_state, source.log, batch),
+                bytes,
             })
-        });
+        };
+
+        let copied = source
+            .extents
+            .iter()
+            .try_for_each(|extent| copy(read_state, &reader, source, extent, &mut push));
         damaged.add(source.log, reader);
         copied
     });
+
     if result.is_ok() && !pushed {
         drop(writer);
         flush::remove(vfs.as_ref(), id, kind);
@@ -313,16 +342,22 @@ fn copy(
     extent: &Extent,
     take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
+    // The range shrinks with each batch, so none is passed on twice.
     let mut rest = source.bases.clone();
     let mut push = |batch: &FlushedBatch| {
         if !rest.contains(&batch.base) {
             return Ok(());
         }
         rest.start = batch.last + 1;
-        live_part(read_state, source.log, batch).map_or(Ok(()), |bytes| take(batch, &bytes))
+        match live_part(read_state, source.log, batch) {
+            Some(bytes) => take(batch, &bytes),
+            None => Ok(()),
+        }
     };
+
     for read in batches(reader, extent, extent.base.max(source.bases.start)) {
         let read = read?;
+        // On a replica, fetched batches replace the damaged ones that the read has skipped.
         reader.patch_skipped(&mut push)?;
         read.iter().try_for_each(&mut push)?;
         if read.last().is_some_and(|batch| batch.base >= source.bases.end) {
@@ -364,6 +399,7 @@ pub(crate) fn live_part(read_state: &ReadState, log: LogId, batch: &FlushedBatch
     if !needed.contains(&false) {
         return Some(batch.bytes.clone());
     }
+
     let is_gone = |offset: Offset| {
         let at = usize::try_from(offset.wrapping_sub(batch.base)).unwrap_or(usize::MAX);
         !needed.get(at).copied().unwrap_or(false)
@@ -381,11 +417,11 @@ pub(crate) fn live_subjects(read_state: &ReadState, log: LogId, batch: &FlushedB
     let has_dead = || read_state.state().dead_in(log, batch.base, batch.last) > 0;
     match &batch.subjects {
         Subjects::Each(each) if has_dead() => {
-            let all = each.iter().zip(needed(read_state, log, batch));
-            Subjects::Each(
-                all.map(|(own, is_live)| if is_live { own.clone() } else { removed_subject() })
-                    .collect(),
-            )
+            let subjects =
+                each.iter().zip(needed(read_state, log, batch)).map(|(subject, is_live)| {
+                    if is_live { subject.clone() } else { removed_subject() }
+                });
+            Subjects::Each(subjects.collect())
         }
         Subjects::Each(_) | Subjects::One(_) => batch.subjects.clone(),
     }
@@ -401,9 +437,10 @@ fn needed(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Vec<bool>
 mod tests {
     use super::*;
 
-    fn dedicated(log: u64, base: Offset, bytes: u64) -> (LogId, Offset, FileInfo) {
+    fn dedicated(log: u64, base: Offset, bytes: u64) -> DedicatedFile {
         let id = FileId::new(1, u32::try_from(log * 1_000 + base).expect("few"));
-        (LogId(log), base, FileInfo { id, kind: DataFileKind::Dedicated { base }, bytes })
+        let info = FileInfo { id, kind: DataFileKind::Dedicated { base }, bytes };
+        DedicatedFile { log: LogId(log), base, info }
     }
 
     #[test]
@@ -418,11 +455,11 @@ mod tests {
         let bases = found.iter().map(|data_file| data_file.kind);
         assert_eq!(
             bases.collect::<Vec<_>>(),
-            (0..8).map(|n| dedicated(2, n, 0).2.kind).collect::<Vec<_>>()
+            (0..8).map(|n| dedicated(2, n, 0).info.kind).collect::<Vec<_>>()
         );
         assert!(
-            is_small_dedicated(&dedicated(1, 0, 1 << 20).2)
-                && !is_small_dedicated(&dedicated(1, 0, 128 << 20).2)
+            is_small_dedicated(&dedicated(1, 0, 1 << 20).info)
+                && !is_small_dedicated(&dedicated(1, 0, 128 << 20).info)
         );
         assert!(!is_small_dedicated(&pack(1, 100)));
     }

@@ -28,28 +28,34 @@ impl Maintenance {
         self.deadlines.collect(&mut self.read_state.state_mut(), now_ms);
         let overdue_ms = self.deadlines.overdue_ms(now_ms);
         self.read_state.counters.erasure_overdue_ms.store(overdue_ms, Ordering::Relaxed);
-        let [reclaim_ms, combine_ms] =
-            [Job::Reclaim, Job::Combine].map(|job| self.turns.delay_ms(job, now_ms));
-        self.read_state
-            .counters
-            .merge_delay_ms
-            .store(reclaim_ms.max(combine_ms), Ordering::Relaxed);
+
+        let reclaim_ms = self.turns.delay_ms(Job::Reclaim, now_ms);
+        let combine_ms = self.turns.delay_ms(Job::Combine, now_ms);
+        let delay_ms = reclaim_ms.max(combine_ms);
+        self.read_state.counters.merge_delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
     /// Runs one step of the most urgent pass that does not wait. Returns `true` if there is one.
     pub(super) fn run_passes(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
         for task in self.deadlines.due(self.now_ms()) {
-            let Some(pass) = self.deadlines.passes.get(&task) else { continue };
+            let Some(pass) = self.deadlines.passes.get(&task) else {
+                debug_assert!(false, "a due task has a pass, which only its own step removes");
+                continue;
+            };
             if pass.not_before.is_some_and(|time| Instant::now() < time) {
                 continue;
             }
+
             let mut stage = pass.stage.clone();
             let result = self.advance(task, &mut stage, sync);
+            // The last step of a pass removes it.
             if let Some(pass) = self.deadlines.passes.get_mut(&task) {
                 pass.stage = stage;
                 let pause = self.options.retry * RETRY_INTERVALS;
                 pass.not_before = result.is_err().then(|| Instant::now() + pause);
             }
+
+            // A pass that fails on a full disk must not use the reserve.
             self.optional = result.is_err();
             if result? {
                 return Ok(true);
@@ -59,6 +65,7 @@ impl Maintenance {
     }
 
     /// Runs one step of a pass. Returns `false` if the pass waits for the writer or for replicas.
+    /// The stages run in the order in which they appear below.
     fn advance(
         &mut self,
         task: Task,
@@ -67,6 +74,7 @@ impl Maintenance {
     ) -> Result<bool, MaintenanceError> {
         let (oldest, _) = self.segments.range().unwrap_or_default();
         match *stage {
+            // The writer has not started the requested segment yet.
             Stage::Start | Stage::Seal if self.read_state.wants_seal.load(Ordering::Acquire) => {
                 return Ok(false);
             }
@@ -89,21 +97,27 @@ impl Maintenance {
                 }
                 *stage = Stage::Flush { end };
             }
+
             Stage::Flush { end } if self.read_state.needed_from.load(Ordering::Acquire) < end => {
                 if !self.is_applied_through(end - 1) {
                     return Ok(false);
                 }
                 self.flush(end - 1, sync)?;
             }
-            Stage::Flush { .. } if !task.is_erasure => drop(self.deadlines.passes.remove(&task)),
+            // The segments are flushed, which is all that an upload needs.
+            Stage::Flush { .. } if !task.is_erasure => {
+                self.deadlines.passes.remove(&task);
+            }
             Stage::Flush { end } => {
                 // A failed step can have left files that the manifest does not list.
                 if !self.unlisted.is_empty() {
                     self.save(None, sync)?;
                 }
-                let listed = self.manifest.iter().flat_map(|it| it.content().data_files.keys());
+                let listed =
+                    self.manifest.iter().flat_map(|manifest| manifest.content().data_files.keys());
                 *stage = Stage::Rewrite { end, files: listed.copied().collect() };
             }
+
             Stage::Rewrite { end, ref mut files } => {
                 // The server's limit also covers the logs that have a longer one.
                 let is_general = task.limit_ms == self.options.erase_within_ms;
@@ -114,15 +128,18 @@ impl Maintenance {
                     self.erase_in(file, limit_ms, sync).inspect_err(|_| files.insert(0, file))?;
                 } else {
                     *stage = Stage::Release { end, since_ms: self.now_ms() };
+                    // The barrier wakes the writer, which releases the flushed segments.
                     sync();
                 }
             }
+
             // A backup or a snapshot keeps its files, and its receiver needs the later entries.
             Stage::Release { ref mut since_ms, .. } if self.pins.has_sets() => {
                 *since_ms = self.now_ms();
                 return Ok(false);
             }
             Stage::Release { end, since_ms } if oldest < end => {
+                // Other replicas get a quarter of the limit to read the old segments.
                 if self.now_ms().abs_diff(since_ms) >= task.limit_ms / 4 {
                     self.read_state.overdue_below.fetch_max(end, Ordering::Relaxed);
                 }
@@ -141,7 +158,8 @@ impl Maintenance {
         limit_ms: u64,
         sync: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
-        let listed = self.manifest.as_ref().and_then(|it| it.content().data_files.get(&id));
+        let listed =
+            self.manifest.as_ref().and_then(|manifest| manifest.content().data_files.get(&id));
         let Some(meta) = listed else { return Ok(()) };
         let file = FileInfo { id, kind: meta.kind, bytes: meta.bytes };
         let logs = self.finder.search(&self.read_state, id, limit_ms)?;
@@ -162,8 +180,10 @@ impl Maintenance {
                 return Err(io::Error::other("the state tables still have deleted rows").into());
             }
         }
+
         self.deadlines.passes.remove(&task);
         Counters::add(&self.read_state.counters.erasures, 1);
+        // This checkpoint stores the deadlines without the finished pass.
         self.save(None, sync)
     }
 }

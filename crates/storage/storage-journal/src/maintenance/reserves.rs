@@ -45,6 +45,7 @@ impl Maintenance {
         if !self.pool.has_reserve() {
             return Ok(());
         }
+
         if self.pool.reserve.is_released() {
             if let Err(error) = self.pool.reserve.restore() {
                 tracing::debug!(%error, "failed to restore the reserve file");
@@ -52,6 +53,7 @@ impl Maintenance {
             self.update_reserve_metric();
             return Ok(());
         }
+
         // An idle single node avoids these writes. Its reserve file has the space for them.
         let wants_manifest = self.read_state.is_replica() || !self.pool.has_small_reserve();
         if self.manifest.is_none() && wants_manifest {

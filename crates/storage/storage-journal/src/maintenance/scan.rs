@@ -3,6 +3,8 @@
 //! The scan runs in small parts between the other steps of maintenance, and writes nothing. It does
 //! not store its position. Each pass begins at another file instead, so that frequent restarts do
 //! not leave the same files unread.
+//!
+//! A read that fails is repeated once, so that a transient error does not count as damage.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -79,6 +81,7 @@ impl Maintenance {
         if self.scanner.parts.is_empty() {
             self.begin_scan();
         }
+
         // Maintenance runs about once per second, and the allowance of a longer time is not saved.
         let earliest = now.checked_sub(Duration::from_secs(1)).unwrap_or(now);
         self.scanner.next_read = self.scanner.next_read.max(earliest);
@@ -87,10 +90,12 @@ impl Maintenance {
         {
             let bytes = bytes.max(READ_BYTES_MIN);
             self.scanner.next_read += Duration::from_secs_f64(bytes as f64 / rate as f64);
-            if self.read_state.io_budget.note_background() || now.elapsed() > TURN_MAX {
+            let delays_commits = self.read_state.io_budget.note_background();
+            if delays_commits || now.elapsed() > TURN_MAX {
                 break;
             }
         }
+
         let pause = (now - self.scanner.started) / PAUSE_DIVISOR;
         self.scanner.next_pass = now + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
@@ -99,18 +104,14 @@ impl Maintenance {
     pub(super) fn report_pinned_damage(&mut self, sync: SyncBarrier<'_>) {
         for (name, problem) in self.pins.take_damaged() {
             if let Some((id, _)) = data_file::parse_name(&name) {
-                if self
-                    .manifest
-                    .as_ref()
-                    .is_some_and(|it| it.content().data_files.contains_key(&id))
-                {
+                if self.is_listed(id) {
                     self.read_state.report_damage(&name, &problem, None);
                 }
             } else if let Some(sequence) = segment::parse_name(&name) {
                 if self.segments.get(sequence).is_some() {
                     self.report_segment(sequence, &problem, sync);
                 }
-            } else if self.checkpoint.files().iter().any(|it| state_table::name(it.id) == name) {
+            } else if self.is_checkpoint_table(&name) {
                 self.report_table(&name, &problem);
             }
         }
@@ -132,12 +133,14 @@ impl Maintenance {
     }
 
     fn begin_scan(&mut self) {
-        let listed = self.manifest.iter().flat_map(|it| it.content().data_files.keys());
+        let listed = self.manifest.iter().flat_map(|manifest| manifest.content().data_files.keys());
         let mut parts: Vec<_> = listed.copied().map(ScanPart::DataFile).collect();
         let (oldest, newest) = self.segments.range().unwrap_or_default();
         parts.extend((oldest..=newest).map(ScanPart::SegmentHeader));
+        // The time selects the file at which this pass begins.
         let first = self.now_ms().unsigned_abs() % parts.len().max(1) as u64;
         parts.rotate_left(first as usize);
+
         parts.extend(self.checkpoint.files().iter().map(|table| ScanPart::Table(table.id)));
         parts.push(ScanPart::Manifest);
         self.scanner.parts = parts;
@@ -156,21 +159,30 @@ impl Maintenance {
             ScanPart::DataFile(id) => self.scan_data_file(id, None),
             ScanPart::Blocks(id, verifier) => self.scan_data_file(id, Some(verifier)),
         };
+
         let counters = &self.read_state.counters;
         let bytes = bytes.unwrap_or(0);
         Counters::add(&counters.scanned_bytes, bytes);
-        Counters::add(&counters.scans, self.scanner.parts.is_empty().into());
+        let is_finished = self.scanner.parts.is_empty();
+        if is_finished {
+            Counters::add(&counters.scans, 1);
+        }
+
+        // The pass is on time at half of its rate, so each part may take twice its nominal time.
         let rate = self.options.scan_bytes_per_second.max(1);
-        self.scanner.late_from_ms +=
-            (2_000 * bytes.max(READ_BYTES_MIN)).div_ceil(rate).cast_signed();
+        let allowed_ms = (2 * 1_000 * bytes.max(READ_BYTES_MIN)).div_ceil(rate);
+        self.scanner.late_from_ms += allowed_ms.cast_signed();
         let delay_ms = u64::try_from(self.now_ms() - self.scanner.late_from_ms).unwrap_or(0);
-        let delay_ms = if self.scanner.parts.is_empty() { 0 } else { delay_ms };
+        let delay_ms = if is_finished { 0 } else { delay_ms };
         counters.scan_delay_ms.store(delay_ms, Ordering::Relaxed);
         Some(bytes)
     }
 
     fn scan_manifest(&mut self) -> Option<u64> {
-        self.manifest.as_ref().filter(|manifest| !manifest.is_poisoned())?;
+        if self.manifest.as_ref()?.is_poisoned() {
+            return None;
+        }
+
         let read = || manifest::read(self.vfs.as_ref());
         if let Err(error) = read().or_else(|_| read())
             && let Some(name) = error.damaged_file()
@@ -191,6 +203,7 @@ impl Maintenance {
             Some(error) => self.report_table(&state_table::name(id), &error.to_string()),
             None => self.copies.recheck(id),
         }
+        // The copy of the table is read too.
         Some(2 * table.bytes)
     }
 
@@ -200,11 +213,13 @@ impl Maintenance {
         self.checkpoint.set_damaged(name, &reason);
     }
 
+    /// Verifies the header of a segment and queues its first group. Returns the bytes read.
     fn scan_segment_header(&mut self, sequence: u64, sync: SyncBarrier<'_>) -> Option<u64> {
         let segment = self.segments.get(sequence)?;
         // The name of a flushed segment can be removed at any time.
         let is_flushed = sequence < self.read_state.needed_from.load(Ordering::Acquire);
-        let find = || match vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize) {
+
+        let find_problem = || match vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize) {
             Ok(_) if !is_flushed && !self.vfs.exists(&segment::name(sequence)).unwrap_or(true) => {
                 Some("the file is missing".to_owned())
             }
@@ -213,7 +228,9 @@ impl Maintenance {
                 .map(|position| format!("the header at byte {position} is corrupt")),
             Err(error) => vfs::is_damage(&error).then(|| format!("read failed: {error}")),
         };
-        match find().and_then(|_| find()) {
+
+        // A problem counts only if a second read confirms it.
+        match find_problem().and_then(|_| find_problem()) {
             Some(problem) => self.report_segment(sequence, &problem, sync),
             None => {
                 let position = FIRST_GROUP;
@@ -224,6 +241,8 @@ impl Maintenance {
         Some(FIRST_GROUP)
     }
 
+    /// Verifies a group and queues the next one. Returns its size, or `None` if the scan of the
+    /// segment ends here.
     fn scan_group(
         &mut self,
         sequence: u64,
@@ -231,15 +250,19 @@ impl Maintenance {
         lsn: u64,
         sync: SyncBarrier<'_>,
     ) -> Option<u64> {
-        let segment = self.segments.get(sequence).filter(|_| self.is_written(sequence, lsn))?;
+        let segment = self.segments.get(sequence)?;
+        if !self.is_written(sequence, lsn) {
+            return None;
+        }
+
         let read = || group_bytes(&segment, position, lsn);
         match read().or_else(|_| read()) {
-            Ok(bytes) => {
-                let position = position + bytes?;
-                let lsn = lsn + 1;
-                self.scanner.parts.push(ScanPart::Group { sequence, position, lsn });
-                bytes
+            Ok(Some(bytes)) => {
+                let next = ScanPart::Group { sequence, position: position + bytes, lsn: lsn + 1 };
+                self.scanner.parts.push(next);
+                Some(bytes)
             }
+            Ok(None) => None,
             Err(problem) => {
                 self.report_segment(sequence, &format!("{problem} at byte {position}"), sync);
                 None
@@ -271,20 +294,26 @@ impl Maintenance {
         }
     }
 
+    /// Verifies the next blocks of a data file and queues the rest. Returns their size, or `None`
+    /// if the scan of the file ends here.
     fn scan_data_file(&mut self, id: FileId, verifier: Option<Box<Verifier>>) -> Option<u64> {
         let kind = self.manifest.as_ref()?.content().data_files.get(&id)?.kind;
         let open = || Verifier::open(&self.vfs, id, kind).map(Box::new);
-        let verify = || -> Result<_, DataFileError> {
-            let mut verifier = verifier.map_or_else(|| open().or_else(|_| open()), Ok)?;
-            let bytes = verifier.verify_next().or_else(|_| verifier.verify_next())?;
-            Ok(bytes.map(|bytes| (bytes, verifier)))
+        let opened = match verifier {
+            Some(verifier) => Ok(verifier),
+            None => open().or_else(|_| open()),
         };
-        match verify() {
-            Ok(progress) => {
-                let (bytes, verifier) = progress?;
+        let verified: Result<_, DataFileError> = opened.and_then(|mut verifier| {
+            let bytes = verifier.verify_next().or_else(|_| verifier.verify_next())?;
+            Ok((bytes, verifier))
+        });
+
+        match verified {
+            Ok((Some(bytes), verifier)) => {
                 self.scanner.parts.push(ScanPart::Blocks(id, verifier));
                 return Some(bytes);
             }
+            Ok((None, _)) => {}
             Err(error) if error.is_damage() => {
                 let (file, reason) = error.describe();
                 self.read_state.report_damage(file, &reason, None);

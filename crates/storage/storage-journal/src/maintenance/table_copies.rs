@@ -25,6 +25,7 @@ impl TableCopies {
             if is_paused || self.copied.contains(&table.id) {
                 continue;
             }
+
             let name = state_table::copy_name(table.id);
             let is_new = !vfs.exists(&name).unwrap_or(true);
             match state_table::ensure_copy(vfs, table.id) {

@@ -65,11 +65,13 @@ fn uploaded_end(state: &State<BatchLocation>, log: LogId, from: Offset) -> Offse
 
 fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
     let row = state.row(log).filter(|row| !row.dropped && row.mode != WriteMode::Memory)?;
-    if state.retention(log).is_some_and(|it| it.max_per_subject.is_some())
+    // A log has keys if it limits the records per subject, or has deletions within its bounds.
+    if state.retention(log).is_some_and(|policy| policy.max_per_subject.is_some())
         || row.first + state.visible_in(log, row.first..row.next) < row.next
     {
         return Some(Need::Keys);
     }
+
     let (table, prefix) = storage::checkpoints_of_log(log);
     if state.scan(table, &prefix, 1).iter().any(|(key, _)| key.starts_with(&prefix)) {
         return Some(Need::Checkpoints);
@@ -77,37 +79,54 @@ fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
     (row.first > 0).then_some(Need::Trimmed)
 }
 
+/// A tail that a catalog needs.
+struct Candidate {
+    need: Need,
+    /// The estimated size.
+    bytes: u64,
+    log: LogId,
+    from: Offset,
+    /// `true` if the catalog should wait for the upload of the tail in case it does not fit.
+    is_awaited: bool,
+}
+
+/// Measures the tail of a log, or returns `None` if a catalog does not need it.
+fn measure(state: &State<BatchLocation>, log: LogId) -> Option<Candidate> {
+    let need = need_of(state, log)?;
+    let end = state.row(log)?.next;
+    let extents = state.extents(log);
+    let last_evicted = extents.iter().rfind(|extent| extent.is_evicted());
+    let from = uploaded_end(state, log, last_evicted.map_or(0, |extent| extent.last + 1));
+
+    // The estimate assumes that the records of an extent have the same size.
+    let uploaded_bytes = extents.iter().map(|extent| {
+        let count = extent.last + 1 - extent.base;
+        let uploaded = from.saturating_sub(extent.base).min(count);
+        uploaded.saturating_mul(extent.bytes.into()) / count
+    });
+    let log_bytes = state.log_bytes(log);
+    let bytes = log_bytes.saturating_sub(uploaded_bytes.sum());
+
+    let is_retention = need == Need::Trimmed && bytes <= log_bytes / RETAINED_TAILS_MIN;
+    let is_awaited = !is_retention && from < end && state.live_in(log, from, end - 1) > 0;
+    Some(Candidate { need, bytes, log, from, is_awaited })
+}
+
 /// Selects the tails that fit, in the order of their need and then of their size.
 pub(crate) fn select(read_state: &ReadState) -> Selection {
-    let measure = |log| {
-        let state = read_state.state();
-        let need = need_of(&state, log)?;
-        let end = state.row(log)?.next;
-        let extents = state.extents(log);
-        let evicted = extents.iter().rfind(|extent| extent.is_evicted());
-        let from = uploaded_end(&state, log, evicted.map_or(0, |extent| extent.last + 1));
-        let uploaded = extents.iter().map(|extent| {
-            let count = extent.last + 1 - extent.base;
-            from.saturating_sub(extent.base).min(count).saturating_mul(extent.bytes.into()) / count
-        });
-        let bytes = state.log_bytes(log).saturating_sub(uploaded.sum());
-        let is_awaited = (need != Need::Trimmed
-            || bytes > state.log_bytes(log) / RETAINED_TAILS_MIN)
-            && from < end
-            && state.live_in(log, from, end - 1) > 0;
-        Some((need, bytes, log, from, is_awaited))
-    };
     let logs = read_state.state().logs();
-    let mut measured: Vec<_> = logs.into_iter().filter_map(measure).collect();
-    measured.sort_unstable();
+    let mut candidates: Vec<_> =
+        logs.into_iter().filter_map(|log| measure(&read_state.state(), log)).collect();
+    candidates.sort_unstable_by_key(|tail| (tail.need, tail.bytes, tail.log));
+
     let mut selection = Selection::default();
-    let mut left = TOTAL_BYTES_MAX;
-    for (_, bytes, log, from, is_awaited) in measured {
-        if bytes <= left {
-            left -= bytes;
-            selection.logs.push((log, from));
-        } else {
-            selection.is_incomplete |= is_awaited;
+    let mut free_bytes = TOTAL_BYTES_MAX;
+    for tail in candidates {
+        if tail.bytes <= free_bytes {
+            free_bytes -= tail.bytes;
+            selection.logs.push((tail.log, tail.from));
+        } else if tail.is_awaited {
+            selection.is_incomplete = true;
         }
     }
     selection.logs.sort_unstable();
@@ -149,6 +168,7 @@ pub(crate) fn pack(read_state: &ReadState, tails: &[Tail]) -> io::Result<Bytes> 
             })?;
         }
     }
+
     if writer.finish()?.is_empty() {
         return Ok(Bytes::new());
     }
@@ -156,19 +176,21 @@ pub(crate) fn pack(read_state: &ReadState, tails: &[Tail]) -> io::Result<Bytes> 
 }
 
 impl Tail {
+    /// Reads the batches from the data files and the WAL, in offset order.
     fn read(&self, read_state: &ReadState) -> Result<Vec<FlushedBatch>, FetchError> {
         let reader = read_state.strict_reader();
-        let mut all = Vec::new();
+        let mut batches = Vec::new();
         for extent in &self.extents {
             let mut from = self.from.max(extent.base);
             while from <= extent.last {
-                let batches = reader.extents().read_batches(extent, from, extent.bytes as usize)?;
-                from = batches.last().map_or(extent.last, |batch| batch.last) + 1;
-                all.extend(batches);
+                let portion = reader.extents().read_batches(extent, from, extent.bytes as usize)?;
+                from = portion.last().map_or(extent.last, |batch| batch.last) + 1;
+                batches.extend(portion);
             }
         }
+
         for batch in &self.unflushed {
-            all.push(FlushedBatch {
+            batches.push(FlushedBatch {
                 base: batch.base,
                 last: batch.last,
                 max_timestamp_ms: batch.max_timestamp_ms,
@@ -177,7 +199,8 @@ impl Tail {
                 subjects: batch.subjects.clone(),
             });
         }
-        all.sort_by_key(|batch| batch.base);
-        Ok(all)
+
+        batches.sort_by_key(|batch| batch.base);
+        Ok(batches)
     }
 }

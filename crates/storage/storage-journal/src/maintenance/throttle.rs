@@ -28,19 +28,24 @@ impl CopyThrottle {
         let is_fixed = self.bytes_per_second > 0;
         let limit = if is_fixed { self.bytes_per_second } else { RATE_UNDER_PRESSURE };
         self.bytes += bytes as u64;
+
         // Sleep after about 10 ms of work, and never during shutdown.
         let portion = (limit / 100).clamp(64 << 10, 1 << 20);
         if self.bytes < portion || self.read_state.maintenance_signal.is_stopped() {
             return;
         }
-        let busy = self.read_state.counters.pending_bytes.load(Ordering::Relaxed) > 0;
+
+        let has_pending_writes = self.read_state.counters.pending_bytes.load(Ordering::Relaxed) > 0;
         let rate = match self.read_state.flush_backlog() {
-            0 if busy => limit / 2,
-            // Writers are being throttled, so a faster flush helps them.
+            0 if has_pending_writes => limit / 2,
+            0 => limit,
+            // Writers are being throttled, so each segment of the backlog doubles the rate.
             backlog => limit.saturating_mul(1 << backlog.min(16)),
         };
+
         let due = Duration::from_secs_f64(self.bytes as f64 / rate.max(1) as f64);
-        if self.read_state.io_budget.note_background() || is_fixed {
+        let delays_commits = self.read_state.io_budget.note_background();
+        if delays_commits || is_fixed {
             std::thread::sleep(due.saturating_sub(self.since.elapsed()));
         }
         self.since = Instant::now();

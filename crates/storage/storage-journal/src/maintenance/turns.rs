@@ -55,7 +55,9 @@ impl JobOrder {
     /// Records that a job has had its turn.
     fn on_turn(&mut self, job: Job, is_idle: bool) {
         self.skips[job as usize] = 0;
-        self.busy_since_ms[job as usize].take_if(|_| is_idle);
+        if is_idle {
+            self.busy_since_ms[job as usize] = None;
+        }
     }
 
     /// Returns the time for which a job has had work or no turn. It is called before each step.
@@ -68,31 +70,38 @@ impl JobOrder {
 impl Maintenance {
     /// Runs one step of the first job that has work. Returns `true` if there is one.
     pub(super) fn next_step(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
-        if !std::mem::replace(&mut self.lengths_checked, true) {
+        if !self.lengths_checked {
+            self.lengths_checked = true;
             self.check_lengths();
         }
         self.resolve_subjects();
-        {
-            let mut state = self.read_state.state_mut();
-            self.dead.extend(state.take_dead_files().into_iter().map(FileId));
-            for file in state.take_touched_files().into_iter().map(FileId) {
-                self.touched.insert(file);
-                self.finder.touch(file);
-            }
-        }
+        self.collect_changed_files();
+
         // On a full disk and after a failed checkpoint, nothing precedes the urgent work.
         let is_normal =
             self.status.health_state.health() == Health::Good && self.unlisted.is_empty();
         let order = if is_normal { self.turns.next_order() } else { Job::ALL };
         for job in order {
+            // A job sets this flag if its step must not use the reserve.
             self.optional = false;
             let has_worked = self.run_job(job, sync);
-            self.turns.on_turn(job, matches!(has_worked, Ok(false)));
+            let is_idle = matches!(has_worked, Ok(false));
+            self.turns.on_turn(job, is_idle);
             if has_worked? {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Takes over the files in which the state has deleted some or all records.
+    fn collect_changed_files(&mut self) {
+        let mut state = self.read_state.state_mut();
+        self.dead.extend(state.take_dead_files().into_iter().map(FileId));
+        for file in state.take_touched_files().into_iter().map(FileId) {
+            self.touched.insert(file);
+            self.finder.touch(file);
+        }
     }
 
     fn run_job(&mut self, job: Job, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
@@ -106,16 +115,19 @@ impl Maintenance {
         self.merge(&data_files, &HashSet::new(), sync).map(|()| true)
     }
 
+    /// Runs an eviction, a flush or a checkpoint. Returns `false` if none is due.
     fn flush_or_save(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
         // Eviction comes first, because continuous flushes would otherwise fill the disk.
         if self.evict() {
             return self.save(None, sync).map(|()| true);
         }
+
         if let Some(last) = self.last_segment_to_flush()
             && self.check_fetched(PatchTarget::Wal).is_ok()
         {
             return self.flush(last, sync).map(|()| true);
         }
+
         let needs_checkpoint = !self.dead.is_empty()
             || self.checkpoint.is_damaged()
             || !self.read_state.checkpoint_requests().is_empty()

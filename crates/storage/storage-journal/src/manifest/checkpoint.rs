@@ -42,6 +42,15 @@ pub enum LoadError {
 /// Changed rows as of one group. `None` marks a deleted row.
 pub(crate) type Rows = Vec<(RowKey, Option<RowValue>)>;
 
+/// The condition under which a checkpoint merges all tables into a new base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TableMerge {
+    /// Only if the deltas are too many or too large.
+    IfDue,
+    /// In any case, which removes the old values of all rows from the disk.
+    Always,
+}
+
 impl Checkpoint {
     /// Opens the state tables listed in the manifest and loads their rows into `state`.
     pub(crate) fn load(
@@ -51,6 +60,7 @@ impl Checkpoint {
     ) -> Result<Self, LoadError> {
         let tables = files.iter().map(|file| Table::open(vfs, file.id).map(Arc::new));
         let tables = tables.collect::<Result<Vec<_>, _>>()?;
+
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
         for entry in state_table::merged(&newest_first, true) {
             let (key, value) = entry?;
@@ -91,8 +101,8 @@ impl Checkpoint {
         self.tables.iter().map(file).collect()
     }
 
-    /// Writes `rows` as a new delta, and merges all tables into a new base if there are too many
-    /// or `must_merge` is set.
+    /// Writes `rows` as a new delta, and merges all tables into a new base as `merge` says. If this
+    /// checkpoint is damaged, `rows` must be all rows, and they become the only table.
     ///
     /// Returns the new checkpoint and the tables that it supersedes. The caller deletes those
     /// tables after the manifest references the new checkpoint. Until then `self` remains valid.
@@ -100,26 +110,31 @@ impl Checkpoint {
         &self,
         vfs: &dyn Vfs,
         rows: &Rows,
-        must_merge: bool,
+        merge: TableMerge,
         mut next_id: impl FnMut() -> FileId,
     ) -> io::Result<(Self, Vec<FileId>)> {
-        // The first table needs no tombstones, because there are no older rows to hide.
         let mut tables = if self.is_damaged() { Vec::new() } else { self.tables.clone() };
-        let first = tables.is_empty();
-        let mut rows: Vec<_> = rows.iter().filter(|(_, value)| !first || value.is_some()).collect();
+        let is_first = tables.is_empty();
+
+        // The first table needs no tombstones, because there are no older rows to hide.
+        let mut rows: Vec<_> =
+            rows.iter().filter(|(_, value)| !is_first || value.is_some()).collect();
         rows.sort_unstable_by(|(one, _), (other, _)| rows::order(one, other));
         // Encode lazily, because there may be millions of rows.
         let entries = rows.into_iter().map(|(key, value)| {
             let value = value.as_ref().map(|value| Bytes::from(rows::put_value(value)));
             (rows::put_key(key), value)
         });
+
         let delta = next_id();
         state_table::write(vfs, delta, entries)?;
         let opened = Table::open(vfs, delta).map_err(io::Error::other)?;
         tables.push(Arc::new(opened));
-        if first || !(must_merge || should_merge(&tables)) {
+        let merges = !is_first && (merge == TableMerge::Always || should_merge(&tables));
+        if !merges {
             return Ok((Self { tables, damage: Vec::new() }, Vec::new()));
         }
+
         let base = next_id();
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
         if let Err(error) = state_table::merge(vfs, &newest_first, true, base) {

@@ -97,6 +97,12 @@ const PACK: u8 = 0;
 const DEDICATED: u8 = 1;
 const ADOPTED: u8 = 2;
 
+/// An upper bound on the encoded size of a body without the items of its lists.
+const FIXED_BYTES: usize = 64;
+/// The encoded sizes of the entries of a data file and of a state table.
+const DATA_FILE_BYTES: usize = 25;
+const STATE_FILE_BYTES: usize = 16;
+
 impl ManifestState {
     /// Creates the state of a data directory without any files.
     pub fn new(dir_id: [u8; 16]) -> Self {
@@ -122,6 +128,7 @@ impl ManifestState {
                 return Err(EditError::Unknown(*id));
             }
         }
+
         if let Some(state) = &edit.state {
             let mut ids: Vec<_> = state.iter().map(|file| file.id).collect();
             ids.sort_unstable();
@@ -130,11 +137,15 @@ impl ManifestState {
             }
             self.state.clone_from(state);
         }
+
         grow(&mut self.boot, edit.boot, "the boot counter")?;
         grow(&mut self.lsn, edit.lsn, "the checkpoint LSN")?;
         grow(&mut self.wal_oldest, edit.wal_oldest, "the oldest segment")?;
+
+        // Both this edit and a snapshot of the new state must fit into a body.
         let data_files = self.data_files.len() + edit.remove_files.len();
-        let longest = 64 + 25 * data_files + 16 * self.state.len();
+        let longest =
+            FIXED_BYTES + DATA_FILE_BYTES * data_files + STATE_FILE_BYTES * self.state.len();
         if longest > BODY_BYTES_MAX { Err(EditError::TooLong) } else { Ok(()) }
     }
 
@@ -151,6 +162,7 @@ impl ManifestState {
     }
 }
 
+/// Sets a counter that must not decrease, if the edit has a value for it.
 fn grow<T: Copy + PartialOrd>(
     number: &mut T,
     new_value: Option<T>,
@@ -180,6 +192,7 @@ impl Edit {
                 out.extend_from_slice(&number.to_le_bytes());
             }
         }
+
         if let Some(state) = &self.state {
             list(&mut out, STATE, state.len());
             for file in state {
@@ -187,6 +200,7 @@ impl Edit {
                 out.extend_from_slice(&file.bytes.to_le_bytes());
             }
         }
+
         if !self.add_files.is_empty() {
             list(&mut out, ADDED, self.add_files.len());
             for (id, data_file) in &self.add_files {
@@ -201,6 +215,7 @@ impl Edit {
                 out.extend_from_slice(&data_file.bytes.to_le_bytes());
             }
         }
+
         if !self.remove_files.is_empty() {
             list(&mut out, REMOVED, self.remove_files.len());
             for id in &self.remove_files {
@@ -244,6 +259,7 @@ impl Edit {
     }
 }
 
+/// Appends the start of a list of `count` items.
 fn list(out: &mut Vec<u8>, tag: u8, count: usize) {
     out.push(tag);
     let count = u32::try_from(count).expect("bounded by the length of a body");

@@ -1,4 +1,6 @@
 //! The encoding of a manifest and of `CURRENT`, except for edit bodies. This module does no I/O.
+//!
+//! The parent module has a diagram with the byte positions of all fields.
 
 use std::ops::Range;
 
@@ -103,6 +105,7 @@ impl Header {
             return Err(HeaderError::Invalid);
         }
         check_features(bytes)?;
+
         let number = |at| u64_at(bytes, at).unwrap_or_default();
         let header = Self {
             dir_id: dir_id(bytes).ok_or(HeaderError::Invalid)?,
@@ -110,6 +113,7 @@ impl Header {
             first: number(48),
             log_bytes: u32_at(bytes, 56).unwrap_or_default(),
         };
+
         let valid = header.first > 0
             && header.first < u64::MAX
             && header.log_bytes == clamp_log_bytes(header.log_bytes);
@@ -198,12 +202,21 @@ pub(super) enum EditKind {
     Edit = 2,
 }
 
-/// Encodes an edit from its number, its predecessor's checksum and its kind. Returns the bytes and
-/// their checksum.
-pub(super) fn record(seed: u32, header: (u64, u32, EditKind), body: &[u8]) -> (Vec<u8>, u32) {
-    let (number, previous, kind) = header;
+/// The fields that place an edit in the sequence of edits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EditHeader {
+    pub(super) number: u64,
+    /// The checksum of the previous edit, or the seed for the snapshot.
+    pub(super) previous: u32,
+    pub(super) kind: EditKind,
+}
+
+/// Encodes an edit. Returns the bytes and their checksum.
+pub(super) fn record(seed: u32, header: EditHeader, body: &[u8]) -> (Vec<u8>, u32) {
+    let EditHeader { number, previous, kind } = header;
     let length =
         u32::try_from(body.len()).expect("edits above BODY_BYTES_MAX are rejected earlier");
+
     let mut bytes = Vec::with_capacity(padded(body.len()));
     bytes.extend_from_slice(MAGIC_EDIT);
     bytes.extend_from_slice(&length.to_le_bytes());
@@ -213,6 +226,7 @@ pub(super) fn record(seed: u32, header: (u64, u32, EditKind), body: &[u8]) -> (V
     let crc = crc32c::crc32c_append(crc32c::crc32c_append(seed, &bytes), body);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
+
     bytes.extend_from_slice(body);
     bytes.resize(padded(body.len()) - 1, 0);
     bytes.push(END_BYTE);
@@ -247,12 +261,14 @@ pub(super) fn read_record(file: &[u8], at: usize, seed: u32) -> Option<Record> {
     let kind = [EditKind::Snapshot, EditKind::Edit]
         .into_iter()
         .find(|known| Some(*known as u32) == u32_at(header, 20))?;
+
     let body = at + EDIT_HEADER_BYTES..at + EDIT_HEADER_BYTES + length;
     let end = at + padded(length);
     let crc = crc32c::crc32c_append(seed, header.get(..24)?);
     let crc = crc32c::crc32c_append(crc, file.get(body.clone())?);
     let (mark, padding) = file.get(body.end..end)?.split_last()?;
     let valid = u32_at(header, 24)? == crc && *mark == END_BYTE && is_zero(padding);
+
     let number = u64_at(header, 8)?;
     let previous = u32_at(header, 16)?;
     valid.then_some(Record { number, previous, kind, crc, body, end })

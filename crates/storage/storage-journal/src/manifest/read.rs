@@ -162,31 +162,40 @@ pub fn read(vfs: &dyn Vfs) -> Result<Option<ManifestState>, OpenError> {
     }
 }
 
-/// Returns the file, position and description of any corruption that does not prevent opening the
-/// manifest.
-pub(crate) fn benign_corruptions(
-    vfs: &dyn Vfs,
-) -> Result<Vec<(String, u64, &'static str)>, OpenError> {
+/// Corruption in the block of one commit marker.
+#[derive(Debug)]
+pub(crate) struct MarkerCorruption {
+    pub(crate) file: String,
+    pub(crate) position: u64,
+    pub(crate) reason: &'static str,
+}
+
+/// Returns any corruption that does not prevent opening the manifest.
+pub(crate) fn benign_corruptions(vfs: &dyn Vfs) -> Result<Vec<MarkerCorruption>, OpenError> {
     let log = match find(vfs)? {
         FoundManifest::Absent => return Ok(Vec::new()),
         FoundManifest::Unnamed(log) | FoundManifest::Named(log) => log,
     };
-    let mut found = Vec::new();
+
+    let mut corruptions = Vec::new();
     for slot in [0, 1] {
-        let at = layout::marker_position(slot);
-        let start = usize::try_from(at).unwrap_or(usize::MAX);
-        let behind = start + layout::MARKER_BYTES..start + BLOCK_BYTES;
-        if layout::read_commit_marker(&log.bytes, log.header.seed(), slot).is_none() {
-            found.push((layout::name(log.header.number), at, "this commit marker is corrupt"));
-        } else if !log.bytes.get(behind).is_some_and(layout::is_zero) {
-            found.push((
-                layout::name(log.header.number),
-                at,
-                "the padding after this commit marker is not zero",
-            ));
-        }
+        let position = layout::marker_position(slot);
+        let start = usize::try_from(position).unwrap_or(usize::MAX);
+        let padding = start + layout::MARKER_BYTES..start + BLOCK_BYTES;
+        let reason = if layout::read_commit_marker(&log.bytes, log.header.seed(), slot).is_none() {
+            "this commit marker is corrupt"
+        } else if !log.bytes.get(padding).is_some_and(layout::is_zero) {
+            "the padding after this commit marker is not zero"
+        } else {
+            continue;
+        };
+        corruptions.push(MarkerCorruption {
+            file: layout::name(log.header.number),
+            position,
+            reason,
+        });
     }
-    Ok(found)
+    Ok(corruptions)
 }
 
 /// Returns `true` if the directory contains `CURRENT` or a manifest.
@@ -214,9 +223,11 @@ pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
     let names = vfs.list("").map_err(|source| OpenError::Io { name: String::new(), source })?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| layout::number(name)).collect();
     let newest = numbers.iter().max().copied();
+
     if !names.iter().any(|name| name == CURRENT) {
         let Some(newest) = newest else { return Ok(FoundManifest::Absent) };
         let log = ManifestLog::read(vfs, newest)?;
+        // Only a crash during the creation of the first manifest explains a missing `CURRENT`.
         let unfinished = numbers == [1] && log.holds_only_its_snapshot();
         return if unfinished {
             Ok(FoundManifest::Unnamed(log))
@@ -224,6 +235,7 @@ pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
             Err(OpenError::CurrentMissing { newest })
         };
     }
+
     let current = read_current(vfs)?;
     if !numbers.contains(&current.number) {
         return Err(OpenError::ManifestMissing { number: current.number });
@@ -232,6 +244,7 @@ pub(super) fn find(vfs: &dyn Vfs) -> Result<FoundManifest, OpenError> {
     if log.header.seed() != current.seed || log.header.dir_id != current.dir_id {
         return Err(corrupt(&layout::name(current.number), 0, ManifestCorruption::Identity));
     }
+
     for newer in numbers.into_iter().filter(|number| *number > current.number) {
         // A crash before `CURRENT` was switched leaves a newer manifest with only its snapshot.
         if !ManifestLog::read(vfs, newer)?.holds_only_its_snapshot() {
@@ -254,8 +267,12 @@ fn read_file(
     let failed = |source| OpenError::Io { name: name.to_owned(), source };
     let file = vfs.open(name).map_err(failed)?;
     let length = file.length().map_err(failed)?;
-    let length = usize::try_from(length).ok().filter(|_| length <= length_max);
-    let mut bytes = vec![0; length.ok_or(corrupt(name, length_max, ManifestCorruption::Length))?];
+    let length = match usize::try_from(length) {
+        Ok(bytes) if length <= length_max => bytes,
+        Ok(_) | Err(_) => return Err(corrupt(name, length_max, ManifestCorruption::Length)),
+    };
+
+    let mut bytes = vec![0; length];
     let read = vfs::read_full(file.as_ref(), &mut bytes, 0).map_err(failed)?;
     bytes.truncate(read);
     Ok((file, bytes))
@@ -283,12 +300,16 @@ impl ManifestLog {
         if header.number != number {
             return Err(corrupt_at(0, ManifestCorruption::Identity));
         }
+
         let seed = header.seed();
-        let markers = [0, 1].map(|slot| layout::read_commit_marker(&bytes, seed, slot));
-        let [one, other] = markers;
-        let last_acknowledged = one
-            .max(other)
-            .ok_or_else(|| corrupt_at(BLOCK_BYTES, ManifestCorruption::CommitMarker))?;
+        let first_marker = layout::read_commit_marker(&bytes, seed, 0);
+        let second_marker = layout::read_commit_marker(&bytes, seed, 1);
+        let Some(last_acknowledged) = first_marker.max(second_marker) else {
+            return Err(corrupt_at(BLOCK_BYTES, ManifestCorruption::CommitMarker));
+        };
+        // The next marker overwrites the one that is older or invalid.
+        let slot = if first_marker > second_marker { 1 } else { 0 };
+
         let mut log = Self {
             file,
             header,
@@ -297,7 +318,7 @@ impl ManifestLog {
             previous: seed,
             log_start: EDITS_AT,
             end: EDITS_AT,
-            slot: usize::from(one > other),
+            slot,
             last_acknowledged,
             proven_end: EDITS_AT,
             bytes,
@@ -319,10 +340,12 @@ impl ManifestLog {
             if !follows {
                 return Err(corrupt(name, at, ManifestCorruption::Chain));
             }
+
             let edit = self.bytes.get(record.body).and_then(Edit::decode);
             let edit =
                 edit.ok_or_else(|| OpenError::UnknownEdit { name: name.to_owned(), position: at })?;
             self.content.apply(&edit).map_err(|_| corrupt(name, at, ManifestCorruption::Body))?;
+
             self.next += 1;
             self.previous = record.crc;
             self.end = record.end;
@@ -333,17 +356,23 @@ impl ManifestLog {
                 self.proven_end = record.end;
             }
         }
-        // The snapshot was synced before the file got its name.
-        let lost = self.next == self.header.first || self.last_acknowledged >= self.next;
-        let followed = || {
-            let later = (self.end..self.bytes.len()).step_by(BLOCK_BYTES).skip(1);
-            later.into_iter().any(|at| layout::read_record(&self.bytes, at, seed).is_some())
-        };
-        if lost || followed() {
-            Err(corrupt(name, self.end as u64, ManifestCorruption::Edit))
-        } else {
-            Ok(())
+
+        if self.has_lost_edit(seed) {
+            return Err(corrupt(name, self.end as u64, ManifestCorruption::Edit));
         }
+        Ok(())
+    }
+
+    /// Returns `true` if the first invalid edit was durable, so that it cannot be a torn write.
+    fn has_lost_edit(&self, seed: u32) -> bool {
+        // The snapshot was synced before the file got its name.
+        let is_snapshot = self.next == self.header.first;
+        if is_snapshot || self.last_acknowledged >= self.next {
+            return true;
+        }
+
+        let mut later_blocks = (self.end..self.bytes.len()).step_by(BLOCK_BYTES).skip(1);
+        later_blocks.any(|position| layout::read_record(&self.bytes, position, seed).is_some())
     }
 
     /// Returns `true` if no edit was ever acknowledged in this file.

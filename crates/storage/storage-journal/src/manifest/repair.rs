@@ -22,26 +22,35 @@ pub(crate) struct Salvaged {
 ///
 /// Returns [`OpenError`] if any manifest is too new, or for an I/O error that is not damage.
 pub(crate) fn salvage(vfs: &dyn Vfs, names: &[String]) -> Result<Salvaged, OpenError> {
-    let mut damage = Vec::new();
-    let mut note = |error: OpenError| {
-        let Some(file) = error.damaged_file() else { return Err(error) };
-        let is_current = file == CURRENT;
-        damage.push((file, error.to_string()));
-        Ok(is_current)
-    };
-    let is_current_damaged = match read::read(vfs) {
+    let (file, problem) = match read::read(vfs) {
         Ok(content) => return Ok(Salvaged { content, damage: Vec::new() }),
-        Err(error) => note(error)?,
+        Err(error) => describe_damage(error)?,
     };
+    let is_current_damaged = file == CURRENT;
+    let mut damage = vec![(file, problem)];
+
     let mut newest = None;
     // The names are sorted. Every manifest is read, so that none of a newer version is replaced.
     for number in names.iter().filter_map(|name| layout::number(name)) {
         newest = match ManifestLog::read(vfs, number) {
             Ok(log) => Some(log.content),
-            Err(error) => note(error).map(|_| None)?,
+            Err(error) => {
+                damage.push(describe_damage(error)?);
+                None
+            }
         };
     }
-    Ok(Salvaged { content: newest.filter(|_| is_current_damaged), damage })
+
+    let content = if is_current_damaged { newest } else { None };
+    Ok(Salvaged { content, damage })
+}
+
+/// Returns the name and the problem of the damaged file, or the error itself if it is not damage.
+fn describe_damage(error: OpenError) -> Result<(String, String), OpenError> {
+    match error.damaged_file() {
+        Some(file) => Ok((file, error.to_string())),
+        None => Err(error),
+    }
 }
 
 /// Durably replaces all manifests with a new one, and returns the names of the files that it wrote.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::manifest::content::ManifestState;
 use crate::manifest::layout::{
-    self, BLOCK_BYTES, CURRENT, CURRENT_NEW, Current, EDITS_AT, EditKind, Header,
+    self, BLOCK_BYTES, CURRENT, CURRENT_NEW, Current, EDITS_AT, EditHeader, EditKind, Header,
 };
 
 /// A failure to replace the manifest.
@@ -91,9 +91,10 @@ fn encode(header: &Header, content: &ManifestState) -> (Vec<u8>, u32) {
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
     }
     debug_assert_eq!(bytes.len(), EDITS_AT);
+
     let body = content.snapshot().encode();
-    let (snapshot, previous) =
-        layout::record(seed, (header.first, seed, EditKind::Snapshot), &body);
+    let edit = EditHeader { number: header.first, previous: seed, kind: EditKind::Snapshot };
+    let (snapshot, previous) = layout::record(seed, edit, &body);
     bytes.extend_from_slice(&snapshot);
     (bytes, previous)
 }
@@ -121,6 +122,7 @@ fn write_unfinished(
         .and_then(|()| vfs::write_all(file.as_ref(), bytes, 0))
         .map_err(ReplaceError::Write)
         .and_then(|()| file.fdatasync().map_err(classify_sync_error));
+
     if let Err(ReplaceError::Write(_)) = written
         && let Err(error) = vfs.remove(name)
     {

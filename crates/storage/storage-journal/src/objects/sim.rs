@@ -70,7 +70,10 @@ impl SimStore {
         bucket.admit()?;
         let content = bucket.objects.get(name);
         let content = content.ok_or_else(|| ObjectError::NotFound(name.to_owned()))?;
-        let is_corrupt = bucket.corrupt.iter().any(|(own, at)| own == name && range.contains(at));
+        let is_corrupt = bucket
+            .corrupt
+            .iter()
+            .any(|(object, position)| object == name && range.contains(position));
         if is_corrupt || range.end > content.len() as u64 {
             let reason = "it is corrupt or truncated".to_owned();
             return Err(ObjectError::Corrupt { name: name.to_owned(), reason });
@@ -90,7 +93,7 @@ impl Bucket {
     }
 
     fn set(&mut self, name: &str, content: Option<Bytes>) {
-        self.corrupt.retain(|(own, _)| own != name);
+        self.corrupt.retain(|(object, _)| object != name);
         match content {
             Some(content) => self.objects.insert(name.to_owned(), content),
             None => self.objects.remove(name),
@@ -112,7 +115,8 @@ impl ObjectStore for SimStore {
     }
 
     fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
-        let (prefix, admitted) = (format!("{directory}/"), self.bucket().admit());
+        let prefix = format!("{directory}/");
+        let admitted = self.bucket().admit();
         let objects = self.objects().into_iter().filter(|(name, _)| name.starts_with(&prefix));
         let info =
             |(name, content): (String, Bytes)| ObjectInfo { name, length: content.len() as u64 };

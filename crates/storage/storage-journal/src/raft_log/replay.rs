@@ -35,14 +35,20 @@ impl LogReplay {
         state: &mut State<BatchLocation>,
         group: &RecoveredGroup,
     ) -> Result<(), String> {
-        self.corrected.extend(group.is_corrected.then_some((group.segment, group.position)));
+        if group.is_corrected {
+            self.corrected.push((group.segment, group.position));
+        }
+
         let (Some(first), Some(last)) = (group.frames.first(), group.frames.last()) else {
             return Ok(());
         };
         if first.kind != FrameKind::Raft {
+            // The node wrote this group before it became a replica.
             return replay(state, group);
         }
-        let length = ((last.at + frame::padded(last.length)) as u64).next_multiple_of(ALIGN);
+
+        let frames_end = last.at + frame::padded(last.length);
+        let length = (frames_end as u64).next_multiple_of(ALIGN);
         for record in raft::records(&group.frames).map_err(|error| error.to_string())? {
             match record {
                 Record::Entry { entry, is_effective, frames_at } => {

@@ -57,15 +57,17 @@ pub(crate) fn encode_position(out: &mut Vec<u8>, position: &Position) {
 }
 
 pub(crate) fn decode_position(fields: &mut FieldReader) -> Result<Position, EntryError> {
-    let applied = (fields.u8()? != 0).then_some(raft::id(fields)?);
+    // The fields of an absent value are stored too.
+    let has_applied = fields.u8()? != 0;
+    let applied = raft::id(fields)?;
     let lsn = fields.u64()?;
     let has_epoch = fields.u8()? != 0;
-    let next_group =
-        has_epoch.then_some(NextGroup { epoch: fields.u64()?, sequence: fields.u64()? });
+    let next_group = NextGroup { epoch: fields.u64()?, sequence: fields.u64()? };
+
     Ok(Position {
-        applied,
+        applied: has_applied.then_some(applied),
         lsn,
-        next_group,
+        next_group: has_epoch.then_some(next_group),
         clock_ms: fields.i64()?,
         local_clock_ms: fields.i64()?,
     })
@@ -124,7 +126,11 @@ pub(super) fn put_purged(state: &mut State<BatchLocation>, id: EntryId) {
 
 /// Stores the spans of one segment, so that recovery need not read it after it has been flushed.
 pub(crate) fn put_spans(state: &mut State<BatchLocation>, spans: &[Span]) {
-    let Some(segment) = spans.first().map(|span| span.segment) else { return };
+    let Some(segment) = spans.first().map(|span| span.segment) else {
+        debug_assert!(false, "the caller passes only segments that have a span");
+        return;
+    };
+
     let mut value = Vec::new();
     put_length(&mut value, spans.len());
     for Span { indexes, bytes, .. } in spans {
@@ -135,11 +141,18 @@ pub(crate) fn put_spans(state: &mut State<BatchLocation>, spans: &[Span]) {
     set(state, format!("{SPANS}{segment:020}"), Some(value));
 }
 
-/// Returns the key, the segment and the value of the span rows of the segments below `end`.
-fn span_rows(state: &State<BatchLocation>, end: u64) -> Vec<(Bytes, u64, Bytes)> {
+/// The row with the spans of one segment.
+struct SpanRow {
+    key: Bytes,
+    segment: u64,
+    value: Bytes,
+}
+
+/// Returns the span rows of the segments below `end`.
+fn span_rows(state: &State<BatchLocation>, end: u64) -> Vec<SpanRow> {
     let parse = |(key, value): (Bytes, Bytes)| {
         let segment: u64 = str::from_utf8(&key).ok()?.strip_prefix(SPANS)?.parse().ok()?;
-        (segment < end).then_some((key, segment, value))
+        (segment < end).then_some(SpanRow { key, segment, value })
     };
     state.scan(TABLE, SPANS.as_bytes(), usize::MAX).into_iter().map_while(parse).collect()
 }
@@ -147,7 +160,7 @@ fn span_rows(state: &State<BatchLocation>, end: u64) -> Vec<(Bytes, u64, Bytes)>
 /// Returns the stored spans of the segments below `end`, in order.
 pub(super) fn spans(state: &State<BatchLocation>, end: u64) -> Result<Vec<Span>, EntryError> {
     let mut spans = Vec::new();
-    for (_, segment, rest) in span_rows(state, end) {
+    for SpanRow { segment, value: rest, .. } in span_rows(state, end) {
         spans.extend(FieldReader { rest, field: "spans" }.list(32, |fields| {
             let indexes = fields.u64()?..fields.u64()?;
             Ok(Span { indexes, segment, bytes: fields.u64()?..fields.u64()? })
@@ -158,7 +171,7 @@ pub(super) fn spans(state: &State<BatchLocation>, end: u64) -> Result<Vec<Span>,
 
 /// Removes the stored spans of the segments below `end`.
 pub(crate) fn remove_spans(state: &mut State<BatchLocation>, end: u64) {
-    for (key, ..) in span_rows(state, end) {
+    for SpanRow { key, .. } in span_rows(state, end) {
         set(state, key, None);
     }
 }

@@ -43,24 +43,31 @@ impl Span {
             let last = self.indexes.end - 1;
             SpanError::Damaged(format!("failed to read the entries {first} to {last}: {reason}"))
         };
+
         let length = usize::try_from(self.bytes.end - self.bytes.start).unwrap_or_default();
         let mut rest =
             vfs::read_bytes(segment.file(), self.bytes.start, length).map_err(|error| {
                 if vfs::is_damage(&error) { damaged(&error) } else { SpanError::Io(error) }
             })?;
+
         let uuid = &segment.header.uuid;
         let mut entries = Vec::<Entry>::new();
         while !rest.is_empty() {
             let header = GroupHeader::decode(&rest, uuid);
             let header = header.ok_or_else(|| damaged(&"no valid group header"))?;
-            let frames = group::decode_frames(&rest, &header, uuid).map_err(|it| damaged(&it))?;
+            let frames =
+                group::decode_frames(&rest, &header, uuid).map_err(|error| damaged(&error))?;
             for record in raft::records(&frames).map_err(|error| damaged(&error))? {
-                let Record::Entry { entry, .. } = record else { continue };
-                entries.truncate(entries.partition_point(|kept| kept.id.index < entry.id.index));
-                entries.push(entry);
+                if let Record::Entry { entry, .. } = record {
+                    // Earlier entries from this index on have been truncated.
+                    entries
+                        .truncate(entries.partition_point(|kept| kept.id.index < entry.id.index));
+                    entries.push(entry);
+                }
             }
             rest = rest.slice(usize::try_from(header.padded()).unwrap_or(rest.len())..);
         }
+
         entries.retain(|entry| self.indexes.contains(&entry.id.index));
         let is_complete = entries.iter().map(|entry| entry.id.index).eq(self.indexes.clone());
         if is_complete { Ok(entries) } else { Err(damaged(&"an entry is missing")) }

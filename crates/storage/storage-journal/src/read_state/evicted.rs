@@ -24,6 +24,8 @@ use crate::wal::BatchLocation;
 
 /// The maximum number of extents of one log that are downloaded at the same time.
 const PREFETCH_EXTENTS_MAX: usize = 64;
+/// The result with which a visitor of [`EvictedQueries::find_map`] ends the visit without a value.
+const STOP: Option<()> = Some(());
 
 /// Iterates over the extents of a log in objects that end at or after `from`.
 pub(crate) fn object_extents(
@@ -52,13 +54,18 @@ pub(super) fn split_uploaded(
 ) -> [Vec<Range<Offset>>; 2] {
     let mut uploaded = Vec::new();
     let mut others = Vec::new();
-    let all = object_extents(state, log, start).flatten().map(|found| found.offsets());
-    for held in all.take_while(|held| held.start < end) {
-        others.extend((start < held.start).then_some(start..held.start));
+    let in_objects = object_extents(state, log, start).flatten().map(|stored| stored.offsets());
+    for held in in_objects.take_while(|held| held.start < end) {
+        if start < held.start {
+            others.push(start..held.start);
+        }
         uploaded.push(start.max(held.start)..end.min(held.end));
         start = held.end;
     }
-    others.extend((start < end).then_some(start..end));
+
+    if start < end {
+        others.push(start..end);
+    }
     [uploaded, others]
 }
 
@@ -69,6 +76,7 @@ pub(crate) fn stored_bytes(read_state: &ReadState) -> BTreeMap<u32, StoredBytes>
     loop {
         let rows = read_state.state().scan(tier_rows::EXTENTS, &from, 1_000);
         let Some((last, _)) = rows.last() else { return tenants };
+        // This is the smallest key after the last one.
         from = [&last[..], &[0]].concat();
         for found in rows.into_iter().flat_map(ObjectExtent::decode) {
             let stored = tenants.entry(storage::tenant_of_log(found.log)).or_default();
@@ -155,7 +163,10 @@ impl<'a> EvictedQueries<'a> {
 
     /// Starts the download of the index of an extent.
     pub(crate) fn prefetch_index(&self, found: &ObjectExtent) {
-        _ = self.file(found).map(|file| file.prefetch_index(&found.extent, Prefetch::Rewrite));
+        // The read that needs the index reports any error.
+        if let Ok(file) = self.file(found) {
+            file.prefetch_index(&found.extent, Prefetch::Rewrite);
+        }
     }
 
     /// Returns the next extent in an object, if its records are not on the disk.
@@ -193,8 +204,10 @@ impl<'a> EvictedQueries<'a> {
             let bytes = max_bytes.min(found.extent.bytes as usize);
             return file.prefetch_index(&found.extent, purpose).then_some((bytes, end));
         };
-        (file.prefetch(&ranges.batches, purpose) && file.prefetch(&ranges.columns, purpose))
-            .then(|| (ranges.bytes(), ranges.next.unwrap_or(end)))
+
+        let has_started =
+            file.prefetch(&ranges.batches, purpose) && file.prefetch(&ranges.columns, purpose);
+        has_started.then(|| (ranges.bytes(), ranges.next.unwrap_or(end)))
     }
 
     /// Starts the downloads for the next `max_bytes` of the log, in any number of objects. Returns
@@ -206,6 +219,7 @@ impl<'a> EvictedQueries<'a> {
             if rest == 0 || (total > 0 && self.exceeds(from, rest)) {
                 break;
             }
+
             let found = self.next_evicted(from);
             let started = found.and_then(|found| self.prefetch_extent(&found, from, rest, purpose));
             let Some((bytes, next)) = started else { break };
@@ -230,6 +244,8 @@ impl<'a> EvictedQueries<'a> {
         if cached.is_ok() || !storage::may_block() {
             return cached;
         }
+
+        // A caller that collects downloads does not wait here, and limits their total size.
         if let Some(downloads) = Downloads::current() {
             let max_bytes = max_bytes.min(downloads.remaining_bytes());
             let read = queries.read(&found.extent, from, max_bytes, WantedPart::ALL);
@@ -238,6 +254,7 @@ impl<'a> EvictedQueries<'a> {
             }
             return read;
         }
+
         // The first round requests the indexes, and the second one the batches that they locate.
         self.prefetch(from, max_bytes, Prefetch::Reply);
         queries.ranges(&found.extent, from, max_bytes)?;
@@ -252,8 +269,10 @@ impl<'a> EvictedQueries<'a> {
         found: &ObjectExtent,
         visited: &mut usize,
     ) -> Result<ExtentQueries<'a>, FetchError> {
-        if *visited > 0 && storage::may_block() && self.ranges(found, 0, 0).is_none() {
-            let following = |one: &ObjectExtent| self.next_evicted(one.extent.last + 1);
+        let must_wait_for_index =
+            *visited > 0 && storage::may_block() && self.ranges(found, 0, 0).is_none();
+        if must_wait_for_index {
+            let following = |previous: &ObjectExtent| self.next_evicted(previous.extent.last + 1);
             let extents = std::iter::successors(Some(*found), following);
             for next in extents.take(PREFETCH_EXTENTS_MAX.min(*visited + 1)) {
                 self.file(&next)?.prefetch_index(&next.extent, Prefetch::Reply);
@@ -269,6 +288,7 @@ impl<'a> EvictedQueries<'a> {
         let state = self.read_state.state();
         let found = object_extents(&state, self.log, range.start).next().transpose();
         let found = found.map_err(invalid_row)?.filter(|found| found.extent.base < range.end);
+
         let gap = range.start..found.map_or(range.end, |found| found.extent.base);
         if state.visible_in(self.log, gap.clone()) > 0 {
             let first = gap.start;
@@ -300,6 +320,7 @@ impl<'a> EvictedQueries<'a> {
         Ok(None)
     }
 
+    /// Reads batches from the first object that has any from `from` on, and starts to read ahead.
     pub(super) fn read(
         &self,
         extent: &Extent,
@@ -309,16 +330,20 @@ impl<'a> EvictedQueries<'a> {
         let batches = self.find_map(extent, from, |found, part| {
             let mut batches = self.read_object(found, part.start, max_bytes)?;
             batches.retain(|batch| batch.base < part.end);
-            Ok(Some(batches).filter(|batches| !batches.is_empty()))
+            Ok(if batches.is_empty() { None } else { Some(batches) })
         });
         let batches = batches?.unwrap_or_default();
-        if let Some((tier, last)) = self.read_state.tier().zip(batches.last()) {
+
+        if let Some(tier) = self.read_state.tier()
+            && let Some(last) = batches.last()
+        {
             let window = tier.read_ahead(self.log, from, &batches);
             self.prefetch(last.last + 1, window, Prefetch::ReadAhead);
         }
         Ok(batches)
     }
 
+    /// Returns the first matching offset from `from` on.
     pub(super) fn next(
         &self,
         extent: &Extent,
@@ -328,16 +353,13 @@ impl<'a> EvictedQueries<'a> {
     ) -> Result<Option<Offset>, FetchError> {
         let mut visited = 0;
         self.find_map(extent, from.max(hidden.first), |found, part| {
-            let next = self.open_next(found, &mut visited)?.next(
-                &found.extent,
-                filter,
-                part.start,
-                hidden,
-            )?;
+            let queries = self.open_next(found, &mut visited)?;
+            let next = queries.next(&found.extent, filter, part.start, hidden)?;
             Ok(next.filter(|next| part.contains(next)))
         })
     }
 
+    /// Returns the last matching offset below `before`.
     pub(super) fn last(
         &self,
         extent: &Extent,
@@ -345,12 +367,16 @@ impl<'a> EvictedQueries<'a> {
         before: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
+        // The objects can be listed only in ascending order, and the search begins with the last.
         let mut parts = Vec::new();
         self.find_map(extent, hidden.first, |found, part| {
-            let is_past = part.start >= before;
-            parts.extend((!is_past).then_some((*found, part.start..part.end.min(before))));
-            Ok(is_past.then_some(()))
+            if part.start >= before {
+                return Ok(STOP);
+            }
+            parts.push((*found, part.start..part.end.min(before)));
+            Ok(None)
         })?;
+
         for (found, part) in parts.into_iter().rev() {
             let last = self.open(&found)?.last(&found.extent, filter, part.end, hidden)?;
             if let Some(last) = last.filter(|last| part.contains(last)) {
@@ -360,28 +386,28 @@ impl<'a> EvictedQueries<'a> {
         Ok(None)
     }
 
+    /// Returns the offsets that match a search, up to its limit.
     pub(super) fn offsets(
         &self,
         extent: &Extent,
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<Vec<Offset>, FetchError> {
-        let mut all = Vec::new();
+        let mut offsets = Vec::new();
         let mut visited = 0;
         self.find_map(extent, search.range.start.max(hidden.first), |found, part| {
             let range = part.start..part.end.min(search.range.end);
-            if range.is_empty() || all.len() >= search.limit {
-                return Ok(Some(()));
+            if range.is_empty() || offsets.len() >= search.limit {
+                return Ok(STOP);
             }
-            let search = Search { range, limit: search.limit - all.len(), filter: search.filter };
-            all.extend(self.open_next(found, &mut visited)?.offsets(
-                &found.extent,
-                &search,
-                hidden,
-            )?);
+
+            let limit = search.limit - offsets.len();
+            let in_object = Search { range, limit, filter: search.filter };
+            let queries = self.open_next(found, &mut visited)?;
+            offsets.extend(queries.offsets(&found.extent, &in_object, hidden)?);
             Ok(None)
         })?;
-        Ok(all)
+        Ok(offsets)
     }
 
     pub(super) fn count(
@@ -395,7 +421,7 @@ impl<'a> EvictedQueries<'a> {
         self.find_map(extent, search.range.start.max(hidden.first), |found, part| {
             let search = Search { range: part.start..part.end.min(search.range.end), ..*search };
             if search.range.is_empty() {
-                return Ok(Some(()));
+                return Ok(STOP);
             }
             count += self.open_next(found, &mut visited)?.count(&found.extent, &search, hidden)?;
             Ok(None)
@@ -421,6 +447,8 @@ impl<'a> EvictedQueries<'a> {
         })
     }
 
+    /// Returns the first offset that was appended at or after `clock_ms`, or the end of the extent.
+    ///
     /// Reads an index only if the time lies within an object, because retention asks every second.
     pub(super) fn appended_since(
         &self,
@@ -431,11 +459,13 @@ impl<'a> EvictedQueries<'a> {
             if found.extent.appended_ms < clock_ms {
                 return Ok(None);
             }
+
             // Retention continues up to a lost object, and passes it when all its records are old.
             let is_lost = |tier: &ObjectTier| tier.lost().contains(found.extent.file);
             if found.oldest_appended_ms >= clock_ms || self.read_state.tier().is_some_and(is_lost) {
                 return Ok(Some(part.start));
             }
+
             let first = self.open(found)?.appended_since(&found.extent, clock_ms)?;
             Ok(Some(first.clamp(part.start, part.end)))
         });

@@ -44,10 +44,17 @@ impl FrameSpan {
     /// Returns the batch at a location, if the span contains it and its frame is intact.
     fn batch(&self, location: &BatchLocation) -> Option<Bytes> {
         let BatchLocation::Disk { segment, position, length } = *location else { return None };
-        let start =
-            position.checked_sub(self.position).filter(|_| segment == self.segment)? as usize;
-        let end = Some(start + length as usize).filter(|end| *end <= self.bytes.len())?;
-        entry::payload(&frame::decode(&self.bytes.slice(start..end), 0, self.seed).ok()?).ok()
+        if segment != self.segment {
+            return None;
+        }
+        let start = position.checked_sub(self.position)? as usize;
+        let end = start + length as usize;
+        if end > self.bytes.len() {
+            return None;
+        }
+
+        let frame = frame::decode(&self.bytes.slice(start..end), 0, self.seed).ok()?;
+        entry::payload(&frame).ok()
     }
 }
 
@@ -131,13 +138,17 @@ impl<'a> LogReader<'a> {
         if extent.is_evicted() {
             return Ok(None);
         }
-        let found = query(self.extents());
-        if self.take_uploaded().is_empty() || found.is_err() {
-            return found.map(Some);
+        let result = query(self.extents());
+        let damaged_but_uploaded = self.take_uploaded();
+        if damaged_but_uploaded.is_empty() || result.is_err() {
+            return result.map(Some);
         }
-        let (state, log) = (self.read_state.state(), self.evicted.log);
-        let [_, others] = split_uploaded(&state, log, extent.base..extent.last + 1);
-        if others.iter().any(|range| state.live_in(log, range.start, range.end - 1) > 0) {
+
+        // The objects can answer only if they hold all live records of the extent.
+        let state = self.read_state.state();
+        let log = self.evicted.log;
+        let [_, only_local] = split_uploaded(&state, log, extent.base..extent.last + 1);
+        if only_local.iter().any(|range| state.live_in(log, range.start, range.end - 1) > 0) {
             return Err(read_failure(|| "their damaged data file is being replaced; retry".into()));
         }
         Ok(None)
@@ -161,18 +172,22 @@ impl<'a> LogReader<'a> {
                 (u64::from(*segment), u64::from(*position), *length as usize)
             }
         };
+
         let segment = self.read_state.segments.get(sequence).ok_or(FetchError::Moved)?;
         let mut frame = segment.read_frame(position, length);
         if frame.as_ref().is_err_and(segment::ReadError::is_damage) && storage::may_block() {
+            // Damage counts only if a second read confirms it.
             frame = segment.read_frame(position, length);
         }
+
         match frame {
             Ok(frame) => entry::payload(&frame).map_err(|error| read_failure(|| error.to_string())),
             Err(error) if self.log.is_some() && error.is_damage() => {
                 self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
                 let reason = format!("the batch at byte {position} is corrupt or unreadable");
                 self.quarantine(&segment::name(sequence), &reason, offsets);
-                self.check_fatal().and(Err(FetchError::Lost))
+                self.check_fatal()?;
+                Err(FetchError::Lost)
             }
             Err(error) => Err(read_failure(|| error.to_string())),
         }
@@ -186,25 +201,33 @@ impl<'a> LogReader<'a> {
         following: &[LocatedBatch<BatchLocation>],
     ) -> Option<Bytes> {
         let BatchLocation::Disk { segment, position: start, length } = *first else { return None };
-        let mut span = length;
-        let mut used = length;
+        let mut span_bytes = length;
+        let mut frame_bytes = length;
         for next in following {
-            let BatchLocation::Disk { segment: next_segment, position, length } = next.location
+            let BatchLocation::Disk { segment: next_segment, position, length: next_length } =
+                next.location
             else {
                 break;
             };
-            let Some(end) = position.checked_sub(start).map(|at| at + length) else { break };
-            if next_segment != segment || end > SPAN_BYTES_MAX || end > 2 * (used + length) {
+            let Some(distance) = position.checked_sub(start) else { break };
+            let end = distance + next_length;
+            if next_segment != segment
+                || end > SPAN_BYTES_MAX
+                || end > 2 * (frame_bytes + next_length)
+            {
                 break;
             }
-            span = end;
-            used += length;
+            span_bytes = end;
+            frame_bytes += next_length;
         }
-        if span <= length || self.has_span_failed.replace(true) {
+        if span_bytes <= length || self.has_span_failed.get() {
             return None;
         }
+
+        // The flag stays set if any of the following steps fails.
+        self.has_span_failed.set(true);
         let file = self.read_state.segments.get(segment.into())?;
-        let bytes = vfs::read_bytes(file.file(), start.into(), span as usize).ok()?;
+        let bytes = vfs::read_bytes(file.file(), start.into(), span_bytes as usize).ok()?;
         let span =
             FrameSpan { segment, position: start, bytes, seed: frame::seed(&file.header.uuid) };
         let batch = span.batch(first)?;
@@ -213,35 +236,45 @@ impl<'a> LogReader<'a> {
         Some(batch)
     }
 
+    /// Reports damage, and remembers its offsets as skipped.
     fn quarantine(&self, file: &str, reason: &str, offsets: Range<Offset>) {
-        let log = self.log.filter(|_| !offsets.is_empty());
-        // Records that have expired and are not pinned are no loss.
-        let is_needed = |log: &LogId| {
-            self.read_state.is_needed(&RecordRange { log: *log, offsets: offsets.clone() })
+        let log = if offsets.is_empty() { None } else { self.log };
+        let Some(log) = log else {
+            self.read_state.report_damage(file, reason, None);
+            return;
         };
-        let lost = log.filter(is_needed);
-        if lost.is_some() && self.read_state.is_replica() && !self.is_copy {
+
+        // Records that have expired and are not pinned are no loss.
+        let is_loss = self.read_state.is_needed(&RecordRange { log, offsets: offsets.clone() });
+        if is_loss && self.read_state.is_replica() && !self.is_copy {
             self.has_failed.set(true);
         }
-        let lost = lost.map(|log| LostOffsets { log, offsets: offsets.clone(), is_certain: true });
+        let lost = is_loss.then(|| LostOffsets { log, offsets: offsets.clone(), is_certain: true });
         self.read_state.report_damage(file, reason, lost);
+
         let skipped = if self.patch.is_some() { &self.unpatched } else { &self.skipped };
-        skipped.borrow_mut().extend(log.map(|_| offsets));
+        skipped.borrow_mut().push(offsets);
     }
 }
 
 impl DamageSink for LogReader<'_> {
     fn skip(&self, offsets: Range<Offset>, error: &DataFileError) {
         let (file, reason) = error.describe();
-        let Some(log) = self.log.filter(|_| !offsets.is_empty()) else {
-            return self.quarantine(file, &reason, offsets);
+        let log = if offsets.is_empty() { None } else { self.log };
+        let Some(log) = log else {
+            self.quarantine(file, &reason, offsets);
+            return;
         };
+
+        // The records that objects hold are not lost.
         let [uploaded, others] = split_uploaded(&self.read_state.state(), log, offsets);
         if !uploaded.is_empty() {
             self.read_state.report_damage(file, &reason, None);
         }
         self.uploaded.borrow_mut().extend(uploaded);
-        others.into_iter().for_each(|offsets| self.quarantine(file, &reason, offsets));
+        for offsets in others {
+            self.quarantine(file, &reason, offsets);
+        }
     }
 
     fn check_fatal(&self) -> Result<(), FetchError> {
@@ -266,11 +299,13 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         {
             return Ok(bytes);
         }
+
         let mut cached = self.read_state.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = cached.get((log, found.base)) {
             return Ok(bytes);
         }
         drop(cached);
+
         if let Some(bytes) = self.read_span(&found.location, following) {
             return Ok(bytes);
         }

@@ -63,15 +63,20 @@ impl TailCache {
     pub(super) fn insert(&mut self, key: (LogId, Offset), bytes: Bytes) {
         let cost = bytes.len() + ENTRY_BYTES;
         while self.bytes + cost > self.limit {
-            let Some(oldest) = self.order.pop_front() else { break };
-            if let Some(gone) = self.batches.remove(&oldest) {
-                self.bytes -= gone.len() + ENTRY_BYTES;
+            let Some(oldest) = self.order.pop_front() else {
+                debug_assert!(false, "an admitted batch fits into the empty cache");
+                break;
+            };
+            if let Some(evicted) = self.batches.remove(&oldest) {
+                self.bytes -= evicted.len() + ENTRY_BYTES;
             }
         }
+
         if self.batches.insert(key, bytes).is_none() {
             self.bytes += cost;
             self.order.push_back(key);
         }
+        debug_assert_eq!(self.order.len(), self.batches.len(), "each batch is queued once");
     }
 }
 
@@ -119,7 +124,9 @@ mod tests {
     #[test]
     fn unread_log_is_admitted_again_after_a_read() {
         let mut cache = TailCache::new(40 * (100 + ENTRY_BYTES));
-        assert_eq!((0..50).filter(|_| cache.admit(LogId(1), 100)).count(), 10);
+        for attempt in 0..50 {
+            assert_eq!(cache.admit(LogId(1), 100), attempt < 10);
+        }
         assert!(cache.admit(LogId(2), 100));
         assert!(cache.get((LogId(1), 49)).is_none());
         assert!(cache.admit(LogId(1), 100));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,12 +37,14 @@ pub(super) fn write_tails(
     if pieces.is_empty() {
         return Ok(BTreeMap::new());
     }
+
     let pack = pieces.concat();
     let kind = DataFileKind::Pack;
     let file = vfs.create(&data_file::data_name(tail::FILE, kind))?;
     vfs::write_all(&*file, &pack, 0)?;
     file.fdatasync()?;
     content.data_files.insert(tail::FILE, DataFileMeta { kind, bytes: pack.len() as u64 });
+
     let directory = DataFile::open(vfs, tail::FILE, kind)
         .and_then(|file| file.directory())
         .map_err(io::Error::other)?;
@@ -75,6 +78,7 @@ pub(super) fn load(
             }
         }
     }
+
     state.loaded(0);
     for log in logs {
         keep_uploaded(&mut state, log, tails.get(&log), findings)?;
@@ -94,47 +98,59 @@ fn keep_uploaded(
     let evicted = |extent| Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
     let uploaded = object_extents(state, log, 0).map(|found| found.map(|found| found.extent));
     let uploaded = uploaded.collect::<Result<Vec<_>, _>>().map_err(other_version)?;
-    let end = uploaded.last().map_or(0, |extent| extent.last + 1);
-    let unflushed = state.unflushed_offsets(log);
+    let uploaded_end = uploaded.last().map_or(0, |extent| extent.last + 1);
+    let flushed_end = state.extents(log).last().map_or(0, |extent| extent.last + 1);
+    let log_end = state.unflushed_offsets(log).end;
+
+    // The records that no object has were in the data files or the WAL of the lost directory.
     let mut local = state.extents(log);
     local.retain(|extent| !extent.is_evicted());
-    let in_files = local.iter().find(|extent| extent.last >= end).map(|extent| extent.base);
-    // A queue can pin records below the start of the log.
-    let flushed = state.extents(log).last().map_or(0, |extent| extent.last + 1);
-    let in_wal = state.has_missing_batches(log).then_some(flushed);
+    let not_uploaded_from = match local.iter().find(|extent| extent.last >= uploaded_end) {
+        Some(extent) => extent.base.max(uploaded_end),
+        // This can be below the start of the log, where a queue can pin records.
+        None if state.has_missing_batches(log) => flushed_end.max(uploaded_end),
+        None => Offset::MAX,
+    };
+
     // A new leader can have uploaded records in its WAL.
-    for extent in uploaded.into_iter().filter(|extent| extent.last >= flushed) {
-        state.add_extent(log, Extent { base: extent.base.max(flushed), ..evicted(extent) });
+    for extent in uploaded.into_iter().filter(|extent| extent.last >= flushed_end) {
+        state.add_extent(log, Extent { base: extent.base.max(flushed_end), ..evicted(extent) });
     }
     for extent in local {
         state.remove_extent(log, &extent);
-        if extent.base < end {
-            state.add_extent(log, Extent { last: extent.last.min(end - 1), ..evicted(extent) });
+        if extent.base < uploaded_end {
+            let last = extent.last.min(uploaded_end - 1);
+            state.add_extent(log, Extent { last, ..evicted(extent) });
         }
     }
+
     if let Some(tail) = tail {
         state.add_extent(log, *tail);
         return Ok(());
     }
-    let first = in_files.or(in_wal).map_or(Offset::MAX, |first| first.max(end));
-    let lost = first_needed(state, log, first, unflushed.end)..unflushed.end;
+    let lost = first_needed(state, log, not_uploaded_from, log_end)..log_end;
     if !lost.is_empty() {
-        // Only offsets in the index can be deleted, which also updates their subjects.
-        let placeholder = Extent {
-            base: lost.start,
-            last: lost.end - 1,
-            file: Extent::EVICTED,
-            section: (0, 0),
-            bytes: 0,
-            max_timestamp_ms: 0,
-            appended_ms: 0,
-        };
-        state.add_extent(log, placeholder);
-        state.discard(log, &lost);
-        state.remove_extent(log, &placeholder);
-        findings.lose(SOURCE, log, lost, true);
+        discard_unindexed(state, log, &lost);
+        findings.lose(SOURCE, log, lost);
     }
     Ok(())
+}
+
+/// Deletes records that are in no extent.
+fn discard_unindexed(state: &mut State<BatchLocation>, log: LogId, lost: &Range<Offset>) {
+    // Only offsets in the index can be deleted, which also updates their subjects.
+    let placeholder = Extent {
+        base: lost.start,
+        last: lost.end - 1,
+        file: Extent::EVICTED,
+        section: (0, 0),
+        bytes: 0,
+        max_timestamp_ms: 0,
+        appended_ms: 0,
+    };
+    state.add_extent(log, placeholder);
+    state.discard(log, lost);
+    state.remove_extent(log, &placeholder);
 }
 
 /// Returns the first visible or pinned offset in `from..end`, or an offset from `end` on.

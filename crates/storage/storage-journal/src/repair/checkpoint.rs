@@ -41,10 +41,13 @@ pub(super) fn load(
 ) -> Result<Loaded, RepairError> {
     let content = &layout.content;
     let mut incomplete = None;
+    // Data files are committed with a checkpoint, so their state tables are presumed lost.
     if content.state.is_empty() && !layout.has_manifest && !content.data_files.is_empty() {
         findings.note("CURRENT", ROWS_LOST);
         incomplete = Some("CURRENT".to_owned());
     }
+
+    // The tables are ordered from old to new, so the newest value of each key remains.
     let mut entries = BTreeMap::new();
     for file in &content.state {
         if let Some(reason) = state_table::restore_from_copy(vfs.as_ref(), file.id)? {
@@ -52,6 +55,7 @@ pub(super) fn load(
         } else if let Some(error) = state_table::copy_damage(vfs.as_ref(), file.id) {
             findings.note(&state_table::copy_name(file.id), error.to_string());
         }
+
         let name = state_table::name(file.id);
         let salvaged = state_table::salvage(vfs.as_ref(), file.id)?;
         entries.extend(salvaged.entries);
@@ -62,12 +66,14 @@ pub(super) fn load(
             findings.note(&name, format!("{error}; all of its rows were recovered"));
         }
     }
+
     let mut rows = Rows::new();
     for (key, value) in entries {
+        // An entry without a value is the tombstone of a deleted row.
         let Some(value) = value else { continue };
-        let row =
+        let (key, value) =
             rows::row(&key, value).map_err(|error| RepairError::OtherVersion(error.to_string()))?;
-        rows.extend([row]);
+        rows.insert(key, value);
     }
     if incomplete.is_some() {
         // An outdated page can overlap the others.
@@ -75,8 +81,11 @@ pub(super) fn load(
         restore_logs(vfs, layout, &mut rows, findings)?;
         restore_subjects(data_files, &mut rows);
     }
+
     let mut state = State::new();
-    rows.into_iter().for_each(|(key, value)| state.load(key, value));
+    for (key, value) in rows {
+        state.load(key, value);
+    }
     state.loaded(if incomplete.is_some() { 0 } else { content.lsn });
     Ok(Loaded { state, incomplete })
 }
@@ -101,6 +110,7 @@ fn with_log(rows: &mut Rows, log: LogId, change: impl FnOnce(&mut LogValue)) {
             extents: Vec::new(),
         })
     };
+
     if let RowValue::Log(value) = rows.entry(RowKey::Log(log)).or_insert_with(empty) {
         change(value);
     }
@@ -141,6 +151,8 @@ fn restore_logs(
                 .retain(|extent| extent.is_evicted() || files.contains_key(&FileId(extent.file)))
         });
     }
+
+    // The newest file comes first, so that its extents take precedence where files overlap.
     for (id, meta) in files.iter().rev() {
         let directory = match DataFile::open(vfs, *id, meta.kind).and_then(|file| file.directory())
         {
@@ -155,8 +167,8 @@ fn restore_logs(
             }
             Err(error) => return Err(io::Error::other(error).into()),
         };
-        for meta in directory {
-            with_log(rows, meta.log, |value| add_extent(value, flush::extent_of(*id, &meta)));
+        for listed in directory {
+            with_log(rows, listed.log, |value| add_extent(value, flush::extent_of(*id, &listed)));
         }
     }
     Ok(())
@@ -179,12 +191,14 @@ fn restore_subjects(data_files: &DataFileCache, rows: &mut Rows) {
             extents.extend(value.extents.iter().map(|extent| (value.row.log, *extent)));
         }
     }
+
     for (log, extent) in extents {
         // An unreadable extent is quarantined when its log is read.
         let subjects = data_files.queries(None).subjects(&extent, &DeletedOffsets::default());
         for (subject, newest) in subjects.unwrap_or_default() {
-            let known = RowValue::Subject { first: extent.base, last: newest, newest: Vec::new() };
-            let row = rows.entry(RowKey::Subject(log, subject)).or_insert(known);
+            let restored =
+                RowValue::Subject { first: extent.base, last: newest, newest: Vec::new() };
+            let row = rows.entry(RowKey::Subject(log, subject)).or_insert(restored);
             if let RowValue::Subject { first, last, .. } = row {
                 *first = extent.base.min(*first);
                 *last = newest.max(*last);

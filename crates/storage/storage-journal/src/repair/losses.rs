@@ -70,25 +70,30 @@ impl Losses {
     /// Reports the gaps before the batches of a group that has been replayed.
     pub(super) fn observe(&mut self, group: &RecoveredGroup, findings: &mut Findings) {
         let losses = self.losses.len();
-        let new = |end| Progress { end, checkpoint_end: 0, losses };
+        let starting_at = |end| Progress { end, checkpoint_end: 0, losses };
         for frame in &group.frames {
             if frame.kind == FrameKind::Meta {
                 for mutation in entry::mutations(frame).unwrap_or_default() {
                     if let Mutation::Log(row) = mutation {
-                        self.logs.entry(row.log).or_insert(new(row.first));
+                        self.logs.entry(row.log).or_insert(starting_at(row.first));
                     }
                 }
                 continue;
             }
+
+            // A frame without a batch says nothing about offsets.
             let Ok(batch) = entry::batch(frame, group.clock_ms) else { continue };
-            let log = self.logs.entry(batch.log).or_insert(Progress { losses: 0, ..new(0) });
-            if let Some(loss) = self.losses.get(log.losses) {
-                findings.lose(&loss.file, batch.log, log.end..batch.base, true);
+            // The creation of an unknown log was lost, so any loss can have contained its batches.
+            let unknown = Progress { end: 0, checkpoint_end: 0, losses: 0 };
+            let log = self.logs.entry(batch.log).or_insert(unknown);
+            if let Some(loss_since_last_batch) = self.losses.get(log.losses) {
+                findings.lose(&loss_since_last_batch.file, batch.log, log.end..batch.base);
             }
             log.end = log.end.max(batch.last + 1);
             log.losses = losses;
+
             for target in &batch.targets {
-                let queue = self.logs.entry(target.queue).or_insert(new(0));
+                let queue = self.logs.entry(target.queue).or_insert(starting_at(0));
                 queue.end = queue.end.max(target.queue_offset + 1);
                 queue.losses = losses;
             }
@@ -99,40 +104,58 @@ impl Losses {
     pub(super) fn finish(self, state: &mut State<BatchLocation>, findings: &mut Findings) {
         let mut logs: Vec<_> = self.logs.into_iter().collect();
         logs.sort_unstable_by_key(|(log, _)| *log);
+
+        // The batches that the checkpoint counts and the replay has not found are certainly lost.
         for (log, progress) in &logs {
             if let Some(loss) = self.losses.get(progress.losses)
                 && state.has_missing_batches(*log)
             {
-                findings.lose(&loss.file, *log, progress.end..progress.checkpoint_end, true);
+                findings.lose(&loss.file, *log, progress.end..progress.checkpoint_end);
             }
         }
         state.reconcile();
+
         for (log, progress) in logs {
-            let later = self.losses.get(progress.losses..).unwrap_or_default();
-            let first = later.iter().find(|loss| loss.bytes > 0);
-            let (Some(row), Some(loss)) = (state.row(log), first) else { continue };
-            let bytes: u64 = later.iter().map(|loss| loss.bytes).sum();
-            let end = row.next.max(row.lease);
-            match row.mode {
-                // The records of this log are not written, but each group can renew its lease. The end of
-                // the replay skips the longer lease, as it does after a crash.
-                WriteMode::Memory => {
-                    let lease = end + bytes.div_ceil(ALIGN) * LEASE;
-                    state.apply(&Mutation::Log(LogRow { lease, ..row }));
-                }
-                WriteMode::Async | WriteMode::Durable => {
-                    let next = end + bytes * RECORDS_PER_BYTE + LEASE;
-                    state.apply(&Mutation::Log(LogRow { next, ..row }));
-                    let skipped = progress.end.max(progress.checkpoint_end)..next;
-                    findings.lose(&loss.file, log, skipped, false);
-                }
-            }
+            let later_losses = self.losses.get(progress.losses..).unwrap_or_default();
+            skip_unknown_offsets(state, log, progress, later_losses, findings);
         }
         state.finish_replay();
+
         if let Some(loss) = self.losses.first() {
             for (log, offset) in state.missing_references() {
-                findings.lose(&loss.file, log, offset..offset + 1, true);
+                findings.lose(&loss.file, log, offset..offset + 1);
             }
+        }
+    }
+}
+
+/// Advances a log past all offsets that it can have used in the `losses` after its last batch.
+fn skip_unknown_offsets(
+    state: &mut State<BatchLocation>,
+    log: LogId,
+    progress: Progress,
+    losses: &[Loss],
+    findings: &mut Findings,
+) {
+    // The end of the log is known if the checkpoint covers all of these losses.
+    let Some(loss) = losses.iter().find(|loss| loss.bytes > 0) else { return };
+    // The replay can have deleted the log.
+    let Some(row) = state.row(log) else { return };
+
+    let bytes: u64 = losses.iter().map(|loss| loss.bytes).sum();
+    let end = row.next.max(row.lease);
+    match row.mode {
+        // The records of this log are not written, but each group can renew its lease. The end of
+        // the replay skips the longer lease, as it does after a crash.
+        WriteMode::Memory => {
+            let lease = end + bytes.div_ceil(ALIGN) * LEASE;
+            state.apply(&Mutation::Log(LogRow { lease, ..row }));
+        }
+        WriteMode::Async | WriteMode::Durable => {
+            let next = end + bytes * RECORDS_PER_BYTE + LEASE;
+            state.apply(&Mutation::Log(LogRow { next, ..row }));
+            let skipped = progress.end.max(progress.checkpoint_end)..next;
+            findings.skip(&loss.file, log, skipped);
         }
     }
 }

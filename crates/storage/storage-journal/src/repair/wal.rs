@@ -69,38 +69,54 @@ pub(super) fn replay(
     if let Some(table) = &loaded.incomplete {
         replay.losses.add(table, LOST_CHECKPOINT_BYTES);
     }
+
     let mut durable_lsn = layout.content.lsn.max(durable_mark::lsn(&layout.names));
     let segments = Segments::default();
     let mut expected = chain.oldest;
     for (index, segment) in chain.segments.iter().enumerate() {
         let header = segment.header;
-        if header.sequence > expected && header.first_lsn > replay.lsn + 1 {
+        let follows_lost_segments = header.sequence > expected && header.first_lsn > replay.lsn + 1;
+        if follows_lost_segments {
             let bytes = (header.sequence - expected) * replay.segment_bytes;
             replay.lose(&segment::name(expected), header.first_lsn - 1, bytes);
         }
+
         let next = chain.segments.get(index + 1);
         let groups = group_headers(segment)?;
-        let proven = groups.iter().map(|(_, group)| group.durable_lsn);
-        durable_lsn = proven.fold(durable_lsn.max(header.durable_lsn), u64::max);
-        let last_lsn = next.map_or(durable_lsn, |next| next.header.first_lsn.saturating_sub(1));
-        replay.segment(segment, &groups, last_lsn, next.is_none())?;
+        durable_lsn = durable_lsn.max(header.durable_lsn);
+        for (_, group) in &groups {
+            durable_lsn = durable_lsn.max(group.durable_lsn);
+        }
+        let last_lsn = match next {
+            Some(next) => next.header.first_lsn.saturating_sub(1),
+            None => durable_lsn,
+        };
+        let is_newest = next.is_none();
+        replay.segment(segment, &groups, last_lsn, is_newest)?;
         segments.insert(segment.clone());
         expected = header.sequence + 1;
     }
+
     // The newest segments have no valid header or group, or no segment is left at all.
     if expected <= chain.newest || chain.segments.is_empty() {
         let bytes = (chain.newest.saturating_sub(expected) + 1) * replay.segment_bytes;
         replay.lose(&segment::name(expected), durable_lsn.max(replay.lsn) + 1, bytes);
     }
+
     let Replay { mut state, losses, findings, lsn, clock_ms, .. } = replay;
     let has_lost_rows = losses.can_include_rows();
     losses.finish(&mut state, findings);
+
+    // The engine clock must not be behind any record, even if the newest groups are lost.
     let wall_ms = (options.wall_clock)();
     let extents = state.logs().into_iter().flat_map(|log| state.extents(log));
     let appended_ms = extents.map(|extent| extent.appended_ms).max();
     let engine_ms = clock_ms.max(appended_ms).unwrap_or(wall_ms);
-    let clocks =
-        chain.intact.map_or(Clocks { engine_ms, wall_ms }, |header| header.clocks_at(engine_ms));
+    let clocks = match chain.intact {
+        Some(header) => header.clocks_at(engine_ms),
+        None => Clocks { engine_ms, wall_ms },
+    };
+
     // One number is left out, so that no finding names the segment that the repair creates.
     let sequences = chain.oldest..chain.newest.max(expected) + 1;
     let last_lsn = lsn.max(durable_lsn);
@@ -123,13 +139,16 @@ impl Chain {
     fn read(vfs: &dyn Vfs, layout: &Layout, findings: &mut Findings) -> Result<Self, RepairError> {
         let oldest = layout.content.wal_oldest.max(1);
         let mut chain = Self { segments: Vec::new(), oldest, newest: 0, intact: None };
-        let mut first = None;
+        let mut oldest_file = None;
+        // The names are sorted, so the segments come in order.
         for name in &layout.names {
-            let Some(sequence) = segment::parse_name(name).filter(|found| *found >= oldest) else {
-                continue;
+            let sequence = match segment::parse_name(name) {
+                Some(sequence) if sequence >= oldest => sequence,
+                Some(_) | None => continue,
             };
-            first.get_or_insert(sequence);
+            oldest_file.get_or_insert(sequence);
             chain.newest = sequence;
+
             let file = vfs.open(name)?;
             let bytes = vfs::read_damaged(file.as_ref(), 0, FIRST_GROUP + ALIGN)?;
             let header = match SegmentHeader::decode(&bytes) {
@@ -138,7 +157,8 @@ impl Chain {
                         findings.note(name, "one copy of the segment header is corrupt");
                     }
                     chain.oldest = chain.oldest.max(header.oldest);
-                    Some(*chain.intact.insert(header))
+                    chain.intact = Some(header);
+                    Some(header)
                 }
                 Err(error @ HeaderError::OtherVersion { .. }) => {
                     return Err(RepairError::OtherVersion(format!("{name}: {error}")));
@@ -148,14 +168,16 @@ impl Chain {
                     header_from_first_group(&bytes, sequence)
                 }
             };
+
             let length = file.length()?;
-            chain
-                .segments
-                .extend(header.map(|header| Arc::new(Segment::new(header, file, length, length))));
+            if let Some(header) = header {
+                chain.segments.push(Arc::new(Segment::new(header, file, length, length)));
+            }
         }
+
         if !layout.has_manifest {
             // The lost manifest may have released more segments than the headers record.
-            chain.oldest = chain.oldest.max(first.unwrap_or_default());
+            chain.oldest = chain.oldest.max(oldest_file.unwrap_or_default());
         }
         chain.segments.retain(|segment| segment.header.sequence >= chain.oldest);
         Ok(chain)
@@ -183,15 +205,27 @@ fn header_from_first_group(bytes: &[u8], sequence: u64) -> Option<SegmentHeader>
 
 /// Returns all valid group headers of a segment with their positions.
 fn group_headers(segment: &Segment) -> Result<Vec<(u64, GroupHeader)>, RepairError> {
-    let mut found = Vec::new();
+    let mut headers = Vec::new();
     for start in (FIRST_GROUP..segment.length()).step_by(CHUNK_BYTES as usize) {
         let chunk = vfs::read_damaged(segment.file(), start, CHUNK_BYTES)?;
         let blocks = (start..).step_by(ALIGN as usize).zip(chunk.chunks(ALIGN as usize));
-        let uuid = &segment.header.uuid;
-        found
-            .extend(blocks.filter_map(|(at, block)| Some((at, GroupHeader::decode(block, uuid)?))));
+        for (position, block) in blocks {
+            if let Some(header) = GroupHeader::decode(block, &segment.header.uuid) {
+                headers.push((position, header));
+            }
+        }
     }
-    Ok(found)
+    Ok(headers)
+}
+
+/// The part of a segment in which a replay expects its next group.
+struct GroupRegion {
+    /// The header of that group, if it is valid.
+    header: Option<GroupHeader>,
+    /// The size of the group or, without a header, the distance to the next valid one.
+    bytes: u64,
+    /// The last group in the region. Without a header, the region can contain several.
+    last_lsn: u64,
 }
 
 /// The state of a replay.
@@ -221,23 +255,23 @@ impl Replay<'_> {
         let name = segment::name(sequence);
         self.lsn = self.lsn.max(first_lsn.saturating_sub(1));
         self.clock_ms = self.clock_ms.max(Some(clock_ms));
+
         let mut position = FIRST_GROUP;
         while is_newest || self.lsn < last_lsn {
             let lsn = self.lsn + 1;
-            let from = groups.partition_point(|(at, _)| *at < position);
-            let rest = groups.get(from..).unwrap_or_default();
-            let header = rest.first().filter(|(at, group)| *at == position && group.lsn == lsn);
-            let header = header.map(|(_, group)| *group);
-            if header.is_none() && lsn > last_lsn {
-                break;
-            }
-            let next = rest.iter().find(|(_, group)| group.lsn > lsn && group.lsn <= last_lsn + 1);
-            let distance = next.map_or(self.segment_bytes, |(at, _)| at - position);
-            let length =
-                header.map_or(distance.min(GROUP_BYTES_MAX as u64), |group| group.padded());
+            let was_durable = lsn <= last_lsn;
+            let region = self.next_region(groups, position, last_lsn);
+            let (length, clock_ms) = match region.header {
+                Some(header) => (region.bytes, header.clock_ms),
+                None if was_durable => {
+                    (region.bytes.min(GROUP_BYTES_MAX as u64), self.clock_ms.unwrap_or_default())
+                }
+                // This is the end of the WAL.
+                None => break,
+            };
+
             let bytes = Bytes::from(vfs::read_damaged(segment.file(), position, length)?);
-            let clock_ms = header.map(|group| group.clock_ms).or(self.clock_ms).unwrap_or_default();
-            let group = |frames| RecoveredGroup {
+            let group_with = |frames| RecoveredGroup {
                 lsn,
                 clock_ms,
                 segment: sequence,
@@ -245,32 +279,70 @@ impl Replay<'_> {
                 frames,
                 is_corrected: false,
             };
-            if let Some(Ok(frames)) =
-                header.map(|group| group::decode_frames(&bytes, &group, &uuid))
+            if let Some(header) = &region.header
+                && let Ok(frames) = group::decode_frames(&bytes, header, &uuid)
             {
-                self.apply(&group(frames))?;
-                position += length;
-                continue;
-            }
-            if lsn > last_lsn {
+                self.apply(&group_with(frames))?;
+            } else if was_durable {
+                let (frames, is_complete) =
+                    salvage_frames(&bytes, region.header, frame::seed(&uuid))?;
+                self.apply_salvaged(&name, &group_with(frames), &region, is_complete)?;
+            } else {
+                // This is a torn tail.
                 break;
             }
-            let (frames, is_complete) = salvage_frames(&bytes, header, frame::seed(&uuid))?;
-            if is_complete {
-                self.findings.note(&name, format!("group {lsn} at byte {position} is corrupt"));
-            } else {
-                self.losses.add(&name, 0);
+            position += region.bytes;
+        }
+        Ok(())
+    }
+
+    /// Returns the region at `position`, given the valid headers of the segment and its last
+    /// durable group.
+    fn next_region(
+        &self,
+        groups: &[(u64, GroupHeader)],
+        position: u64,
+        last_lsn: u64,
+    ) -> GroupRegion {
+        let lsn = self.lsn + 1;
+        let passed = groups.partition_point(|(start, _)| *start < position);
+        let remaining = &groups[passed..];
+        if let Some(&(start, header)) = remaining.first()
+            && start == position
+            && header.lsn == lsn
+        {
+            return GroupRegion { header: Some(header), bytes: header.padded(), last_lsn: lsn };
+        }
+
+        // The header is damaged, so the region extends to the next group that the replay can use.
+        match remaining.iter().find(|(_, next)| next.lsn > lsn && next.lsn <= last_lsn + 1) {
+            Some((start, next)) => {
+                GroupRegion { header: None, bytes: start - position, last_lsn: next.lsn - 1 }
             }
-            self.apply(&group(frames))?;
-            let reached = match header {
-                Some(_) => lsn,
-                None => next.map_or(last_lsn, |(_, group)| group.lsn - 1),
-            };
-            if !is_complete || reached > lsn {
-                self.lsn = lsn - 1;
-                self.lose(&name, reached, if header.is_some() { length } else { distance });
-            }
-            position += if header.is_some() { length } else { distance };
+            None => GroupRegion { header: None, bytes: self.segment_bytes, last_lsn },
+        }
+    }
+
+    /// Applies the usable frames of a damaged group, and records the rest of its region as lost.
+    /// `is_complete` says that no frame of this group is missing.
+    fn apply_salvaged(
+        &mut self,
+        file: &str,
+        group: &RecoveredGroup,
+        region: &GroupRegion,
+        is_complete: bool,
+    ) -> Result<(), RepairError> {
+        let RecoveredGroup { lsn, position, .. } = *group;
+        if is_complete {
+            self.findings.note(file, format!("group {lsn} at byte {position} is corrupt"));
+        } else {
+            // The missing frames can precede the usable ones, so a loss is recorded on both sides.
+            self.losses.add(file, 0);
+        }
+
+        self.apply(group)?;
+        if !is_complete || region.last_lsn > lsn {
+            self.lose(file, region.last_lsn, region.bytes);
         }
         Ok(())
     }
@@ -305,26 +377,31 @@ fn salvage_frames(
 ) -> Result<(Vec<Frame>, bool), RepairError> {
     let end = header.map_or(bytes.len(), |header| header.length);
     let mut frames = Vec::new();
-    let mut at = group::HEADER_BYTES;
+    let mut position = group::HEADER_BYTES;
     let mut is_complete = true;
-    while let Some(length) = u32_at(bytes, at).map(|length| length as usize)
+    // A plausible length leads to the next frame, even if the frame itself is damaged.
+    while let Some(length) = u32_at(bytes, position).map(|length| length as usize)
         && (frame::HEADER_BYTES..=frame::FRAME_BYTES_MAX).contains(&length)
-        && at < end
+        && position < end
     {
-        let frame = match frame::decode(bytes, at, seed) {
+        match frame::decode(bytes, position, seed) {
+            Ok(frame) => frames.push(frame),
             Err(error @ FrameError::Kind(_)) => {
                 return Err(RepairError::OtherVersion(error.to_string()));
             }
-            decoded => decoded.ok().or_else(|| with_damaged_records(bytes, at..at + length, seed)),
-        };
-        is_complete &= frame.is_some();
-        frames.extend(frame);
-        at += frame::padded(length);
+            Err(_) => match with_damaged_records(bytes, position..position + length, seed) {
+                Some(frame) => frames.push(frame),
+                None => is_complete = false,
+            },
+        }
+        position += frame::padded(length);
     }
+
     is_complete &= match header {
         Some(header) => frames.len() == header.frames as usize,
         None => {
-            let padding = bytes.get(at..).unwrap_or_default();
+            // The number of frames is unknown, so only the padding of the group may follow them.
+            let padding = bytes.get(position..).unwrap_or_default();
             !frames.is_empty()
                 && padding.len() < ALIGN as usize
                 && padding.iter().all(|byte| *byte == 0)
@@ -341,7 +418,10 @@ fn with_damaged_records(bytes: &Bytes, range: Range<usize>, seed: u32) -> Option
     let mut copy = bytes.get(range.clone())?.to_vec();
     frame::seal(&mut copy, 0, seed)?;
     let frame = frame::decode(&copy.into(), 0, seed).ok()?;
-    (frame.kind == FrameKind::Data).then_some(())?;
+    if frame.kind != FrameKind::Data {
+        return None;
+    }
+
     let meta = entry::batch(&frame, 0).ok()?;
     let payload = entry::payload(&frame).ok()?;
     let header = BatchHeader::decode(&payload).ok()?;

@@ -43,6 +43,7 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
     if !segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
         return Ok(());
     }
+
     let options = Options { on_damage: OnDamage::Fail, flush_bytes_per_second: 0, ..options };
     let (mut store, _) = Store::recover(vfs, &options)?;
     let read_state = store.parts.read_state.clone();
@@ -52,10 +53,12 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
     }
     rows::remove_all(&mut state);
     drop(state);
+
     // A single node cannot replay entries, so one checkpoint replaces all of them.
     let failed = |reason| OpenError::NotWritable(std::io::Error::other(reason));
     store.flush_all().map_err(failed)?;
 
+    // The engine clock of the single node continues the clock of the shard.
     let position = store.log.position;
     let local_ms = read_state.clocks().engine_ms;
     let elapsed_ms = match downtime {

@@ -10,6 +10,10 @@ use storage::{LogId, Offset, ReadLimits, StoredBatch, batch};
 use crate::raft_log::rows;
 use crate::read_state::ReadState;
 
+const VISIBLE_RECORDS: ReadLimits = ReadLimits { max_bytes: 1 << 20, include_pinned: false };
+/// The limits for one record that a queue references, which can have expired in its log.
+const REFERENCED_RECORD: ReadLimits = ReadLimits { max_bytes: 1, include_pinned: true };
+
 /// Returns the applied index and the hash. It starts again if an entry is applied meanwhile.
 pub(super) fn digest(read_state: &ReadState) -> Result<(Option<u64>, u64), String> {
     let applied = || {
@@ -28,14 +32,15 @@ pub(super) fn digest(read_state: &ReadState) -> Result<(Option<u64>, u64), Strin
 
 fn hash_state(read_state: &ReadState, hasher: &mut DefaultHasher) -> Result<(), String> {
     let state = read_state.state();
-    for (table, _) in
-        state.tables().iter().filter(|(name, rows)| !rows::is_local(name) && *rows > 0)
-    {
-        (table, state.scan(table, &[], usize::MAX)).hash(hasher);
+    for (table, row_count) in &state.tables() {
+        if !rows::is_local(table) && *row_count > 0 {
+            (table, state.scan(table, &[], usize::MAX)).hash(hasher);
+        }
     }
     format!("{:?}", state.cursors(&[], usize::MAX)).hash(hasher);
     let logs = state.logs();
     drop(state);
+
     for log in logs {
         let state = read_state.state();
         let bounds = state.bounds(log).unwrap_or_default();
@@ -43,10 +48,11 @@ fn hash_state(read_state: &ReadState, hasher: &mut DefaultHasher) -> Result<(), 
         (log, bounds.first, bounds.end, bounds.records).hash(hasher);
         format!("{:?} {references:?}", state.retention(log)).hash(hasher);
         drop(state);
-        hash_records(read_state, log, bounds.first..bounds.end, false, hasher)?;
+
+        hash_records(read_state, log, bounds.first..bounds.end, VISIBLE_RECORDS, hasher)?;
         for reference in references {
             let offsets = reference.offset..reference.offset + 1;
-            hash_records(read_state, reference.log, offsets, true, hasher)?;
+            hash_records(read_state, reference.log, offsets, REFERENCED_RECORD, hasher)?;
         }
     }
     Ok(())
@@ -56,14 +62,14 @@ fn hash_records(
     read_state: &ReadState,
     log: LogId,
     mut offsets: std::ops::Range<Offset>,
-    include_pinned: bool,
+    limits: ReadLimits,
     hasher: &mut DefaultHasher,
 ) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("failed to read {log:?}: {error}");
-    let limits = ReadLimits { max_bytes: if include_pinned { 1 } else { 1 << 20 }, include_pinned };
     while !offsets.is_empty() {
         let batches = read_state.reader(log).query().read(log, offsets.start, limits);
         let batches = batches.map_err(|error| failed(&error))?;
+
         for StoredBatch { base, bytes, subjects, .. } in &batches {
             let records = batch::records(bytes).map_err(|error| failed(&error))?;
             for record in records.into_iter().filter(|record| offsets.contains(&record.offset)) {

@@ -28,6 +28,7 @@ use crate::read_state::ReadState;
 pub(super) const VERSION: u8 = 1;
 /// The data in one chunk, which must not exceed 1 MiB with its header.
 const DATA_BYTES: usize = (1 << 20) - 4096;
+const CRC_BYTES: usize = 4;
 
 /// The [`SnapshotSource`] of the journal.
 #[derive(Debug)]
@@ -86,19 +87,25 @@ struct Export {
 }
 
 impl Export {
+    /// Returns the next chunk, or `None` after the last one.
     fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        let mut chunk = vec![0; 4];
+        let mut chunk = vec![0; CRC_BYTES];
         if let Some(files) = &mut self.files {
             let Some(file) = files.front() else { return Ok(None) };
             let (reader, position) = match self.reader.take() {
                 Some(reader) => reader,
                 // The receiver gives up its own state for the copy, so damage must not spread.
-                None => (self.set.verify(file).and_then(|()| self.set.open(file))?, 0),
+                None => {
+                    self.set.verify(file)?;
+                    (self.set.open(file)?, 0)
+                }
             };
+
             let data = reader.read(position, DATA_BYTES)?;
             put_bytes(&mut chunk, file.name.as_bytes());
             chunk.put_u64_le(file.length);
             chunk.put_slice(&data);
+
             let end = position + data.len() as u64;
             if end < file.length {
                 self.reader = Some((reader, end));
@@ -106,19 +113,26 @@ impl Export {
                 files.pop_front();
             }
         } else {
-            let files = self.files.insert(self.set.files()?.into());
-            chunk.put_u8(VERSION);
-            rows::encode_position(&mut chunk, &self.position);
-            chunk.put_u64_le(self.set.lsn());
-            // The downtime that this node has measured since then must not get a second vote.
-            chunk.put_i64_le(match self.position.has_clock() {
-                true => self.position.local_clock_ms,
-                false => self.read_state.clocks().engine_ms,
-            });
-            put_length(&mut chunk, files.len());
+            self.begin(&mut chunk)?;
         }
-        self.crc = crc32c::crc32c_append(self.crc, chunk.get(4..).unwrap_or_default());
+
+        self.crc = crc32c::crc32c_append(self.crc, chunk.get(CRC_BYTES..).unwrap_or_default());
         put(&mut chunk, 0, &self.crc.to_le_bytes());
         Ok(Some(chunk.into()))
+    }
+
+    /// Lists the files, and appends the body of the first chunk.
+    fn begin(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
+        let files = self.files.insert(self.set.files()?.into());
+        chunk.put_u8(VERSION);
+        rows::encode_position(chunk, &self.position);
+        chunk.put_u64_le(self.set.lsn());
+        // The downtime that this node has measured since its last group must not get a second vote.
+        chunk.put_i64_le(match self.position.has_clock() {
+            true => self.position.local_clock_ms,
+            false => self.read_state.clocks().engine_ms,
+        });
+        put_length(chunk, files.len());
+        Ok(())
     }
 }

@@ -23,7 +23,8 @@ pub(super) struct Sink {
 
 impl Sink {
     pub(super) fn new(shared: Arc<Shared>, executor: Arc<Executor>) -> Self {
-        let (vfs, id) = (shared.lock().parts.vfs.clone(), u128::from_le_bytes(shared.uuid()));
+        let vfs = shared.lock().parts.vfs.clone();
+        let id = u128::from_le_bytes(shared.uuid());
         let import = Import { vfs, id, copy: None, missing_files: 0, file: None, crc: 0 };
         Self { executor, import: Background::new(shared, import) }
     }
@@ -38,7 +39,8 @@ impl SnapshotSink for Sink {
     fn install(self: Box<Self>, done: ReplicaCallback) {
         let complete = self.import.take().filter(|import| import.missing_files == 0);
         let Some(copy) = complete.and_then(|import| import.copy) else {
-            return done(Err(ReplicaError("the snapshot is incomplete".to_owned())));
+            done(Err(ReplicaError("the snapshot is incomplete".to_owned())));
+            return;
         };
         self.executor.submit(done, |view| {
             let entries = view.restart_at(copy.header.position.applied);
@@ -60,6 +62,8 @@ struct Import {
 }
 
 impl Import {
+    /// Verifies and stores a chunk. The first one describes the snapshot, and each of the others
+    /// has a part of a file.
     fn write(&mut self, chunk: Bytes) -> Result<(), Box<dyn std::error::Error>> {
         let mut fields = FieldReader { rest: chunk, field: "snapshot chunk" };
         let expected = fields.u32()?;
@@ -67,6 +71,7 @@ impl Import {
         if self.crc != expected {
             return Err("a chunk is corrupt or out of order".into());
         }
+
         let Some(copy) = &mut self.copy else {
             if fields.u8()? != VERSION {
                 return Err("it requires a newer server version".into());
@@ -77,6 +82,7 @@ impl Import {
             self.copy = Some(StagedCopy::new(self.vfs.clone(), self.id, header));
             return Ok(());
         };
+
         let name = fields.bytes()?;
         let length = fields.u64()?;
         let (file, position) = match self.file.take() {
@@ -88,13 +94,17 @@ impl Import {
         if end > length {
             return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
         }
+
         vfs::write_all(file.as_ref(), &fields.rest, position)?;
-        if end == length || end / SYNC_BYTES > position / SYNC_BYTES {
+        let crosses_sync_boundary = end / SYNC_BYTES > position / SYNC_BYTES;
+        if end == length || crosses_sync_boundary {
             file.fdatasync()?;
         }
+
         if end < length {
             self.file = Some((file, end));
         } else {
+            debug_assert!(self.missing_files > 0, "a file is created only while one is missing");
             self.missing_files -= 1;
         }
         Ok(())

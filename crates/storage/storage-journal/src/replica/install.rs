@@ -94,11 +94,13 @@ impl StagedCopy {
         entries: Vec<Entry>,
     ) -> io::Result<bool> {
         let CopyHeader { position, last_lsn, clock_ms } = self.header;
-        let newest = self.newest_segment.ok_or_else(|| io::Error::other("it has no WAL segment"));
-        let (sequence, previous_end) = newest?;
+        let Some((sequence, previous_end)) = self.newest_segment else {
+            return Err(io::Error::other("it has no WAL segment"));
+        };
         let file = self.vfs.open(&self.staged_name(&segment::name(sequence)))?;
-        let previous = vfs::read_bytes(file.as_ref(), 0, FIRST_GROUP as usize)?;
-        let previous = SegmentHeader::decode(&previous).map_err(io::Error::other)?;
+        let bytes = vfs::read_bytes(file.as_ref(), 0, FIRST_GROUP as usize)?;
+        let previous = SegmentHeader::decode(&bytes).map_err(io::Error::other)?;
+
         let header = SegmentHeader {
             uuid,
             sequence: sequence + 1,
@@ -112,19 +114,23 @@ impl StagedCopy {
             is_replicated: true,
         };
         let mut group = first_group(&position, metadata, entries).map_err(io::Error::other)?;
-        let name = segment::name(header.sequence);
         let group = group.seal(&uuid, last_lsn + 1, last_lsn, clock_ms);
+
+        let name = segment::name(header.sequence);
         let staged = self.staged_name(&name);
         let file = self.vfs.create(&staged);
         let Err(error) = file.and_then(|file| segment::begin(file.as_ref(), &header, group)) else {
             self.names.push(name);
             return Ok(true);
         };
+
+        // The next attempt creates the file again.
         vfs::remove_if_there(self.vfs.as_ref(), &staged)?;
         if !vfs::is_full(&error) {
             return Err(error);
         }
-        if !std::mem::replace(&mut self.has_warned, true) {
+        if !self.has_warned {
+            self.has_warned = true;
             tracing::error!(%error, "a received snapshot cannot be installed; free disk space");
         }
         Ok(false)
@@ -135,7 +141,7 @@ impl StagedCopy {
     /// Returns `false` if the disk is full. The call can then be repeated.
     pub(super) fn commit(&mut self) -> io::Result<bool> {
         self.vfs.fsync_dir("")?;
-        let marker = format!("{INSTALL_PREFIX}{}{CLEAR}", self.id);
+        let marker = marker_name(&self.id, CLEAR);
         // The marker can exist even if its creation fails, and then the files are needed.
         let names = std::mem::take(&mut self.names);
         match self.vfs.create(&marker) {
@@ -159,6 +165,7 @@ impl Drop for StagedCopy {
     }
 }
 
+/// Builds the only group of the segment that [`StagedCopy::finish`] adds.
 fn first_group(
     position: &Position,
     metadata: Bytes,
@@ -172,6 +179,7 @@ fn first_group(
     let next_index = position.applied.map_or(0, |applied| applied.index + 1);
     raft::push_control(&mut group, &Control::Truncate(next_index));
     raft::push_control(&mut group, &Control::Metadata(metadata));
+
     let mut next_group = position.next_group;
     for entry in entries {
         let DecodedEntry { entry, is_effective, .. } =
@@ -220,8 +228,7 @@ pub fn is_standalone(vfs: &dyn Vfs) -> io::Result<bool> {
 /// Returns [`OpenError`] if the directory is in use or cannot be written.
 pub fn set_aside(vfs: &dyn Vfs) -> Result<(), OpenError> {
     let _lock = open::lock(vfs)?;
-    let marked =
-        complete(vfs).and_then(|()| vfs.create(&format!("{INSTALL_PREFIX}{SET_ASIDE}{CLEAR}")));
+    let marked = complete(vfs).and_then(|()| vfs.create(&marker_name(SET_ASIDE, CLEAR)));
     marked.and_then(|_| complete(vfs)).map_err(OpenError::NotWritable)
 }
 
@@ -231,32 +238,51 @@ pub(super) fn complete(vfs: &dyn Vfs) -> io::Result<()> {
     let marked = |step: &str| {
         names.iter().find_map(|name| name.strip_prefix(INSTALL_PREFIX)?.strip_suffix(step))
     };
-    if let Some(id) = marked(MOVE).or(marked(CLEAR)) {
-        let marker = |step| format!("{INSTALL_PREFIX}{id}{step}");
+    if let Some(id) = marked(MOVE) {
         vfs.fsync_dir("")?;
-        if marked(MOVE).is_none() {
-            let is_old = |name: &&String| {
-                is_of_copy(name) || (id != SET_ASIDE && name.ends_with(quarantine::SUFFIX))
-            };
-            names.iter().filter(is_old).try_for_each(|name| match id {
-                SET_ASIDE => vfs.rename(name, &format!("{name}{}", quarantine::SUFFIX)),
-                _ => vfs.remove(name),
-            })?;
-            vfs.fsync_dir("")?;
-            vfs.create(&marker(MOVE))?;
-            vfs.fsync_dir("")?;
-        }
-        vfs::remove_if_there(vfs, &marker(CLEAR))?;
-        let suffix = format!(".{id}{STAGED}");
-        for staged in &names {
-            if let Some(name) = staged.strip_suffix(&suffix) {
-                vfs.rename(staged, name)?;
-            }
-        }
+        move_new_files(vfs, &names, id)?;
+    } else if let Some(id) = marked(CLEAR) {
         vfs.fsync_dir("")?;
-        vfs.remove(&marker(MOVE))?;
-        vfs.fsync_dir("")?;
+        clear_old_files(vfs, &names, id)?;
+        move_new_files(vfs, &names, id)?;
     }
+
     let mut staged = names.iter().filter(|name| name.ends_with(STAGED));
     staged.try_for_each(|name| vfs::remove_if_there(vfs, name))
+}
+
+fn marker_name(id: &str, step: &str) -> String {
+    format!("{INSTALL_PREFIX}{id}{step}")
+}
+
+/// Removes or renames the files that an installation replaces, and marks its next step.
+fn clear_old_files(vfs: &dyn Vfs, names: &[String], id: &str) -> io::Result<()> {
+    for name in names {
+        if id == SET_ASIDE {
+            if is_of_copy(name) {
+                vfs.rename(name, &format!("{name}{}", quarantine::SUFFIX))?;
+            }
+        } else if is_of_copy(name) || name.ends_with(quarantine::SUFFIX) {
+            vfs.remove(name)?;
+        }
+    }
+    vfs.fsync_dir("")?;
+
+    vfs.create(&marker_name(id, MOVE))?;
+    vfs.fsync_dir("")
+}
+
+/// Gives the staged files of an installation their names, and removes its markers.
+fn move_new_files(vfs: &dyn Vfs, names: &[String], id: &str) -> io::Result<()> {
+    vfs::remove_if_there(vfs, &marker_name(id, CLEAR))?;
+    let suffix = format!(".{id}{STAGED}");
+    for staged in names {
+        if let Some(name) = staged.strip_suffix(&suffix) {
+            vfs.rename(staged, name)?;
+        }
+    }
+    vfs.fsync_dir("")?;
+
+    vfs.remove(&marker_name(id, MOVE))?;
+    vfs.fsync_dir("")
 }

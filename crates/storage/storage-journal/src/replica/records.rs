@@ -24,29 +24,31 @@ pub(super) fn export(parts: &EngineParts, range: &RecordRange) -> Result<Bytes, 
     let read_state = &*parts.read_state;
     let log = range.log;
     let end = range.offsets.end.min(read_state.state().end_of(log));
+
+    // The chunk covers `start..next`.
     let mut start = range.offsets.start;
     let mut next = range.offsets.start;
     let mut batches = Vec::new();
     let mut bytes = 0;
     while next < end && bytes < CHUNK_BYTES {
-        let known = batches.len();
+        let earlier_batches = batches.len();
         let reader = read_state.reader(log);
         match read(read_state, &reader, log, next..end, &mut batches) {
             Ok(read_end) => next = read_end.min(end),
             Err(_) if next > start => break,
-            Err(error) => match (reader.into_skipped().map(|(_, it)| it.end).max(), error) {
-                (Some(after), _) if after > next => {
-                    start = after;
-                    next = after;
-                }
-                (_, FetchError::Failed(error)) => return Err(error.to_string()),
-                (_, FetchError::Moved | FetchError::Lost) => {
-                    return Err("the records were moved while they were read".to_owned());
-                }
-            },
+            // Nothing has been read yet, so the chunk can begin after the damage.
+            Err(error) => {
+                let damage_end = reader.into_skipped().map(|(_, offsets)| offsets.end).max();
+                start = match damage_end {
+                    Some(damage_end) if damage_end > next => damage_end,
+                    Some(_) | None => return Err(describe(error)),
+                };
+                next = start;
+            }
         }
-        bytes += batches.iter().skip(known).map(|batch| batch.bytes.len()).sum::<usize>();
+        bytes += batches.iter().skip(earlier_batches).map(|batch| batch.bytes.len()).sum::<usize>();
     }
+
     if parts.pins.is_replaced() {
         return Err("a snapshot has replaced the data directory".to_owned());
     }
@@ -58,6 +60,15 @@ pub(super) fn export(parts: &EngineParts, range: &RecordRange) -> Result<Bytes, 
     Ok(Chunk { range: RecordRange { log, offsets }, batches }.encode())
 }
 
+fn describe(error: FetchError) -> String {
+    match error {
+        FetchError::Failed(error) => error.to_string(),
+        FetchError::Moved | FetchError::Lost => {
+            "the records were moved while they were read".to_owned()
+        }
+    }
+}
+
 /// Adds the first batches of a range, and returns the offset up to which none is missing.
 fn read(
     read_state: &ReadState,
@@ -67,16 +78,19 @@ fn read(
     batches: &mut Vec<FlushedBatch>,
 ) -> Result<Offset, FetchError> {
     let state = read_state.state();
-    if let Some(extent) = state.extents(log).into_iter().find(|it| it.last >= offsets.start) {
+    let next_extent = state.extents(log).into_iter().find(|extent| extent.last >= offsets.start);
+    if let Some(extent) = next_extent {
         drop(state);
         if extent.base >= offsets.end {
             return Ok(offsets.end);
         }
-        let found = read_extent(reader, &extent, offsets.start)?;
-        let last = found.last().map_or(extent.last, |batch| batch.last);
-        batches.extend(found);
+        let flushed = read_extent(reader, &extent, offsets.start)?;
+        let last = flushed.last().map_or(extent.last, |batch| batch.last);
+        batches.extend(flushed);
         return Ok(last + 1);
     }
+
+    // The records after the last extent are in any of the WAL segments.
     let candidates = state.flush_candidates(log, offsets.clone(), u32::MAX, LOOKUP_BATCHES);
     drop(state);
     let mut end = None;
@@ -85,9 +99,11 @@ fn read(
         let bytes = match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
             Ok(bytes) if size < CHUNK_BYTES => bytes,
             Err(error) if end.is_none() => return Err(error),
+            // The chunk is full, or it ends before the unreadable batch.
             Ok(_) | Err(_) => break,
         };
-        (end, size) = (Some(batch.last + 1), size + bytes.len());
+        end = Some(batch.last + 1);
+        size += bytes.len();
         batches.push(FlushedBatch {
             base: batch.base,
             last: batch.last,
@@ -100,6 +116,8 @@ fn read(
     Ok(end.unwrap_or(offsets.end))
 }
 
+/// Reads batches of an extent from its data file. It uses the object tier instead if the extent is
+/// evicted, or if objects hold records that are damaged in the file.
 fn read_extent(
     reader: &LogReader<'_>,
     extent: &Extent,
@@ -111,16 +129,14 @@ fn read_extent(
             return Ok(batches);
         }
     }
+
     // A read from the object tier does not return the times of the appends.
     let with_time = |StoredBatch { base, last, max_timestamp_ms, bytes, subjects }| {
         let appended_ms = extent.appended_ms;
         FlushedBatch { base, last, max_timestamp_ms, appended_ms, bytes, subjects }
     };
-    Ok(reader
-        .read(extent, from, CHUNK_BYTES, WantedPart::ALL)?
-        .into_iter()
-        .map(with_time)
-        .collect())
+    let batches = reader.read(extent, from, CHUNK_BYTES, WantedPart::ALL)?;
+    Ok(batches.into_iter().map(with_time).collect())
 }
 
 /// Stores a chunk for the repair that has requested it, and returns the offset at which it ends.

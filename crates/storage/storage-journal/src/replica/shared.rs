@@ -177,7 +177,8 @@ impl Shared {
     /// Runs work that can wait for the disk, on a reader thread if there are threads.
     pub(super) fn spawn(&self, task: impl FnOnce() + Send + 'static) {
         if self.is_inline {
-            return storage::allow_blocking(task);
+            storage::allow_blocking(task);
+            return;
         }
         let readers = self.lock().parts.readers.clone();
         readers.submit(Box::new(task));
@@ -229,20 +230,26 @@ impl Shared {
         let is_full = front.parts.status.health_state.health() == Health::Full;
         let limit = if is_full { 0 } else { self.options.retained_wal_bytes };
         let segments = front.retained_segments();
-        let mut total: u64 = segments.iter().map(|(_, bytes)| bytes).sum();
         let overdue_below = front.parts.read_state.overdue_below.load(Ordering::Relaxed);
-        let overdue =
-            front.view.spans.segment_ends().take_while(|it| it.segment < overdue_below).count();
+        let overdue_count =
+            front.view.spans.segment_ends().take_while(|span| span.segment < overdue_below).count();
+
+        let mut retained_bytes: u64 = segments.iter().map(|(_, bytes)| bytes).sum();
         let mut purgeable = None;
-        for (position, (last, bytes)) in segments.iter().enumerate() {
-            let is_excess = total > limit || segments.len() - position > RETAINED_SEGMENTS_MAX;
-            if *last >= needed_from && !is_excess && position >= overdue {
+        for (position, (last_index, bytes)) in segments.iter().enumerate() {
+            let is_needed = *last_index >= needed_from;
+            let is_excess =
+                retained_bytes > limit || segments.len() - position > RETAINED_SEGMENTS_MAX;
+            let must_be_erased = position < overdue_count;
+            if is_needed && !is_excess && !must_be_erased {
                 break;
             }
-            purgeable = Some(*last);
-            total -= bytes;
+            purgeable = Some(*last_index);
+            retained_bytes -= bytes;
         }
-        purgeable.filter(|index| front.view.state.purged.is_none_or(|it| it.index < *index))
+
+        // The spans still have the entries of a purge that is only queued.
+        purgeable.filter(|index| front.view.state.purged.is_none_or(|purged| purged.index < *index))
     }
 
     /// Reads entries, at once if they are in memory.
@@ -255,22 +262,25 @@ impl Shared {
         let mut read = EntryRead::new(indexes, max_bytes);
         let is_complete = self.lock().view.read(&mut read).is_none();
         if is_complete {
-            return done(Ok(read.entries));
+            done(Ok(read.entries));
+            return;
         }
         let shared = self.clone();
         self.spawn(move || done(shared.read_from_disk(read)));
     }
 
+    /// Completes a read, one span at a time.
     fn read_from_disk(&self, mut read: EntryRead) -> Result<Vec<Entry>, ReplicaError> {
         loop {
             let front = self.lock();
             let Some(span) = front.view.read(&mut read) else { return Ok(read.entries) };
             let file = front.segments.get(span.segment);
-            let read_state = &front.parts.read_state;
-            let name = segment::name(span.segment);
-            let read_state = read_state.clone();
+            let read_state = front.parts.read_state.clone();
             drop(front);
+
+            let name = segment::name(span.segment);
             let file = file.ok_or_else(|| ReplicaError(format!("{name} has been released")))?;
+            // Damage counts only if a second read confirms it.
             match span.read(&file).or_else(|_| span.read(&file)) {
                 Ok(entries) => read.extend(entries.into_iter()),
                 Err(SpanError::Io(error)) => {

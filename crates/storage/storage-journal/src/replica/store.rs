@@ -14,7 +14,7 @@ use crate::engine::{EngineParts, MAINTENANCE_INTERVAL, lock_mutex};
 use crate::format::group::GroupBuilder;
 use crate::fs::vfs::Vfs;
 use crate::maintenance::Maintenance;
-use crate::open::{self, OpenError};
+use crate::open::{self, OpenError, RecoveredDir};
 use crate::options::Options;
 use crate::patch::Repairs;
 use crate::quarantine::Quarantine;
@@ -71,16 +71,22 @@ impl Store {
     ) -> Result<(Self, SpanIndex), OpenError> {
         let (mut store, mut spans) = Self::recover(vfs, options)?;
         store.purge_if_incomplete(&mut spans);
-        let complete = check_complete(&store.log, &spans);
-        complete.map_err(OpenError::DamagedReplica).map(|()| (store, spans))
+        check_complete(&store.log, &spans).map_err(OpenError::DamagedReplica)?;
+        Ok((store, spans))
     }
 
     /// Purges the applied entries if a flushed segment is missing. Only other replicas would have
     /// needed it, and they get a snapshot instead.
     fn purge_if_incomplete(&mut self, spans: &mut SpanIndex) {
         let segments = self.writer.segments();
-        let missing = spans.iter().map(|span| span.segment).find(|it| segments.get(*it).is_none());
-        let Some((missing, applied)) = missing.zip(self.log.position.applied) else { return };
+        let missing = spans
+            .iter()
+            .map(|span| span.segment)
+            .find(|sequence| segments.get(*sequence).is_none());
+        let Some(missing) = missing else { return };
+        // Spans without an applied entry are damage, which `check_complete` reports.
+        let Some(applied) = self.log.position.applied else { return };
+
         let name = segment::name(missing);
         tracing::error!("{name} is missing or corrupt; it has been flushed, so nothing is lost");
         self.log.purge(&mut self.parts.read_state.state_mut(), applied);
@@ -94,20 +100,26 @@ impl Store {
         options: &Options,
     ) -> Result<(Self, SpanIndex), OpenError> {
         install::complete(vfs.as_ref()).map_err(OpenError::NotWritable)?;
+
         let mut replay = LogReplay::default();
         let recovered = open::recover(vfs.clone(), options, &mut |vfs, mut start, state| {
             let failed = |reason| recovery::OpenError::Replay { lsn: 0, reason };
             replay = LogReplay::new(state, start.oldest).map_err(failed)?;
+            // The group of the last applied entry was durable before the checkpoint was written.
             start.checkpoint_lsn = start.checkpoint_lsn.max(replay.log.position.lsn);
-            let wal =
-                recovery::open_as(vfs, start, true, &mut |group| replay.replay(state, &group));
-            wal.and_then(|wal| replay.finish(state).map(|()| wal).map_err(failed))
+            let wal = recovery::open_as(vfs, start, recovery::WalOwner::Replica, &mut |group| {
+                replay.replay(state, &group)
+            });
+            let wal = wal?;
+            replay.finish(state).map_err(failed)?;
+            Ok(wal)
         });
-        let (writer, read_state, maintenance) =
+        let RecoveredDir { writer, read_state, maintenance } =
             recovered.map_err(|error| match error.is_corruption() {
                 true => OpenError::DamagedReplica(error.to_string()),
                 false => error,
             })?;
+
         let LogReplay { log, spans, corrected } = replay;
         let damaged = Quarantine::load_for_repair(vfs.as_ref(), read_state.clocks().wall_ms);
         read_state.set_replica(Repairs::new(vfs.clone(), damaged.map_err(OpenError::NotWritable)?));
@@ -115,6 +127,7 @@ impl Store {
             let reason = format!("the group at byte {position} has a flipped bit");
             read_state.report_damage(&segment::name(sequence), &reason, None);
         }
+
         let lsn = writer.wal().written_lsn();
         let pins = maintenance.pins();
         pins.replicated_lsn.store(lsn, Ordering::Release);
@@ -132,6 +145,8 @@ impl Store {
             writer,
             log,
         };
+
+        // The WAL keeps all segments from the first one with a readable entry.
         let first = store.first_unapplied_segment();
         store.writer.retain_from(spans.iter().next().map_or(first, |span| span.segment));
         store.writer.release_segments();
@@ -147,6 +162,7 @@ impl Store {
         maintenance.create_reserves();
         let preallocator = SegmentPreallocator::start(self.writer.pool());
         let preallocator = preallocator.map_err(OpenError::Thread)?;
+
         let parts = self.parts.clone();
         let progress = self.progress.clone();
         let maintain = move || {
@@ -158,6 +174,7 @@ impl Store {
                 }
             }
         };
+
         let thread = thread::Builder::new().name("maintenance".into());
         self.threads = Some((thread.spawn(maintain).map_err(OpenError::Thread)?, preallocator));
         Ok(())
@@ -171,7 +188,9 @@ impl Store {
 
     /// Reads all files and reports their damage, if maintenance has no thread.
     pub(super) fn scan_files(&mut self) {
-        self.maintenance.iter_mut().for_each(|maintenance| maintenance.scan(&|| true));
+        if let Some(maintenance) = &mut self.maintenance {
+            maintenance.scan(&|| true);
+        }
     }
 
     /// Returns `true` if the state contains any log, row or cursor.
@@ -199,7 +218,9 @@ impl Store {
         self.writer.sync_frames(in_background, move |is_synced| {
             progress.set(is_synced.then_some(lsn));
             let result = if is_synced { Ok(()) } else { Err(ReplicaError(SYNC_FAILED.to_owned())) };
-            callbacks.into_iter().for_each(|done| done(result.clone()));
+            for done in callbacks {
+                done(result.clone());
+            }
         });
     }
 
@@ -214,6 +235,10 @@ impl Store {
 
     /// Stores the spans of [`Self::unsettled_segments`], and lets maintenance flush these segments.
     pub(super) fn settle(&mut self, spans: &[Span]) {
+        debug_assert!(
+            self.settled_below <= self.first_unapplied_segment(),
+            "segments stay settled"
+        );
         self.settled_below = self.first_unapplied_segment();
         let next = self.writer.segments().get(self.settled_below);
         let mut state = self.parts.read_state.state_mut();
@@ -261,20 +286,29 @@ fn step(maintenance: &mut Maintenance, progress: &SyncProgress, parts: &EnginePa
 /// Checks that every entry after the purged one exists.
 fn check_complete(log: &RaftLog, spans: &SpanIndex) -> Result<(), String> {
     let missing = |index| Err(format!("entry {index} of the replicated log is missing"));
+
+    // The spans must cover the entries up to the applied one. They can begin with purged entries.
     let mut next = log.purged.map(|purged| purged.index + 1);
     for span in spans.iter() {
-        if let Some(index) = next.replace(span.indexes.end).filter(|it| *it < span.indexes.start) {
-            return missing(index);
+        if let Some(expected) = next
+            && expected < span.indexes.start
+        {
+            return missing(expected);
         }
+        next = Some(span.indexes.end);
     }
     if next != log.position.applied.map(|applied| applied.index + 1) {
         return missing(next.unwrap_or_default());
     }
+
     for (unapplied, _) in &log.unapplied {
         let index = unapplied.entry.id.index;
-        if let Some(expected) = next.replace(index + 1).filter(|expected| *expected != index) {
+        if let Some(expected) = next
+            && expected != index
+        {
             return missing(expected);
         }
+        next = Some(index + 1);
     }
     Ok(())
 }

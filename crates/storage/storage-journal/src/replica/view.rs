@@ -73,7 +73,8 @@ fn later(one: Option<EntryId>, other: Option<EntryId>) -> Option<EntryId> {
 impl LogView {
     /// Creates the view of a recovered log.
     pub(super) fn new(log: &RaftLog, spans: SpanIndex, has_data: bool, cache_limit: usize) -> Self {
-        let cache: VecDeque<_> = log.unapplied.iter().map(|(it, _)| it.entry.clone()).collect();
+        let cache: VecDeque<_> =
+            log.unapplied.iter().map(|(decoded, _)| decoded.entry.clone()).collect();
         let state = ReplicaState {
             metadata: log.metadata.clone(),
             purged: log.purged,
@@ -83,6 +84,7 @@ impl LogView {
             leaders: log.leaders.clone(),
             has_data,
         };
+
         Self {
             committed: state.applied.map(|applied| applied.index),
             state,
@@ -97,10 +99,14 @@ impl LogView {
     pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), String> {
         let mut last = self.state.last;
         for Entry { id, .. } in entries {
-            if let Some(last) = last.replace(*id).filter(|last| last.index >= id.index) {
+            if let Some(last) = last
+                && last.index >= id.index
+            {
                 return Err(format!("failed to append entry {} after {}", id.index, last.index));
             }
+            last = Some(*id);
         }
+
         self.state.last = last;
         self.cache_bytes += entries.iter().map(size_of_entry).sum::<usize>();
         self.cache.extend(entries.iter().cloned());
@@ -138,14 +144,17 @@ impl LogView {
             self.state.purged == Some(*id) || self.cache.iter().any(|entry| entry.id == *id)
         };
         let index = applied.map(|id| id.index);
-        match applied.filter(|id| self.committed <= index && is_continued(id)) {
-            Some(id) => self.purge(id),
-            None => {
-                self.uncache(0..self.cache.len());
-                self.state.purged = applied;
-                self.state.last = applied;
-            }
+        if let Some(id) = applied
+            && self.committed <= index
+            && is_continued(&id)
+        {
+            self.purge(id);
+        } else {
+            self.uncache(0..self.cache.len());
+            self.state.purged = applied;
+            self.state.last = applied;
         }
+
         self.committed = index;
         self.cache.iter().cloned().collect()
     }
@@ -156,6 +165,7 @@ impl LogView {
         self.state.applied = log.position.applied;
         self.state.membership.clone_from(&log.membership);
         self.state.leaders.clone_from(&log.leaders);
+
         let limit = self.cache_limit / if is_leader { 1 } else { FOLLOWER_CACHE_DIVISOR };
         while self.cache_bytes > limit
             && self.cache.front().is_some_and(|entry| log.is_applied(entry.id.index))
@@ -165,25 +175,36 @@ impl LogView {
     }
 
     fn uncache(&mut self, positions: Range<usize>) {
-        self.cache_bytes -= self.cache.drain(positions).map(|it| size_of_entry(&it)).sum::<usize>();
+        let freed_bytes: usize =
+            self.cache.drain(positions).map(|entry| size_of_entry(&entry)).sum();
+        self.cache_bytes -= freed_bytes;
+        debug_assert_eq!(self.cache.is_empty(), self.cache_bytes == 0, "only cached entries count");
     }
 
     /// Continues a read from memory. Returns the span that must be read from the disk next, or
     /// `None` if the read is complete.
     pub(super) fn read(&self, read: &mut EntryRead) -> Option<Span> {
-        if let Some(purged) = self.state.purged.filter(|purged| purged.index >= read.rest.start) {
+        if let Some(purged) = self.state.purged
+            && purged.index >= read.rest.start
+        {
+            // A read can begin after purged entries, but its result must have no gap.
             if !read.entries.is_empty() {
                 return None;
             }
             read.rest.start = purged.index.saturating_add(1);
         }
+
         let from = read.rest.start;
-        let cached = self.cache.front().map(|entry| entry.id.index);
-        let end = cached.map_or(read.rest.end, |cached| cached.min(read.rest.end));
-        if let Some(span) = self.spans.find(from).filter(|span| span.indexes.start.max(from) < end)
+        let uncached_end = match self.cache.front() {
+            Some(first_cached) => first_cached.id.index.min(read.rest.end),
+            None => read.rest.end,
+        };
+        if let Some(span) = self.spans.find(from)
+            && span.indexes.start.max(from) < uncached_end
         {
             return (read.remaining_bytes > 0).then(|| span.clone());
         }
+
         let first = self.cache.partition_point(|entry| entry.id.index < from);
         read.extend(self.cache.range(first..).cloned());
         None

@@ -31,6 +31,7 @@ use crate::open::{self, OpenError};
 use crate::options::Options;
 use crate::raft_log::spans::SpanIndex;
 use crate::raft_log::{DecodedEntry, NextGroup, Placement, rows};
+use crate::read_state::CommittedBatch;
 use crate::writer::syncer::Syncer;
 
 /// The size in bytes beyond which a WAL group takes no further entry.
@@ -39,6 +40,15 @@ const GROUP_BYTES: usize = 4 << 20;
 const BUFFER_BYTES: usize = 2 << 20;
 /// How long a failed worker sleeps between two rounds.
 const FAILED_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Determines which threads do the work of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Threading {
+    /// The replica starts its own threads.
+    Threads,
+    /// Each call completes its operation on the calling thread.
+    Inline,
+}
 
 /// Accepts operations, and runs the worker if it has no thread.
 #[derive(Debug)]
@@ -59,14 +69,18 @@ impl Executor {
         accept: impl FnOnce(&mut LogView) -> Result<F, String>,
     ) {
         let mut front = self.shared.lock();
-        match if front.is_closed { Err(CLOSED.to_owned()) } else { accept(&mut front.view) } {
+        let accepted =
+            if front.is_closed { Err(CLOSED.to_owned()) } else { accept(&mut front.view) };
+        match accepted {
             Ok(operation) => front.operations.push_back(operation(done)),
             Err(reason) => {
                 drop(front);
-                return done(Err(ReplicaError(reason)));
+                done(Err(ReplicaError(reason)));
+                return;
             }
         }
         drop(front);
+
         self.shared.notify();
         self.drain();
     }
@@ -143,13 +157,15 @@ impl Worker {
     pub(super) fn open(
         vfs: Arc<dyn Vfs>,
         options: Options,
-        is_inline: bool,
+        threading: Threading,
     ) -> Result<Self, OpenError> {
         let lock = open::lock(vfs.as_ref())?;
         let (store, spans) = Store::open(vfs, &options)?;
         let view = LogView::new(&store.log, spans, store.has_data(), options.tail_cache_bytes);
         let parts = store.parts.clone();
         let segments = store.writer.segments();
+        let is_inline = threading == Threading::Inline;
+
         let mut worker = Self {
             shared: Arc::new(Shared::new(options, is_inline, view, parts, segments)),
             next_group: store.log.next_group(),
@@ -186,13 +202,18 @@ impl Worker {
         while !self.shared.lock().is_closed {
             let is_failed = self.shared.failure().is_some();
             let timeout = self.store.writer.next_timeout(Instant::now());
-            let timeout = timeout.filter(|_| !is_failed && self.installation.is_none());
-            let is_blocked =
+            // The timers write to the store, which a failure or an installation forbids.
+            let timeout = if is_failed || self.installation.is_some() { None } else { timeout };
+            let waits_for_space =
                 !is_failed && (self.installation.is_some() || !self.backlog.is_empty());
-            let limit =
-                if is_blocked { self.shared.options.full_retry_interval } else { Duration::MAX };
-            let has_work = self.shared.wait(timeout.unwrap_or(FAILED_INTERVAL).min(limit));
-            if timeout.is_some_and(|timeout| timeout.is_zero() || !has_work) {
+            let mut wait = timeout.unwrap_or(FAILED_INTERVAL);
+            if waits_for_space {
+                wait = wait.min(self.shared.options.full_retry_interval);
+            }
+
+            let has_work = self.shared.wait(wait);
+            let is_timer_due = timeout.is_some_and(|timeout| timeout.is_zero() || !has_work);
+            if is_timer_due {
                 self.store.writer.tick(Instant::now());
             }
             self.round();
@@ -237,8 +258,10 @@ impl Worker {
         let bytes = queued.iter().map(Operation::wal_bytes).sum();
         self.backlog.append(&mut queued);
         if self.lock.is_none() {
-            return self.fail_all(&ReplicaError(CLOSED.to_owned()));
+            self.fail_all(&ReplicaError(CLOSED.to_owned()));
+            return;
         }
+
         self.shared.round_bytes.store(bytes, Ordering::Relaxed);
         if self.shared.failure().is_none()
             && let Err(reason) = self.execute_all()
@@ -246,6 +269,7 @@ impl Worker {
             self.shared.set_failure(reason);
         }
         self.shared.round_bytes.store(0, Ordering::Relaxed);
+
         if let Some(error) = self.shared.failure() {
             self.fail_all(&error);
             self.store.stop();
@@ -286,6 +310,7 @@ impl Worker {
         self.store.writer.poll_sync();
         self.store.writer.release_segments();
         self.store.writer.seal_if_requested();
+
         while let Some(operation) = self.backlog.pop_front() {
             if !self.execute(operation)? {
                 break;
@@ -302,32 +327,34 @@ impl Worker {
     /// After an error, its callback is among those that [`Self::fail_all`] calls.
     fn execute(&mut self, operation: Operation) -> Result<bool, String> {
         let result = match operation {
+            // `write_and_apply` completes the appends and applies of a round together.
             Operation::Append(entries, done) => {
                 self.appends.push(done);
-                return self.accept(entries).map(|()| true);
+                self.accept(entries)?;
+                return Ok(true);
             }
             Operation::Apply(index, done) => {
                 self.applies.push_back((index, done));
                 return Ok(true);
             }
-            Operation::Install(mut copy, entries, done) => {
-                let is_finished = self.finish_copy(&mut copy, &entries);
-                if is_finished == Ok(false) {
-                    self.backlog.push_front(Operation::Install(copy, entries, done));
-                    return Ok(false);
-                }
-                self.appends.push(done);
-                is_finished?;
-                self.begin_installation(copy);
-                return self.continue_installation();
-            }
+            Operation::Install(copy, entries, done) => return self.install(copy, entries, done),
             Operation::SaveMetadata(ref metadata, _) => self.save_metadata(metadata),
             Operation::Truncate(index, _) => self.truncate(index),
             Operation::Purge(id, _) => self.purge(id),
             Operation::Export(_) => self.write_and_apply().map(|()| true),
         };
+
+        if result == Ok(true) {
+            self.complete(operation);
+        } else {
+            self.backlog.push_front(operation);
+        }
+        result
+    }
+
+    /// Reports the success of an operation.
+    fn complete(&self, operation: Operation) {
         match operation {
-            operation if result != Ok(true) => self.backlog.push_front(operation),
             Operation::Export(done) => {
                 done(Ok(Box::new(Source::new(self.shared.clone(), &self.store))));
             }
@@ -338,7 +365,26 @@ impl Worker {
             | Operation::Purge(_, done)
             | Operation::Install(_, _, done) => done(Ok(())),
         }
-        result
+    }
+
+    /// Executes [`Operation::Install`]. Returns `false` if the disk is full.
+    fn install(
+        &mut self,
+        mut copy: StagedCopy,
+        entries: Vec<Entry>,
+        done: ReplicaCallback,
+    ) -> Result<bool, String> {
+        let is_finished = self.finish_copy(&mut copy, &entries);
+        if is_finished == Ok(false) {
+            self.backlog.push_front(Operation::Install(copy, entries, done));
+            return Ok(false);
+        }
+
+        // From here on, the operation succeeds or fails together with the waiting appends.
+        self.appends.push(done);
+        is_finished?;
+        self.begin_installation(copy);
+        self.continue_installation()
     }
 
     /// Validates entries, and decides which groups take effect.
@@ -354,15 +400,24 @@ impl Worker {
         Ok(())
     }
 
+    /// Writes and syncs the accepted entries as far as they fit, and applies the committed ones.
     fn write_and_apply(&mut self) -> Result<(), String> {
         let is_overlapped = !self.store.log.unapplied.is_empty() && self.shared.leader().is_some();
-        let unwritten = self.unwritten.len();
-        while !self.unwritten.is_empty() && self.write_entries()? {}
+        let unwritten_before = self.unwritten.len();
+        while !self.unwritten.is_empty() {
+            let has_space = self.write_entries()?;
+            if !has_space {
+                break;
+            }
+        }
+
         let appends =
             if self.unwritten.is_empty() { std::mem::take(&mut self.appends) } else { Vec::new() };
-        if self.unwritten.len() < unwritten || !appends.is_empty() {
+        let has_written = self.unwritten.len() < unwritten_before;
+        if has_written || !appends.is_empty() {
             self.store.sync(is_overlapped, appends);
         }
+
         self.apply_committed()?;
         if self.shared.is_inline {
             self.store.writer.await_sync();
@@ -378,6 +433,7 @@ impl Worker {
         }
         self.group.clear(BUFFER_BYTES);
         self.store.writer.push_commit_index(&mut self.group);
+
         let mut positions = Vec::new();
         let mut is_control = true;
         for next in &self.unwritten {
@@ -385,6 +441,7 @@ impl Worker {
             let pushed = raft::push_entry(&mut self.group, &next.entry, next.is_effective);
             let frames_at =
                 pushed.map_err(|error| format!("failed to append an entry: {error}"))?;
+            // The entry that exceeds the size is left for the next group, unless it is the first.
             if self.group.length() > GROUP_BYTES && !positions.is_empty() {
                 self.group.rewind(bytes, frames);
                 break;
@@ -392,17 +449,22 @@ impl Worker {
             positions.push(frames_at);
             is_control &= next.header.is_none_or(|header| header.is_control);
         }
+
         let Some(placed) = unless_full(self.store.write(&mut self.group, is_control))? else {
             return Ok(false);
         };
         let end = placed.position + (self.group.length() as u64).next_multiple_of(ALIGN);
         self.group.clear(BUFFER_BYTES);
+
         let local_clock_ms = self.store.parts.read_state.clocks().engine_ms;
         for (entry, frames_at) in self.unwritten.drain(..positions.len()).zip(positions) {
-            let segment = placed.segment;
-            let group = placed.position..end;
-            let lsn = placed.lsn;
-            let placement = Placement { segment, group, lsn, frames_at, local_clock_ms };
+            let placement = Placement {
+                segment: placed.segment,
+                group: placed.position..end,
+                lsn: placed.lsn,
+                frames_at,
+                local_clock_ms,
+            };
             self.store.log.unapplied.push_back((entry, placement));
         }
         Ok(true)
@@ -414,6 +476,7 @@ impl Worker {
             while let Some((entry, placement)) = self.store.log.take_committed(committed) {
                 self.apply_entry(&entry, &placement)?;
             }
+            // A committed entry can still wait for disk space.
             if self.unwritten.front().is_some_and(|next| next.entry.id.index <= committed) {
                 break;
             }
@@ -424,9 +487,11 @@ impl Worker {
         Ok(())
     }
 
+    /// Applies a committed entry to the state and the view. If the current leader on this node has
+    /// proposed it, this also completes its writes.
     fn apply_entry(&mut self, decoded: &DecodedEntry, placement: &Placement) -> Result<(), String> {
         let Store { log, writer, parts, .. } = &mut self.store;
-        let own = match (&decoded.entry.payload, self.shared.leader()) {
+        let proposed_here = match (&decoded.entry.payload, self.shared.leader()) {
             (EntryPayload::Group(group), Some(leader))
                 if decoded.is_effective && group.epoch == leader.epoch() =>
             {
@@ -434,20 +499,24 @@ impl Worker {
             }
             (_, _) => None,
         };
-        if let Some((group, _)) = &own {
+
+        if let Some((group, _)) = &proposed_here {
             // Only a leader has readers. They find a batch in the cache as soon as it is visible.
             let batches = decoded.steps.iter().filter_map(|step| {
                 let PlanStep::Batch { meta, .. } = &step.step else { return None };
-                Some((meta.log, meta.base, payload_of(group.content.get(step.start..)?)?))
+                let payload = payload_of(group.content.get(step.start..)?)?;
+                Some(CommittedBatch { log: meta.log, base: meta.base, payload })
             });
             parts.read_state.cache_batches(batches.collect(), Some(&group.content));
         }
+
         let mut state = parts.read_state.state_mut();
         log.apply(&mut state, decoded, placement)?;
-        if let Some((group, leader)) = &own {
+        if let Some((group, leader)) = &proposed_here {
             leader.set_applied(group.sequence);
         }
         drop(state);
+
         let index = decoded.entry.id.index;
         writer.set_commit_index(index);
         let mut front = self.shared.lock();
@@ -456,7 +525,8 @@ impl Worker {
         let is_leader = front.leader.is_some();
         front.view.set_applied(log, is_leader);
         drop(front);
-        if let Some((group, leader)) = own {
+
+        if let Some((group, leader)) = proposed_here {
             leader.complete(group.sequence, writer.leader_commit_delay());
         }
         Ok(())
@@ -479,11 +549,14 @@ impl Worker {
         self.group.clear(BUFFER_BYTES);
         self.store.writer.push_commit_index(&mut self.group);
         raft::push_control(&mut self.group, control);
-        if unless_full(self.store.write(&mut self.group, true))?.is_none() {
+        let is_control = true;
+        if unless_full(self.store.write(&mut self.group, is_control))?.is_none() {
             return Ok(false);
         }
+
         self.store.writer.await_sync();
-        self.store.sync(false, Vec::new());
+        let in_background = false;
+        self.store.sync(in_background, Vec::new());
         if self.store.writer.is_poisoned() { Err(SYNC_FAILED.to_owned()) } else { Ok(true) }
     }
 
@@ -500,10 +573,12 @@ impl Worker {
 
     fn truncate(&mut self, index: u64) -> Result<bool, String> {
         self.write_and_apply()?;
+        // The WAL needs a record of the truncation only if it has one of the entries.
         let last = self.store.log.unapplied.back().map(|(last, _)| last.entry.id.index);
         if last >= Some(index) && !self.write_control(&Control::Truncate(index))? {
             return Ok(false);
         }
+
         self.store.log.truncate(index);
         self.unwritten.retain(|kept| kept.entry.id.index < index);
         let unwritten = self.unwritten.iter().rev().find_map(DecodedEntry::next_group);
@@ -516,11 +591,13 @@ impl Worker {
     fn purge(&mut self, id: EntryId) -> Result<bool, String> {
         self.write_and_apply()?;
         let log = &self.store.log;
-        let id = if log.is_applied(id.index) { Some(id) } else { log.position.applied };
-        let Some(id) = id.filter(|id| log.purged.is_none_or(|purged| purged.index < id.index))
-        else {
+        let Some(applied) = log.position.applied else { return Ok(true) };
+        let id = if id.index <= applied.index { id } else { applied };
+        let is_purged = log.purged.is_some_and(|purged| id.index <= purged.index);
+        if is_purged {
             return Ok(true);
-        };
+        }
+
         if !self.write_control(&Control::Purge(id))? {
             return Ok(false);
         }
@@ -528,6 +605,7 @@ impl Worker {
         front.view.spans.purge(id.index);
         let first = front.view.spans.iter().next().map(|span| span.segment);
         drop(front);
+
         let retained_from = first.unwrap_or(self.store.first_unapplied_segment());
         let Store { log, writer, parts, .. } = &mut self.store;
         let mut state = parts.read_state.state_mut();
@@ -561,11 +639,13 @@ impl Worker {
     /// Replaces the directory if an installation has begun, and opens it again. Returns `false` if
     /// the disk is full.
     fn continue_installation(&mut self) -> Result<bool, String> {
-        if let Some(Installation::Staged(copy)) = &mut self.installation
-            && copy.commit().map_err(|error| install_failed(&error))?
-        {
-            self.installation = Some(Installation::Committed);
+        if let Some(Installation::Staged(copy)) = &mut self.installation {
+            let is_committed = copy.commit().map_err(|error| install_failed(&error))?;
+            if is_committed {
+                self.installation = Some(Installation::Committed);
+            }
         }
+
         match self.installation {
             None => return Ok(true),
             Some(Installation::Staged(_)) => {}
@@ -581,12 +661,15 @@ impl Worker {
                 }
             }
         }
+
+        // Either the commit or the opening has run out of space, and a later round repeats it.
         let parts = &self.store.parts;
         let wall_ms = parts.read_state.clocks().wall_ms;
         parts.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
         Ok(false)
     }
 
+    /// Switches to the store of an installed snapshot. Only the reader threads are kept.
     fn end_installation(&mut self, store: Store, spans: SpanIndex) -> Result<(), String> {
         let readers = self.store.parts.readers.clone();
         self.installation = None;
@@ -594,19 +677,25 @@ impl Worker {
         self.store.parts.readers = readers;
         self.unwritten.clear();
         self.next_group = self.store.log.next_group();
+
         let has_data = self.store.has_data();
         let mut front = self.shared.lock();
-        let replaced = (
-            std::mem::replace(&mut front.parts, self.store.parts.clone()),
-            std::mem::replace(&mut front.segments, self.store.writer.segments()),
-        );
+        let old_parts = std::mem::replace(&mut front.parts, self.store.parts.clone());
+        let old_segments = std::mem::replace(&mut front.segments, self.store.writer.segments());
         front.view.spans = spans;
         front.view.state.has_data = has_data;
-        front.view.set_applied(&self.store.log, false);
+        // `finish_copy` has ended the epoch.
+        let is_leader = false;
+        front.view.set_applied(&self.store.log, is_leader);
         drop(front);
-        drop(replaced);
+        // Dropping these can close files, which must not happen under the lock.
+        drop(old_parts);
+        drop(old_segments);
+
         // The snapshot contains what these operations were waiting for.
-        self.applies.drain(..).for_each(|(_, done)| done(Ok(())));
+        for (_, done) in self.applies.drain(..) {
+            done(Ok(()));
+        }
         self.start_store().map_err(|error| install_failed(&error))
     }
 }

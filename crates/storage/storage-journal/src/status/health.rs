@@ -10,6 +10,11 @@ use storage::Health;
 
 use crate::fs::vfs;
 
+// The stored values of `Health`, in the order of their severity.
+const GOOD: u8 = 0;
+const FULL: u8 = 1;
+const POISONED: u8 = 2;
+
 /// The current health and the time of its last change.
 #[derive(Debug, Default)]
 pub(crate) struct HealthState {
@@ -22,9 +27,9 @@ pub(crate) struct HealthState {
 impl HealthState {
     pub(crate) fn health(&self) -> Health {
         match self.health.load(Ordering::Acquire) {
-            0 => Health::Good,
-            1 => Health::Full,
-            2.. => Health::Poisoned,
+            GOOD => Health::Good,
+            FULL => Health::Full,
+            POISONED.. => Health::Poisoned,
         }
     }
 
@@ -33,6 +38,7 @@ impl HealthState {
         self.since_ms.load(Ordering::Relaxed)
     }
 
+    /// Sets the health if it is worse than the current one. Returns `true` if it was.
     fn change(&self, health: u8, wall_ms: i64) -> bool {
         let before = self.health.fetch_max(health, Ordering::AcqRel);
         if before < health {
@@ -43,9 +49,11 @@ impl HealthState {
 
     /// Records that a write failed because the disk is full or not writable.
     pub(crate) fn set_full(&self, error: &io::Error, wall_ms: i64) {
-        if !self.change(1, wall_ms) {
+        let has_changed = self.change(FULL, wall_ms);
+        if !has_changed {
             return;
         }
+
         if vfs::is_full(error) {
             tracing::error!(
                 %error,
@@ -71,7 +79,7 @@ impl HealthState {
 
     /// Records that space is available again.
     pub(crate) fn clear_full(&self, wall_ms: i64) {
-        let full = self.health.compare_exchange(1, 0, Ordering::AcqRel, Ordering::Acquire);
+        let full = self.health.compare_exchange(FULL, GOOD, Ordering::AcqRel, Ordering::Acquire);
         if full.is_ok() {
             self.since_ms.store(wall_ms, Ordering::Relaxed);
             self.exhausted.store(false, Ordering::Relaxed);
@@ -81,7 +89,7 @@ impl HealthState {
 
     /// Records that an fsync failed.
     pub(crate) fn poison(&self, wall_ms: i64) {
-        if self.change(2, wall_ms) {
+        if self.change(POISONED, wall_ms) {
             tracing::error!(
                 "storage is read-only after an fsync failure, because the disk contents \
                      are unknown; check the disk and restart the server"

@@ -63,16 +63,27 @@ fn weight(chunk: &Chunk) -> u64 {
 
 impl Chunks {
     fn remove(&mut self, key: ChunkKey) {
-        let Some(Entry { chunk, sequence }) = self.by_key.remove(&key) else { return };
+        let Some(Entry { chunk, sequence }) = self.by_key.remove(&key) else {
+            debug_assert!(false, "the caller has found the chunk under the same lock");
+            return;
+        };
+
         self.bytes -= weight(&chunk);
         self.read.remove(&sequence);
-        self.unread_bytes -= self.unread.remove(&sequence).map_or(0, |_| weight(&chunk));
+        if self.unread.remove(&sequence).is_some() {
+            self.unread_bytes -= weight(&chunk);
+        }
+        debug_assert!(self.unread_bytes <= self.bytes, "the total includes the unread chunks");
     }
 
     fn mark_read(&mut self, key: ChunkKey) {
+        // Another reader can have removed a chunk whose request has failed.
         let Some(Entry { chunk, sequence }) = self.by_key.get_mut(&key) else { return };
         self.read.remove(sequence);
-        self.unread_bytes -= self.unread.remove(sequence).map_or(0, |_| weight(chunk));
+        if self.unread.remove(sequence).is_some() {
+            self.unread_bytes -= weight(chunk);
+        }
+
         self.sequence += 1;
         *sequence = self.sequence;
         self.read.insert(self.sequence, key);
@@ -92,9 +103,13 @@ impl Chunks {
     /// Returns the chunk at a position, unless its failure is old enough for another request.
     fn get(&mut self, (id, position): ChunkKey, retry_interval: Duration) -> Option<Arc<Chunk>> {
         let (_, Entry { chunk, .. }) = self.by_key.range((id, 0)..=(id, position)).next_back()?;
-        let chunk = chunk.range.contains(&position).then(|| chunk.clone())?;
-        if let Some((Err(_), at)) = chunk.content.get()
-            && at.elapsed() >= retry_interval
+        if !chunk.range.contains(&position) {
+            return None;
+        }
+
+        let chunk = chunk.clone();
+        if let Some((Err(_), failed_at)) = chunk.content.get()
+            && failed_at.elapsed() >= retry_interval
         {
             self.remove(chunk.key());
             return None;
@@ -105,9 +120,11 @@ impl Chunks {
     /// Adds a chunk for the start of a range. Chunks that a request or a reader refers to are not
     /// evicted, because that would free no memory.
     fn insert(&mut self, id: u64, range: Range<u64>, limit: u64) -> Arc<Chunk> {
+        // Chunks must not overlap, so the new one ends where a cached one begins.
         let end = range.end.min(range.start + CHUNK_BYTES_MAX);
         let next = self.by_key.range((id, range.start)..(id, end)).next();
         let chunk = Chunk::new(id, range.start..next.map_or(end, |((_, start), _)| *start));
+
         self.bytes += weight(&chunk);
         self.unread_bytes += weight(&chunk);
         while self.bytes > limit {
@@ -116,6 +133,7 @@ impl Chunks {
             let Some(key) = unused else { break };
             self.remove(key);
         }
+
         self.sequence += 1;
         self.unread.insert(self.sequence, chunk.key());
         self.by_key.insert(chunk.key(), Entry { chunk: chunk.clone(), sequence: self.sequence });
@@ -135,9 +153,15 @@ pub(super) struct ChunkCache {
 
 impl ChunkCache {
     pub(super) fn new(store: Arc<dyn ObjectStore>, limit: u64, retry_interval: Duration) -> Self {
-        let (chunks, waiting, lost) = Default::default();
-        let downloader = Downloader::new(store, LostObjects::clone(&lost));
-        Self { downloader, limit, retry_interval, chunks, waiting, lost }
+        let lost = LostObjects::default();
+        Self {
+            downloader: Downloader::new(store, lost.clone()),
+            limit,
+            retry_interval,
+            chunks: Mutex::default(),
+            waiting: AtomicUsize::new(0),
+            lost,
+        }
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -153,7 +177,8 @@ impl ChunkCache {
         self.downloader.last_failure()
     }
 
-    /// See [`super::ObjectTier::read`].
+    /// Reads a range of an object. Returns `None` if the range is not cached and the thread must
+    /// not block, or collects [`Downloads`].
     pub(super) fn read(
         &self,
         id: u64,
@@ -164,29 +189,37 @@ impl ChunkCache {
         if range.is_empty() {
             return Some(Ok(Vec::new()));
         }
-        let find = |may_request| self.find(id, object, &range, may_request);
-        let is_complete = |chunks: &Vec<Arc<Chunk>>| chunks.iter().all(|chunk| chunk.is_complete());
-        let chunks = if let Some(chunks) = find(false).filter(is_complete) {
+
+        let is_complete = |chunks: &[Arc<Chunk>]| chunks.iter().all(|chunk| chunk.is_complete());
+        let chunks = if let Some(chunks) = self.find_cached(id, object, &range)
+            && is_complete(&chunks)
+        {
             chunks
         } else if !storage::may_block() {
             return None;
         } else if let Some(downloads) = Downloads::current() {
-            let chunks = find(self.admit(&downloads))?;
-            chunks.iter().for_each(|chunk| chunk.add_to(&downloads));
-            Some(chunks).filter(is_complete)?
+            // The request waits for `downloads` without a thread, and then reads again.
+            let chunks = self.find(id, object, &range, self.admit(&downloads))?;
+            for chunk in &chunks {
+                chunk.add_to(&downloads);
+            }
+            if !is_complete(&chunks) {
+                return None;
+            }
+            chunks
         } else {
-            let may_wait = self.waiting() < WAITING_MAX
-                && storage::spend_remote_wait(Duration::ZERO) != Some(Duration::ZERO);
-            let Some(chunks) = find(may_wait).filter(|chunks| may_wait && self.wait(chunks)) else {
+            let Some(chunks) = self.download_blocking(id, object, &range) else {
                 let reason = "it is too slow, or too many reads wait for it; retry later";
                 return Some(Err(ObjectError::Unavailable(reason.to_owned())));
             };
             chunks
         };
+
         let mut out = Vec::with_capacity((range.end - range.start) as usize);
         for chunk in chunks {
             lock(&self.chunks).mark_read(chunk.key());
-            let content = match &chunk.content.get()?.0 {
+            let (result, _) = chunk.content.get()?;
+            let content = match result {
                 Ok(content) => content,
                 Err(error) => return Some(Err(error.clone())),
             };
@@ -197,7 +230,26 @@ impl ChunkCache {
         Some(Ok(out))
     }
 
-    /// See [`super::ObjectTier::prefetch`].
+    /// Downloads a range and waits for it. Returns `None` if too many threads wait already, or if
+    /// this one reaches its limit of waiting.
+    fn download_blocking(
+        &self,
+        id: u64,
+        object: &ObjectInfo,
+        range: &Range<u64>,
+    ) -> Option<Vec<Arc<Chunk>>> {
+        let may_wait = self.waiting() < WAITING_MAX
+            && storage::spend_remote_wait(Duration::ZERO) != Some(Duration::ZERO);
+        let chunks = self.find(id, object, range, may_wait)?;
+        if !may_wait {
+            return None;
+        }
+
+        let has_arrived = self.wait(&chunks);
+        has_arrived.then_some(chunks)
+    }
+
+    /// Starts to download a range. Returns `false` if the cache has no room for this purpose.
     pub(super) fn prefetch(
         &self,
         id: u64,
@@ -211,9 +263,13 @@ impl ChunkCache {
         let Some(chunks) = self.find(id, object, range, self.has_room(purpose)) else {
             return false;
         };
-        if let Some(downloads) = Downloads::current().filter(|_| purpose == Prefetch::Reply) {
-            let running = chunks.iter().filter(|chunk| !chunk.is_complete());
-            running.for_each(|chunk| chunk.add_to(&downloads));
+
+        if let Some(downloads) = Downloads::current()
+            && purpose == Prefetch::Reply
+        {
+            for chunk in chunks.iter().filter(|chunk| !chunk.is_complete()) {
+                chunk.add_to(&downloads);
+            }
         }
         true
     }
@@ -236,8 +292,10 @@ impl ChunkCache {
         if !downloads.is_empty() {
             return self.has_room(Prefetch::Reply);
         }
-        let other = self.downloader.oldest_if_behind(self.limit / 2);
-        other.inspect(|chunk| chunk.add_to(downloads)).is_none()
+
+        let Some(running) = self.downloader.oldest_if_behind(self.limit / 2) else { return true };
+        running.add_to(downloads);
+        false
     }
 
     /// Waits for chunks. Returns `false` if the thread has reached its limit of waiting first.
@@ -247,6 +305,17 @@ impl ChunkCache {
         let has_arrived = chunks.iter().all(|chunk| chunk.wait());
         self.waiting.fetch_sub(1, Ordering::Relaxed);
         has_arrived
+    }
+
+    /// Returns the chunks that cover a range, if all have been requested before.
+    fn find_cached(
+        &self,
+        id: u64,
+        object: &ObjectInfo,
+        range: &Range<u64>,
+    ) -> Option<Vec<Arc<Chunk>>> {
+        let may_request = false;
+        self.find(id, object, range, may_request)
     }
 
     /// Returns the chunks that cover a range. Missing blocks are requested if `may_request` is set;
@@ -261,7 +330,8 @@ impl ChunkCache {
         let block = objects::block_bytes(&object.name);
         let mut position = range.start / block * block;
         let end = range.end.div_ceil(block).saturating_mul(block).min(object.length);
-        let mut found = Vec::new();
+
+        let mut covering = Vec::new();
         let mut missing = Vec::new();
         let mut chunks = lock(&self.chunks);
         while position < end {
@@ -275,10 +345,11 @@ impl ChunkCache {
                 None => return None,
             };
             position = chunk.range.end;
-            found.push(chunk);
+            covering.push(chunk);
         }
         drop(chunks);
+
         self.downloader.submit(object, missing);
-        Some(found)
+        Some(covering)
     }
 }

@@ -24,10 +24,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The id of an object and the position of a chunk in it.
 pub(super) type ChunkKey = (u64, u64);
-/// Chunks that are consecutive in one object.
-type ChunkRun = Vec<Arc<Chunk>>;
-/// The object, the error and the time of a failed request.
-type Failure = Option<(u64, ObjectError, Instant)>;
+
+/// Chunks that are consecutive in one object, and the range that they cover.
+struct ChunkRun {
+    object: Arc<ObjectInfo>,
+    range: Range<u64>,
+    chunks: Vec<Arc<Chunk>>,
+}
+
+/// A failed request.
+#[derive(Clone, Debug)]
+struct Failure {
+    object_id: u64,
+    error: ObjectError,
+    failed_at: Instant,
+}
 
 /// Consecutive blocks of an object.
 #[derive(Debug)]
@@ -76,6 +87,7 @@ impl Chunk {
         let guard = downloads.add(self.clone());
         let mut waiters = lock(&self.waiters);
         if !self.is_complete() {
+            // Abandoned requests are removed before the list grows.
             if waiters.len() == waiters.capacity() {
                 waiters.retain(DownloadGuard::is_awaited);
             }
@@ -84,7 +96,9 @@ impl Chunk {
     }
 
     fn complete(&self, result: Result<Bytes, ObjectError>) {
-        let _ = self.content.set((result, Instant::now()));
+        let stored = self.content.set((result, Instant::now()));
+        debug_assert!(stored.is_ok(), "only one request takes a chunk from the queue");
+
         // The callbacks of the waiters must not run under the lock.
         let waiters = std::mem::take(&mut *lock(&self.waiters));
         drop(waiters);
@@ -105,10 +119,11 @@ struct Queue {
 
 impl Queue {
     /// Takes the chunks of the next request, if one can start.
-    fn next_request(&mut self) -> Option<(Arc<ObjectInfo>, Range<u64>, ChunkRun)> {
+    fn next_request(&mut self) -> Option<ChunkRun> {
         if self.running.len() >= REQUESTS_MAX {
             return None;
         }
+
         let mut keys = std::iter::from_fn(|| self.order.pop_front());
         let (object, first) = keys.find_map(|key| self.waiting.remove(&key))?;
         let mut range = first.range.clone();
@@ -119,8 +134,9 @@ impl Queue {
             range.end = next.range.end;
             chunks.push(next);
         }
+
         self.running.push(first);
-        Some((object, range, chunks))
+        Some(ChunkRun { object, range, chunks })
     }
 }
 
@@ -152,8 +168,11 @@ impl Drop for Request {
             let waiting = std::mem::take(&mut queue.waiting);
             self.chunks.extend(waiting.into_values().map(|(_, chunk)| chunk));
         }
-        queue.bytes -= self.chunks.iter().map(|chunk| chunk.length()).sum::<u64>();
+        let finished_bytes: u64 = self.chunks.iter().map(|chunk| chunk.length()).sum();
+        debug_assert!(finished_bytes <= queue.bytes, "each chunk was counted at its submission");
+        queue.bytes -= finished_bytes;
         drop(queue);
+
         for chunk in &self.chunks {
             chunk.complete(match &mut self.result {
                 // A slice would keep the whole response in memory.
@@ -164,6 +183,7 @@ impl Drop for Request {
                 Err(error) => Err(error.clone()),
             });
         }
+
         self.downloader.start_requests();
     }
 }
@@ -172,7 +192,7 @@ impl Drop for Request {
 pub(super) struct Downloader {
     store: Arc<dyn ObjectStore>,
     queue: Mutex<Queue>,
-    failure: Mutex<Failure>,
+    failure: Mutex<Option<Failure>>,
     lost: LostObjects,
 }
 
@@ -183,13 +203,13 @@ impl Downloader {
 
     /// Returns the last failure that no later request has disproved.
     pub(super) fn last_failure(&self) -> Option<(ObjectError, Instant)> {
-        lock(&self.failure).clone().map(|(_, error, at)| (error, at))
+        lock(&self.failure).clone().map(|failure| (failure.error, failure.failed_at))
     }
 
     /// Returns a chunk to wait for if at least `bytes` bytes have not arrived yet.
     pub(super) fn oldest_if_behind(&self, bytes: u64) -> Option<Arc<Chunk>> {
         let queue = lock(&self.queue);
-        queue.running.first().filter(|_| queue.bytes >= bytes).cloned()
+        if queue.bytes >= bytes { queue.running.first().cloned() } else { None }
     }
 
     /// Downloads chunks of an object. It does not block.
@@ -197,19 +217,24 @@ impl Downloader {
         if chunks.is_empty() {
             return;
         }
-        let (object, mut queue) = (Arc::new(object.clone()), lock(&self.queue));
+
+        let object = Arc::new(object.clone());
+        let mut queue = lock(&self.queue);
         for chunk in chunks {
             queue.bytes += chunk.length();
             queue.order.push_back(chunk.key());
             queue.waiting.insert(chunk.key(), (object.clone(), chunk));
         }
         drop(queue);
+
         self.start_requests();
     }
 
     fn start_requests(self: &Arc<Self>) {
         loop {
-            let Some((object, range, chunks)) = lock(&self.queue).next_request() else { return };
+            // A `while let` would hold the lock during `get`, and the callback needs it too.
+            let Some(run) = lock(&self.queue).next_request() else { return };
+            let ChunkRun { object, range, chunks } = run;
             let request =
                 Request { downloader: self.clone(), chunks, result: Err(objects::cancelled()) };
             self.store.get(&object, range, Box::new(move |result| request.finish(result)));
@@ -218,18 +243,19 @@ impl Downloader {
 }
 
 /// Records and logs a failure, or clears one that a successful request has disproved.
-fn note_result(failure: &mut Failure, id: u64, error: Option<&ObjectError>) {
+fn note_result(failure: &mut Option<Failure>, id: u64, error: Option<&ObjectError>) {
     let Some(error) = error else {
-        failure.take_if(|(failed, error, _)| match error {
+        failure.take_if(|last| match last.error {
             ObjectError::Unavailable(_) | ObjectError::Denied(_) => true,
-            ObjectError::NotFound(_) | ObjectError::WrongKey { .. } => *failed == id,
+            ObjectError::NotFound(_) | ObjectError::WrongKey { .. } => last.object_id == id,
             // Other parts of a corrupt object can be intact.
             ObjectError::Corrupt { .. } => false,
         });
         return;
     };
-    if failure.as_ref().is_none_or(|(failed, ..)| *failed != id) {
+
+    if failure.as_ref().is_none_or(|last| last.object_id != id) {
         tracing::error!("failed to read from the object tier: {error}");
     }
-    *failure = Some((id, error.clone(), Instant::now()));
+    *failure = Some(Failure { object_id: id, error: error.clone(), failed_at: Instant::now() });
 }

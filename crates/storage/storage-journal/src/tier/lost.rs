@@ -64,6 +64,7 @@ impl LostObjects {
             Some(_) => {}
             None => drop(objects.lost.remove(&id)),
         }
+
         objects.seen.insert(id, Instant::now());
     }
 
@@ -95,6 +96,7 @@ impl LostObjects {
         let mut due: Vec<_> = objects.lost.iter_mut().collect();
         due.retain(|(_, lost)| lost.examined.is_none_or(|at| at.elapsed() >= interval));
         due.sort_by_key(|(_, lost)| lost.examined);
+
         let take = |(id, lost): (&u64, &mut LostObject)| {
             lost.examined = Some(Instant::now());
             (*id, lost.error.clone())
@@ -114,17 +116,17 @@ impl LostObjects {
 
     /// Returns the offsets that only lost objects have, sorted and joined.
     pub(crate) fn offsets(&self) -> Vec<(LogId, Range<Offset>)> {
-        let mut all: Vec<_> =
-            lock(&self.0).lost.values().flat_map(|it| it.records.clone()).collect();
-        all.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
-        all.dedup_by(|(log, next), (previous_log, previous)| {
+        let mut ranges: Vec<_> =
+            lock(&self.0).lost.values().flat_map(|lost| lost.records.clone()).collect();
+        ranges.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
+        ranges.dedup_by(|(log, next), (previous_log, previous)| {
             let is_adjacent = log == previous_log && previous.end == next.start;
             if is_adjacent {
                 previous.end = next.end;
             }
             is_adjacent
         });
-        all
+        ranges
     }
 
     /// Returns the object and the offsets of each lost extent of a log.
@@ -141,7 +143,9 @@ impl LostObjects {
     pub(crate) fn remove_records(&self, id: u64, purged: &(LogId, Range<Offset>)) {
         if let Some(lost) = lock(&self.0).lost.get_mut(&id) {
             lost.records.retain(|records| records != purged);
-            lost.examined.take_if(|_| lost.records.is_empty());
+            if lost.records.is_empty() {
+                lost.examined = None;
+            }
         }
     }
 
@@ -154,15 +158,19 @@ impl LostObjects {
             && objects.testing.len() < TESTS_MAX
         {
             objects.testing.push(id);
+            // The callback takes the lock, and can run before `get` returns.
             drop(objects);
-            let all = self.clone();
+
+            let tracker = self.clone();
             let done = move |result: Result<Bytes, ObjectError>| {
-                all.note(id, result.as_ref().err());
-                lock(&all.0).testing.retain(|other| *other != id);
+                tracker.note(id, result.as_ref().err());
+                lock(&tracker.0).testing.retain(|other| *other != id);
             };
-            store.get(object, object.length.saturating_sub(1)..object.length, Box::new(done));
+            let last_byte = object.length.saturating_sub(1)..object.length;
+            store.get(object, last_byte, Box::new(done));
             objects = lock(&self.0);
         }
+
         objects.seen.contains_key(&id) && !objects.lost.contains_key(&id)
     }
 }

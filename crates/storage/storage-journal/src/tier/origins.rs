@@ -75,8 +75,10 @@ impl FallbackStore {
     fn find_origin(&self, namespace: u128, done: ObjectCallback<Option<Origin>>) {
         let known = lock(&self.origins).get(&namespace).copied();
         if known.is_some() {
-            return done(Ok(known));
+            done(Ok(known));
+            return;
         }
+
         let origins = self.origins.clone();
         let remember = move |markers: Vec<ObjectInfo>| {
             let origin = markers.iter().find_map(Origin::parse)?;
@@ -86,17 +88,28 @@ impl FallbackStore {
         self.inner.list(&directory(namespace), Box::new(move |listed| done(listed.map(remember))));
     }
 
+    /// Reads a range of a missing pack from the origin of its namespace.
     fn get_original(&self, copy: ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
-        let Some(namespace) = namespace_of(&copy).filter(|_| self.depth < ORIGINS_MAX) else {
-            return done(Err(ObjectError::NotFound(copy.name)));
+        let namespace = if self.depth < ORIGINS_MAX { namespace_of(&copy) } else { None };
+        let Some(namespace) = namespace else {
+            done(Err(ObjectError::NotFound(copy.name)));
+            return;
         };
+
         let store = Self { depth: self.depth + 1, ..self.clone() };
         let read = move |origin: Result<Option<Origin>, ObjectError>| {
-            let original = match origin.map(|origin| origin?.original(&copy)) {
-                Ok(Some(original)) => original,
-                Ok(None) => return done(Err(ObjectError::NotFound(copy.name))),
-                Err(error) => return done(Err(error)),
+            let original = match origin {
+                Ok(origin) => origin.and_then(|origin| origin.original(&copy)),
+                Err(error) => {
+                    done(Err(error));
+                    return;
+                }
             };
+            let Some(original) = original else {
+                done(Err(ObjectError::NotFound(copy.name)));
+                return;
+            };
+
             // The operator can put either object back.
             let name_both = move |error| {
                 let ObjectError::NotFound(name) = error else { return error };

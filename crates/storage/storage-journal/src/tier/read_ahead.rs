@@ -38,26 +38,37 @@ pub(super) struct ReadAhead {
 impl ReadAhead {
     /// Records a read, and returns the number of bytes after it that must be downloaded now.
     pub(super) fn advance(&mut self, log: LogId, from: Offset, batches: &[StoredBatch]) -> usize {
-        let before = self.readers.range((log, 0)..=(log, from)).next_back();
-        let key = before.filter(|(_, one)| from <= one.end + SKIPPED_MAX).map(|(key, _)| *key);
-        let mut reader = key.and_then(|key| self.readers.remove(&key)).unwrap_or_default();
+        let mut reader = self.take_reader(log, from).unwrap_or_default();
         let window = (reader.bytes / 4).min(WINDOW_BYTES_MAX);
         for batch in batches {
+            // A batch that is read again does not count twice.
             if batch.last >= reader.end {
                 reader.bytes = reader.bytes.saturating_add(batch.bytes.len());
                 reader.end = batch.last + 1;
             }
         }
+
         let is_due = window >= WINDOW_BYTES_MIN && reader.bytes >= reader.refill_at;
         if is_due {
             reader.refill_at = reader.bytes.saturating_add(window / 2);
         }
+
         self.sequence = self.sequence.wrapping_add(1);
         if self.readers.len() >= READERS_MAX {
             self.readers
-                .retain(|_, one| self.sequence.wrapping_sub(one.sequence) < READERS_MAX / 2);
+                .retain(|_, other| self.sequence.wrapping_sub(other.sequence) < READERS_MAX / 2);
         }
         self.readers.insert((log, from), Reader { sequence: self.sequence, ..reader });
+
         if is_due { window } else { 0 }
+    }
+
+    /// Removes and returns the reader that a read at `from` continues, if there is one.
+    fn take_reader(&mut self, log: LogId, from: Offset) -> Option<Reader> {
+        let (&key, nearest) = self.readers.range((log, 0)..=(log, from)).next_back()?;
+        if from > nearest.end + SKIPPED_MAX {
+            return None;
+        }
+        self.readers.remove(&key)
     }
 }

@@ -75,19 +75,25 @@ impl CatalogSnapshot {
     ) -> Result<(), E> {
         let newest_first: Vec<_> = self.tables.iter().rev().map(Arc::as_ref).collect();
         let mut part = Vec::new();
-        for entry in state_table::merged(&newest_first, true) {
+        let drop_tombstones = true;
+        for entry in state_table::merged(&newest_first, drop_tombstones) {
+            // An entry without a value marks a removed row.
             let (key, Some(mut value)) = entry.map_err(io::Error::other)? else { continue };
             let (row, _) = rows::row(&key, value.clone()).map_err(io::Error::other)?;
             if let RowKey::Row(table, key) = row
                 && !is_tier_table(&table)
             {
                 // The tables whose names start with a dot describe the files of this node.
-                let kept = (!table.starts_with('.')).then(|| redact(&table, &key, value));
-                let Some(kept) = kept.flatten() else { continue };
+                if table.starts_with('.') {
+                    continue;
+                }
+                let Some(kept) = redact(&table, &key, value) else { continue };
                 value = kept;
             }
+
             put_bytes(&mut part, &key);
             put_bytes(&mut part, &value);
+            // A row ends a part with a probability that is proportional to its size.
             let is_end = crc32c::crc32c(&key) as usize % PART_BYTES < key.len() + value.len();
             if is_end || part.len() >= PART_BYTES_MAX {
                 take(std::mem::take(&mut part).into())?;
@@ -96,7 +102,11 @@ impl CatalogSnapshot {
         if !part.is_empty() {
             take(part.into())?;
         }
-        self.tails.chunks(PART_BYTES).try_for_each(|it| take([TAIL_PREFIX, it].concat().into()))
+
+        for chunk in self.tails.chunks(PART_BYTES) {
+            take([TAIL_PREFIX, chunk].concat().into())?;
+        }
+        Ok(())
     }
 }
 
@@ -182,10 +192,12 @@ impl CatalogUploads {
             }
             self.verified_at = Instant::now();
         }
-        if Instant::now() >= self.not_before
-            && self.is_pending(read_state)
-            && let Err(reason) = self.try_step(read_state, engine, epoch)
-        {
+
+        let is_due = Instant::now() >= self.not_before && self.is_pending(read_state);
+        if !is_due {
+            return;
+        }
+        if let Err(reason) = self.try_step(read_state, engine, epoch) {
             let fault = format!("failed to upload the catalog: {reason}");
             if self.fault.is_none() {
                 tracing::warn!("{fault}; a recovery from the store would lack the latest changes");
@@ -197,6 +209,22 @@ impl CatalogUploads {
         }
     }
 
+    fn request_checkpoint(
+        &mut self,
+        read_state: &ReadState,
+        engine: &dyn Engine,
+    ) -> Result<(), String> {
+        let rows = ObjectRow::all(engine).map_err(|error| error.to_string())?;
+        let released =
+            rows.iter().filter(|row| row.delete_at_ms.is_some()).map(|row| row.id).collect();
+
+        self.request = Some(Request { released, reply: read_state.request_checkpoint() });
+        self.is_urgent = false;
+        self.requested_at = Instant::now();
+        Ok(())
+    }
+
+    /// Requests a checkpoint, or uploads the requested one if it is ready.
     fn try_step(
         &mut self,
         read_state: &ReadState,
@@ -204,37 +232,42 @@ impl CatalogUploads {
         epoch: TierEpoch,
     ) -> Result<(), String> {
         let Some(request) = &mut self.request else {
-            let rows = ObjectRow::all(engine).map_err(|error| error.to_string())?;
-            let released = rows.iter().filter(|row| row.delete_at_ms.is_some());
-            let released = released.map(|row| row.id).collect();
-            self.request = Some(Request { released, reply: read_state.request_checkpoint() });
-            (self.is_urgent, self.requested_at) = (false, Instant::now());
-            return Ok(());
+            return self.request_checkpoint(read_state, engine);
         };
         let SavedCheckpoint { number, tables, tails, is_incomplete } =
             match request.reply.try_recv() {
                 Err(mpsc::TryRecvError::Empty) => return Ok(()),
                 reply => reply.map_err(|_| "no checkpoint can be written; check the disk")?,
             };
+
         let began = Instant::now();
-        // Meanwhile the stored catalog has the replaced values and the earlier positions.
-        if let Some(tier) = read_state.tier().filter(|_| is_incomplete)
-            && began - *self.waiting_since.get_or_insert(began) < self.interval / WAITS_PER_INTERVAL
-        {
-            self.request = None;
-            self.is_urgent = true;
-            self.not_before = began + tier.options.retry_interval;
-            return Ok(());
+        // If some tails do not fit, the catalog waits a limited time for their upload. Meanwhile
+        // the stored catalog has the replaced values and the earlier positions.
+        if is_incomplete && let Some(tier) = read_state.tier() {
+            let waiting_since = *self.waiting_since.get_or_insert(began);
+            if began - waiting_since < self.interval / WAITS_PER_INTERVAL {
+                self.request = None;
+                self.is_urgent = true;
+                self.not_before = began + tier.options.retry_interval;
+                return Ok(());
+            }
         }
-        let tier = read_state.tier().filter(|_| !tails.is_empty());
+
+        let has_records = !tails.is_empty();
         // The rows have the times of the shard, from which the engine clock of this node can differ.
         let clocks = Clocks { engine_ms: engine.clock_ms(), ..read_state.clocks() };
         self.store.replace(epoch, &CatalogSnapshot { tables, tails, clocks })?;
-        let limit = tier.map_or(Duration::MAX, |tier| match tier.options.erase_within_ms {
-            Some(limit_ms) => Duration::from_millis(limit_ms / 4),
-            None => tier.options.delete_delay,
-        });
-        self.current_interval = self.interval.min(limit);
+
+        // A catalog with records must be replaced in time for the erasure of the deleted ones.
+        self.current_interval = self.interval;
+        if has_records && let Some(tier) = read_state.tier() {
+            let erasure_interval = match tier.options.erase_within_ms {
+                Some(limit_ms) => Duration::from_millis(limit_ms / 4),
+                None => tier.options.delete_delay,
+            };
+            self.current_interval = self.interval.min(erasure_interval);
+        }
+
         self.released = std::mem::take(&mut request.released);
         self.uploaded = Some(number);
         self.request = None;

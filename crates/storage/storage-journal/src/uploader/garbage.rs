@@ -24,6 +24,7 @@ const UNUSED_LINK_MS: i64 = 10 * EvictedRecords::IMPORT_WITHIN_MS;
 pub(crate) fn retire(read_state: &ReadState, engine: &dyn Engine, is_retiring: bool) -> bool {
     let Some(tier) = read_state.tier() else { return is_retiring };
     tier.is_retiring.store(is_retiring, Ordering::Release);
+
     let next = |from| ObjectRow::page(engine, from, 1).ok()?.pop();
     let is_live = |row: ObjectRow| {
         row.link.is_none() && matches!(GarbageScan::examine(read_state, &row, 0, 0), Ok(None))
@@ -65,6 +66,7 @@ impl GarbageScan {
             return Ok(Vec::new());
         }
         self.last_page_ms = Some(now_ms);
+
         let mut verdicts = Vec::new();
         let mut extents = 0;
         for _ in 0..PAGE_OBJECTS {
@@ -74,19 +76,25 @@ impl GarbageScan {
             };
             self.from = row.id + 1;
             extents += row.extents.len();
+
             let verdict = Self::examine(read_state, &row, now_ms, delay_ms)?;
             let is_rewrite = matches!(verdict, Some(Verdict::Rewrite(_)));
-            verdicts.extend(verdict.map(|verdict| (row, verdict)));
-            if is_rewrite {
-                self.last_page_ms = None;
+            if let Some(verdict) = verdict {
+                verdicts.push((row, verdict));
             }
-            if is_rewrite || extents >= PAGE_EXTENTS {
+            if is_rewrite {
+                // The page is incomplete, so the next step continues it without a pause.
+                self.last_page_ms = None;
+                break;
+            }
+            if extents >= PAGE_EXTENTS {
                 break;
             }
         }
         Ok(verdicts)
     }
 
+    /// Returns the action that is due for an object, if any. `delay_ms` is the deletion delay.
     fn examine(
         read_state: &ReadState,
         row: &ObjectRow,
@@ -94,48 +102,80 @@ impl GarbageScan {
         delay_ms: i64,
     ) -> Result<Option<Verdict>, TierRowError> {
         let is_retiring =
-            read_state.tier().is_some_and(|it| it.is_retiring.load(Ordering::Acquire));
+            read_state.tier().is_some_and(|tier| tier.is_retiring.load(Ordering::Acquire));
         let stale_ms = now_ms - row.stale_since_ms.unwrap_or(now_ms);
         if let Some(at_ms) = row.delete_at_ms {
             return Ok((is_retiring || now_ms >= at_ms).then_some(Verdict::Delete));
-        } else if row.link.is_some() && row.extents.is_empty() {
+        }
+        let awaits_import = row.link.is_some() && row.extents.is_empty();
+        if awaits_import {
             return Ok((stale_ms >= UNUSED_LINK_MS).then_some(Verdict::Release));
         }
-        let mut live_extents = Vec::new();
-        let mut bytes = 0;
-        let mut live_bytes = 0;
-        let current = row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))?;
-        // Nothing tracks the deletion of records that a merge has moved, so they count as deleted.
-        let has_moved_extents = current.len() < row.extents.len();
-        for found in current {
-            let live = read_state.state().live_in(found.log, found.extent.base, found.extent.last);
-            let size = u128::from(found.extent.bytes);
-            let held = found.live_records.max(1);
-            bytes += size;
-            live_bytes += size * u128::from(live.min(held)) / u128::from(held);
-            live_extents.extend((live > 0).then_some(found));
-        }
-        if has_moved_extents {
-            bytes = row.length.into();
-        }
+
+        let ObjectUsage { live_extents, bytes, live_bytes } = ObjectUsage::of(read_state, row)?;
         // Only a rewrite can erase the records that other shards delete from a shared object.
-        if live_bytes == bytes && !row.link.is_some_and(|link| link.is_mixed || is_retiring) {
+        let must_unshare = row.link.is_some_and(|link| link.is_mixed || is_retiring);
+        if live_bytes == bytes && !must_unshare {
             return Ok(None);
         }
-        let limit_ms = read_state.tier().and_then(|tier| tier.options.erase_within_ms);
-        let limit_ms = limit_ms.map_or(delay_ms.saturating_mul(ERASURE_DELAYS), |limit| {
-            i64::try_from(limit).unwrap_or(i64::MAX)
-        });
-        // The deletion delay follows the rewrite, and a quarter of the rest is left for the work.
-        let latest_ms = (limit_ms - delay_ms) / 4 * 3;
-        let wait_ms = if live_bytes * 2 < bytes { delay_ms.min(latest_ms) } else { latest_ms };
-        let verdict = if live_extents.is_empty() {
-            Verdict::Release
-        } else if is_retiring || stale_ms >= wait_ms {
-            Verdict::Rewrite(live_extents)
+        if live_extents.is_empty() {
+            return Ok(Some(Verdict::Release));
+        }
+
+        let latest_ms = latest_rewrite_ms(read_state, delay_ms);
+        let is_mostly_deleted = live_bytes * 2 < bytes;
+        let wait_ms = if is_mostly_deleted { delay_ms.min(latest_ms) } else { latest_ms };
+        if is_retiring || stale_ms >= wait_ms {
+            Ok(Some(Verdict::Rewrite(live_extents)))
+        } else if row.stale_since_ms.is_none() {
+            Ok(Some(Verdict::MarkStale))
         } else {
-            return Ok(row.stale_since_ms.is_none().then_some(Verdict::MarkStale));
-        };
-        Ok(Some(verdict))
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the longest time for which an object with deleted records can wait for its rewrite.
+fn latest_rewrite_ms(read_state: &ReadState, delay_ms: i64) -> i64 {
+    let erase_within_ms = match read_state.tier().and_then(|tier| tier.options.erase_within_ms) {
+        Some(limit_ms) => i64::try_from(limit_ms).unwrap_or(i64::MAX),
+        None => delay_ms.saturating_mul(ERASURE_DELAYS),
+    };
+    // The deletion delay follows the rewrite, and a quarter of the rest is left for the work.
+    (erase_within_ms - delay_ms) / 4 * 3
+}
+
+/// The part of an object that is still in use.
+#[derive(Default)]
+struct ObjectUsage {
+    live_extents: Vec<ObjectExtent>,
+    bytes: u128,
+    /// An estimate, which assumes that the records of an extent have equal sizes.
+    live_bytes: u128,
+}
+
+impl ObjectUsage {
+    fn of(read_state: &ReadState, row: &ObjectRow) -> Result<Self, TierRowError> {
+        let current = row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))?;
+        let has_moved_extents = current.len() < row.extents.len();
+
+        let mut usage = Self::default();
+        for stored in current {
+            let extent = stored.extent;
+            let live_now = read_state.state().live_in(stored.log, extent.base, extent.last);
+            let uploaded = stored.live_records.max(1);
+            let size = u128::from(extent.bytes);
+            usage.bytes += size;
+            usage.live_bytes += size * u128::from(live_now.min(uploaded)) / u128::from(uploaded);
+            if live_now > 0 {
+                usage.live_extents.push(stored);
+            }
+        }
+
+        // Nothing tracks the deletion of records that a merge has moved, so they count as deleted.
+        if has_moved_extents {
+            usage.bytes = row.length.into();
+        }
+        Ok(usage)
     }
 }

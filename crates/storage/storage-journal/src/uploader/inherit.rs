@@ -33,7 +33,9 @@ pub fn inherit_objects(
     namespace: u128,
 ) -> Result<(), UploadError> {
     let Some(old) = TierEpoch::of(engine)? else { return Ok(()) };
+
     let rows = rows_in_use(engine)?;
+    // A link stores its directory as an XOR with the namespace, so 0 is this shard's directory.
     let directories = rows.iter().map(|row| row.link.map_or(0, |link| link.directory));
     for directory in directories.collect::<BTreeSet<_>>() {
         // Nothing is uploaded to the copy of another shard's directory.
@@ -41,6 +43,7 @@ pub fn inherit_objects(
         let origin = Origin { namespace: old.namespace ^ directory, last_epoch };
         ownership::put_marker(store, &origin.marker(namespace ^ directory))?;
     }
+
     // Without any object, the new namespace would look like a store that is not mounted.
     ownership::put_claim(store, &Claim { namespace, ..Claim::default() })?;
     Ok(commit(engine, vec![old.put_as_origin(), TierEpoch { namespace, ..old }.put()])?)
@@ -69,8 +72,11 @@ pub(super) fn copy_objects(
     let read = |row: &ObjectRow| {
         PendingRequest::start(|done| store.get(&row.object(epoch), 0..row.length, done))
     };
+    // All reads start before the first is awaited, so that they run in parallel.
+    let reads: Vec<_> = rows.iter().map(read).collect();
+
     let mut puts = Vec::new();
-    for (row, request) in rows.iter().zip(rows.iter().map(read).collect::<Vec<_>>()) {
+    for (row, request) in rows.iter().zip(reads) {
         match request.wait() {
             Ok(bytes) => {
                 let name = row.object(epoch).name;
@@ -80,7 +86,12 @@ pub(super) fn copy_objects(
             Err(error) => return Err(error),
         }
     }
-    puts.into_iter().try_for_each(|(id, put)| put.wait().map(|()| tier.lost().note(id, None)))
+
+    for (id, put) in puts {
+        put.wait()?;
+        tier.lost().note(id, None);
+    }
+    Ok(())
 }
 
 /// The progress of a copy. It is derived from the store, so a restart or a new leader continues it.
@@ -143,10 +154,13 @@ impl OriginCopy {
         {
             return Ok(false);
         }
+
+        // A new listing must confirm that the copy is complete.
         self.missing = find_missing(store, engine, self.own)?;
         if !self.missing.is_empty() {
             return Ok(false);
         }
+
         let hold = ownership::hold_name(self.origin, self.own);
         PendingRequest::start(|done| store.delete(&hold, done)).wait()?;
         let key = tier_rows::ORIGIN_KEY.into();
@@ -171,5 +185,7 @@ fn find_missing(
     let listed =
         request_each(directories.collect::<BTreeSet<_>>(), |name, done| store.list(&name, done))?;
     let mut names: BTreeSet<_> = listed.into_iter().flatten().map(|object| object.name).collect();
+
+    // Several rows can link to one object. The insertion succeeds only for the first of them.
     Ok(rows.iter().filter(|row| names.insert(row.object(own).name)).map(|row| row.id).collect())
 }

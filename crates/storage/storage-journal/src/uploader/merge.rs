@@ -56,7 +56,8 @@ impl MergeScan {
 
     /// Begins a pass if one is due. Returns `true` if a pass is in progress.
     pub(super) fn resume(&mut self) -> bool {
-        if self.from.is_none() && !std::mem::replace(&mut self.is_current, true) {
+        if self.from.is_none() && !self.is_current {
+            self.is_current = true;
             self.from = Some([0; 16]);
         }
         self.from.is_some()
@@ -71,15 +72,21 @@ impl MergeScan {
         max_extents: usize,
     ) -> Result<Vec<ObjectExtent>, TierRowError> {
         let Some(from) = self.from.take() else { return Ok(Vec::new()) };
-        let can_join = |one: &ObjectExtent, next: &ObjectExtent| {
-            let gap = one.extent.last + 1..next.extent.base;
-            [one, next].iter().all(|it| it.link.is_none() && !tier.lost().contains(it.extent.file))
+        let is_mergeable = |stored: &ObjectExtent| {
+            stored.link.is_none() && !tier.lost().contains(stored.extent.file)
+        };
+        let can_join = |previous: &ObjectExtent, next: &ObjectExtent| {
+            let gap = previous.extent.last + 1..next.extent.base;
+            is_mergeable(previous)
+                && is_mergeable(next)
                 && (gap.is_empty()
-                    || read_state.state().live_in(one.log, gap.start, gap.end - 1) == 0)
+                    || read_state.state().live_in(previous.log, gap.start, gap.end - 1) == 0)
         };
         self.select(rows_from(read_state, from), tier.options.object_bytes, max_extents, can_join)
     }
 
+    /// Splits `rows` into runs of small extents of one log, and selects those that are due until an
+    /// object is full. If rows remain, `self.from` is set to the first of them.
     fn select(
         &mut self,
         rows: impl Iterator<Item = Result<ObjectExtent, TierRowError>>,
@@ -87,11 +94,14 @@ impl MergeScan {
         max_extents: usize,
         can_join: impl Fn(&ObjectExtent, &ObjectExtent) -> bool,
     ) -> Result<Vec<ObjectExtent>, TierRowError> {
-        let is_large = |found: &ObjectExtent| size(found) >= object_bytes / 4;
+        let large_bytes = object_bytes / 4;
+        let is_large = |stored: &ObjectExtent| size(stored) >= large_bytes;
         let mut selected = Vec::<ObjectExtent>::new();
         let mut selected_bytes = 0;
         let mut rows = rows.enumerate().peekable();
+
         while let Some((examined, first)) = rows.next() {
+            // A run is closed if no further extent can join it. Otherwise it ends its log.
             let first = first?;
             let mut run = vec![first];
             let mut bytes = size(&first);
@@ -105,28 +115,30 @@ impl MergeScan {
                 if !is_closed {
                     rows.next();
                     run.push(next);
-                    bytes = bytes + size(&next);
+                    bytes += size(&next);
                     last = next;
                     is_closed = bytes >= object_bytes / 2 || run.len() == RUN_EXTENTS_MAX;
                 }
             }
-            let due = match is_closed {
-                true if run.len() < CLOSED_EXTENTS_MIN => &run[..0],
-                true if last.extent.appended_ms > self.aged_ms => {
-                    self.deferred_ms.get_or_insert(last.extent.appended_ms);
-                    &[]
-                }
-                true => &run[..],
-                false => due_tail(&run, object_bytes / 4),
+
+            let due: &[ObjectExtent] = if !is_closed {
+                due_tail(&run, large_bytes)
+            } else if run.len() < CLOSED_EXTENTS_MIN {
+                &[]
+            } else if last.extent.appended_ms > self.aged_ms {
+                // `advance` requests another pass when the run is old enough.
+                self.deferred_ms.get_or_insert(last.extent.appended_ms);
+                &[]
+            } else {
+                &run
             };
+
             selected_bytes += due.iter().map(size).sum::<u64>();
             // A pack has only one extent of each log.
-            let repeats_log = selected.last().is_some_and(|before| before.log == first.log);
-            if (repeats_log && !due.is_empty())
-                || selected_bytes > object_bytes
-                || selected.len() + due.len() > max_extents
-                || examined >= PAGE_EXTENTS
-            {
+            let repeats_log =
+                !due.is_empty() && selected.last().is_some_and(|before| before.log == first.log);
+            let is_full = selected_bytes > object_bytes || selected.len() + due.len() > max_extents;
+            if repeats_log || is_full || examined >= PAGE_EXTENTS {
                 self.from = Some(extent_key(first.log, first.extent.last));
                 break;
             }
@@ -136,8 +148,8 @@ impl MergeScan {
     }
 }
 
-fn size(found: &ObjectExtent) -> u64 {
-    found.extent.bytes.into()
+fn size(stored: &ObjectExtent) -> u64 {
+    stored.extent.bytes.into()
 }
 
 /// Returns the longest end of a log that is worth a merge. It is smaller than `max_bytes`, so that
@@ -146,11 +158,12 @@ fn due_tail(run: &[ObjectExtent], max_bytes: u64) -> &[ObjectExtent] {
     let mut start = run.len();
     let mut bytes = 0;
     let mut largest = 0;
-    for (at, found) in run.iter().enumerate().rev() {
-        (bytes, largest) = (bytes + size(found), size(found).max(largest));
-        if run.len() - at >= TAIL_EXTENTS_MIN && (largest * GROWTH_MIN..max_bytes).contains(&bytes)
-        {
-            start = at;
+    for (index, stored) in run.iter().enumerate().rev() {
+        bytes += size(stored);
+        largest = size(stored).max(largest);
+        let has_enough_extents = run.len() - index >= TAIL_EXTENTS_MIN;
+        if has_enough_extents && (largest * GROWTH_MIN..max_bytes).contains(&bytes) {
+            start = index;
         }
     }
     &run[start..]
@@ -163,7 +176,9 @@ fn rows_from(
 ) -> impl Iterator<Item = Result<ObjectExtent, TierRowError>> {
     let scan = |from: &[u8]| read_state.state().scan(tier_rows::EXTENTS, from, SCAN_ROWS);
     let pages = std::iter::successors(Some(scan(&from)), move |page| {
-        Some(scan(&[&page.last()?.0[..], &[0]].concat()))
+        let (last_key, _) = page.last()?;
+        let next_key = [&last_key[..], &[0]].concat();
+        Some(scan(&next_key))
     });
     pages.flatten().map(ObjectExtent::decode)
 }

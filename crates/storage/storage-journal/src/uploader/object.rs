@@ -27,6 +27,15 @@ const EXTENT_OVERHEAD_BYTES: u64 = 8 << 10;
 /// The maximum number of lookups after merges have moved an extent.
 pub(super) const MOVES_MAX: u32 = 20;
 
+/// The source of the records of a new object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ObjectSource {
+    /// They are uploaded for the first time.
+    DataFiles,
+    /// They replace extents of other objects.
+    Rewrite,
+}
+
 /// An object and the rows that describe it.
 #[derive(Debug)]
 pub(super) struct BuiltObject {
@@ -76,31 +85,37 @@ impl ObjectBuilder {
         max_bytes: u64,
     ) -> io::Result<bool> {
         // Uploads can have been committed since the range was determined.
-        for found in object_extents(&self.read_state.state(), range.log, range.offsets.start) {
-            range.offsets.start = found.map_err(io::Error::other)?.extent.last + 1;
+        for uploaded in object_extents(&self.read_state.state(), range.log, range.offsets.start) {
+            range.offsets.start = uploaded.map_err(io::Error::other)?.extent.last + 1;
         }
+
         let PendingRange { log, offsets } = range;
         let read_state = self.read_state.clone();
         let mut moves = 0;
         while !offsets.is_empty() {
             let extent = read_state.state().extent_from(*log, offsets.start);
             let Some(extent) = extent.filter(|extent| extent.base < offsets.end) else { break };
+
             let reader = read_state.reader(*log);
-            let read = match extent.is_evicted() {
-                true => Ok(Vec::new()),
-                false => reader.extents().read_batches(&extent, offsets.start, READ_BYTES),
+            let read = if extent.is_evicted() {
+                Ok(Vec::new())
+            } else {
+                reader.extents().read_batches(&extent, offsets.start, READ_BYTES)
             };
-            // Other replicas can have these records, and would evict them because of the object.
+            // Skipped records must not be left out: other replicas can have them, and would evict
+            // them because of the object.
             if reader.into_skipped().next().is_some() {
                 return Err(io::Error::other("a data file is damaged"));
             }
             let batches = match read {
+                // A merge of data files has moved the extent, so it is looked up again.
                 Err(FetchError::Moved) if moves < MOVES_MAX => {
                     moves += 1;
                     continue;
                 }
                 read => read.map_err(failed)?,
             };
+
             if batches.is_empty() {
                 offsets.start = extent.last + 1;
             }
@@ -133,6 +148,7 @@ impl ObjectBuilder {
                 bytes <= window
             });
             let (part, rest) = extents.split_at(fitting.count().max(1));
+
             self.download(part, window as usize).map_err(failed)?;
             part.iter().try_for_each(|found| self.copy_object(found))?;
             extents = rest;
@@ -146,6 +162,9 @@ impl ObjectBuilder {
         let extents = extents
             .iter()
             .filter(|found| self.local_extent(found.log, found.extent.base).is_none());
+
+        // The first pass requests all indexes in parallel. The second waits for each index, which
+        // locates the batches.
         for found in extents.clone() {
             evicted(found).prefetch_extent(found, 0, max_bytes, Prefetch::Rewrite);
         }
@@ -183,12 +202,14 @@ impl ObjectBuilder {
             };
             let Some(last) = batches.last() else { break };
             from = last.last + 1;
-            let mut own = batches.iter().filter(|batch| batch.base <= found.extent.last);
-            own.try_for_each(|batch| self.push(found.log, batch))?;
+            for batch in batches.iter().filter(|batch| batch.base <= found.extent.last) {
+                self.push(found.log, batch)?;
+            }
         }
         Ok(())
     }
 
+    /// Adds the live records of a batch, if it has any.
     pub(super) fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
         let Some(bytes) = merge::live_part(&self.read_state, log, batch) else { return Ok(()) };
         let header = BatchHeader::decode(&bytes).map_err(io::Error::other)?;
@@ -205,12 +226,13 @@ impl ObjectBuilder {
     }
 
     /// Completes the object. Returns `None` if it has no records.
-    pub(super) fn finish(self, is_rewritten: bool) -> io::Result<Option<BuiltObject>> {
+    pub(super) fn finish(self, source: ObjectSource) -> io::Result<Option<BuiltObject>> {
         let Self { read_state, id, file, writer, copied } = self;
         let directory = writer.finish()?;
         if directory.is_empty() {
             return Ok(None);
         }
+
         let content = Bytes::from(std::mem::take(&mut *file.content()));
         let length = content.len() as u64;
         let extents = directory.iter().map(|meta| ObjectExtent {
@@ -219,11 +241,14 @@ impl ObjectBuilder {
             object_length: length,
             link: None,
             oldest_appended_ms: meta.oldest_appended_ms,
+            // Records that were deleted after their copy count too, so that the garbage scan
+            // notices their deletion.
             live_records: read_state
                 .state()
                 .live_in(meta.log, meta.base, meta.last)
                 .max(copied[&meta.log]),
         });
+
         let keys = directory.iter().map(|meta| (meta.log, meta.last)).collect();
         let row = ObjectRow {
             id: id.0,
@@ -231,7 +256,7 @@ impl ObjectBuilder {
             length,
             delete_at_ms: None,
             stale_since_ms: None,
-            is_rewritten,
+            is_rewritten: source == ObjectSource::Rewrite,
             extents: keys,
         };
         Ok(Some(BuiltObject { content, row, extents: extents.collect() }))

@@ -78,6 +78,7 @@ pub fn take_over_objects(
     let claim = Claim::of(engine, row.namespace)?;
     let claim = Claim { number: claim.number + SKIPPED_NUMBERS, ..claim };
     super::commit(engine, vec![row.put(), tier_rows::reserve(row.object_id(0)), claim.put()])?;
+
     if let Err(error) = put_claim(store, &claim) {
         tracing::error!("failed to fence the object tier: {error}; keep the old site stopped");
     }

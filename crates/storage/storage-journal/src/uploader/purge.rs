@@ -23,6 +23,7 @@ pub(crate) fn purge_lost(
     Ok(unrepaired + purge_objects(read_state, engine, log, below)?)
 }
 
+/// Purges the records below an offset that no replica can read, and returns their number.
 fn purge_unrepaired(
     read_state: &ReadState,
     engine: &dyn Engine,
@@ -32,21 +33,25 @@ fn purge_unrepaired(
     let lost = read_state.repairs().into_iter().flat_map(|repairs| repairs.lost());
     let ranges: Vec<_> = lost
         .filter(|(other, offsets)| *other == log && offsets.end <= below)
-        .map(|it| it.1)
+        .map(|(_, offsets)| offsets)
         .collect();
     if ranges.is_empty() {
         return Ok(0);
     }
+
     let state = read_state.state();
-    let records = ranges.iter().map(|it| state.live_in(log, it.start, it.end - 1)).sum();
+    let records = ranges.iter().map(|range| state.live_in(log, range.start, range.end - 1)).sum();
     let ops = state.give_up_ops(log, ranges.clone());
     drop(state);
     commit(engine, ops)?;
+
     tracing::warn!(log = log.0, ?ranges, "purged {records} records that no replica can read");
     read_state.maintenance_signal.notify();
     Ok(records)
 }
 
+/// Purges the records below an offset that only lost objects have, and returns their number.
+///
 /// An extent is purged only as a whole, and only if another attempt to read it finds no record.
 fn purge_objects(
     read_state: &ReadState,
@@ -56,30 +61,39 @@ fn purge_objects(
 ) -> Result<u64, SubmitError> {
     let Some(tier) = read_state.tier() else { return Ok(0) };
     let Ok(Some(epoch)) = TierEpoch::of(engine) else { return Ok(0) };
+
     let mut purged = 0;
     for (id, offsets) in tier.lost().records_of(log) {
-        let found = object_extents(&read_state.state(), log, offsets.start).flatten().next();
-        let Some(found) = found.filter(|it| it.extent.file == id && it.extent.last < below) else {
+        // The uploader can have removed or replaced the extent and its object since the loss.
+        let stored = object_extents(&read_state.state(), log, offsets.start).flatten().next();
+        let Some(stored) = stored else { continue };
+        if stored.extent.file != id || stored.extent.last >= below {
             continue;
-        };
+        }
         let Some(row) = ObjectRow::get(engine, id) else { continue };
+
         let object = DamagedObject::new(tier, epoch, &row);
-        let salvaged = object.salvage(read_state, &found).map_err(|error| {
+        let salvaged = object.salvage(read_state, &stored).map_err(|error| {
             tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
             SubmitError::Busy
         })?;
-        if salvaged.is_none_or(|salvaged| !salvaged.runs.is_empty()) {
+        // `None` means that the WAL still has some of the records.
+        let has_readable_records = salvaged.is_none_or(|salvaged| !salvaged.runs.is_empty());
+        if has_readable_records {
             tier.lost().remove_records(id, &(log, offsets));
             continue;
         }
+
         let state = read_state.state();
-        let first = found.extent.base;
-        let last = found.extent.last;
+        let first = stored.extent.base;
+        let last = stored.extent.last;
         let records = state.live_in(log, first, last);
-        let mut ops = state.give_up_ops(log, Vec::from_iter(Some(first..last + 1)));
-        ops.push(found.remove());
+        let whole_extent = first..last + 1;
+        let mut ops = state.give_up_ops(log, vec![whole_extent]);
+        ops.push(stored.remove());
         drop(state);
         commit(engine, ops)?;
+
         tracing::warn!(log = log.0, "purged {records} lost records at offsets {first} to {last}");
         tier.lost().remove_records(id, &(log, offsets));
         tier.purged_records.fetch_add(records, Ordering::Relaxed);

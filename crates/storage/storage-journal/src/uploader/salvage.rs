@@ -89,6 +89,36 @@ pub(super) struct Salvaged {
     pub(super) lost: Vec<Range<Offset>>,
 }
 
+impl Salvaged {
+    /// Groups the sorted batches within `offsets` into runs. Each lost gap ends a run.
+    fn from_batches(
+        offsets: Range<Offset>,
+        batches: impl Iterator<Item = FlushedBatch>,
+        is_lost: impl Fn(&Range<Offset>) -> bool,
+    ) -> Self {
+        let mut salvaged = Self::default();
+        let mut gap_start = offsets.start;
+        for batch in batches {
+            let gap = gap_start..batch.base;
+            gap_start = batch.last + 1;
+            if is_lost(&gap) {
+                salvaged.lost.push(gap);
+                salvaged.runs.push(vec![batch]);
+            } else if let Some(run) = salvaged.runs.last_mut() {
+                run.push(batch);
+            } else {
+                salvaged.runs.push(vec![batch]);
+            }
+        }
+
+        let last_gap = gap_start..offsets.end;
+        if is_lost(&last_gap) {
+            salvaged.lost.push(last_gap);
+        }
+        salvaged
+    }
+}
+
 impl DamagedObject {
     pub(super) fn new(tier: &ObjectTier, epoch: TierEpoch, row: &ObjectRow) -> Arc<Self> {
         let store = tier.store.clone();
@@ -101,24 +131,26 @@ impl DamagedObject {
     pub(super) fn salvage(
         self: &Arc<Self>,
         read_state: &ReadState,
-        found: &ObjectExtent,
+        stored: &ObjectExtent,
     ) -> io::Result<Option<Salvaged>> {
-        let log = found.log;
-        let Range { start, end } = found.offsets();
+        let log = stored.log;
+        let Range { start, end } = stored.offsets();
         let is_live = |from, end| read_state.state().live_in(log, from, end - 1) > 0;
-        let on_disk = Unreadable::default();
-        let in_object = Unreadable::default();
         let mut batches = BTreeMap::new();
+
+        // The disk comes first, because an intact local copy saves the download.
+        let missing_on_disk = Unreadable::default();
+        let files = read_state.data_files.queries(Some(&missing_on_disk));
         let mut from = start;
         let mut moves = 0;
-        let files = read_state.data_files.queries(Some(&on_disk));
         while from < end && is_live(from, end) {
             let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(None) };
             let part = from.max(extent.base)..end.min(extent.last + 1);
             if extent.is_evicted() {
-                on_disk.0.borrow_mut().push(part);
+                missing_on_disk.0.borrow_mut().push(part);
             } else {
                 match read(&files, &extent, part, &mut batches) {
+                    // A merge of data files has moved the extent, so it is looked up again.
                     Err(FetchError::Moved) if moves < MOVES_MAX => {
                         moves += 1;
                         continue;
@@ -128,28 +160,23 @@ impl DamagedObject {
             }
             from = extent.last + 1;
         }
-        if on_disk.overlaps(&(start..end)) {
+
+        let missing_in_object = Unreadable::default();
+        if missing_on_disk.overlaps(&(start..end)) {
             let name = self.object.name.clone();
             let file = self.clone();
-            let object = read_state.data_files.object_queries(found, name, file, Some(&in_object));
-            read(&object, &found.extent, start..end, &mut batches).map_err(failed)?;
+            let object =
+                read_state.data_files.object_queries(stored, name, file, Some(&missing_in_object));
+            read(&object, &stored.extent, start..end, &mut batches).map_err(failed)?;
         }
+
         let is_lost = |gap: &Range<Offset>| {
-            on_disk.overlaps(gap) && in_object.overlaps(gap) && is_live(gap.start, gap.end)
+            missing_on_disk.overlaps(gap)
+                && missing_in_object.overlaps(gap)
+                && is_live(gap.start, gap.end)
         };
-        let mut salvaged = Salvaged::default();
-        let mut from = start;
-        for batch in batches.into_values().filter(|batch| is_live(batch.base, batch.last + 1)) {
-            let lost = Some(from..batch.base).filter(is_lost);
-            from = batch.last + 1;
-            match salvaged.runs.last_mut().filter(|_| lost.is_none()) {
-                Some(run) => run.push(batch),
-                None => salvaged.runs.push(vec![batch]),
-            }
-            salvaged.lost.extend(lost);
-        }
-        salvaged.lost.extend(Some(from..end).filter(is_lost));
-        Ok(Some(salvaged))
+        let live = batches.into_values().filter(|batch| is_live(batch.base, batch.last + 1));
+        Ok(Some(Salvaged::from_batches(start..end, live, is_lost)))
     }
 }
 
@@ -163,7 +190,8 @@ fn read(
     while !part.is_empty() {
         let read = queries.read_batches(extent, part.start, READ_BYTES)?;
         part.start = read.last().map_or(part.end, |batch| batch.last + 1);
-        batches.extend(read.into_iter().filter(|it| it.base < part.end).map(|it| (it.base, it)));
+        let in_part = read.into_iter().filter(|batch| batch.base < part.end);
+        batches.extend(in_part.map(|batch| (batch.base, batch)));
     }
     Ok(())
 }

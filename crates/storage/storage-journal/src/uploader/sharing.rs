@@ -64,16 +64,22 @@ pub(super) fn leave(
     let list =
         || request_each(names.clone(), |name, done| store.list(&format!("{HOLDERS}{name}"), done));
     let mut markers = list()?;
-    if markers.iter().any(|all| !all.is_empty()) {
+    if markers.iter().any(|holders| !holders.is_empty()) {
         request_each(rows, |row, done| store.delete(&marker(epoch, row), done))?;
         markers = list()?;
     }
-    Ok(names.zip(markers).filter(|(_, all)| all.is_empty()).map(|(name, _)| name).collect())
+
+    let unheld = names.zip(markers).filter(|(_, holders)| holders.is_empty());
+    Ok(unheld.map(|(name, _)| name).collect())
 }
 
-fn encoded(op: Op) -> Option<(String, Bytes, Bytes)> {
-    let Op::Put { table, key, value } = op else { return None };
-    Some((table.to_owned(), key, value))
+/// Adds the row that an [`Op::Put`] stores to the rows of a part.
+fn push_row(evicted: &mut EvictedRecords, put: Op) {
+    let Op::Put { table, key, value } = put else {
+        debug_assert!(false, "a row of the tier is stored with `Op::Put`");
+        return;
+    };
+    evicted.rows.push((table.to_owned(), key, value));
 }
 
 /// Returns the extents in objects with which a range begins, as long as their start is evicted.
@@ -82,19 +88,31 @@ fn evicted_prefix(
     log: LogId,
     mut range: Range<Offset>,
 ) -> Vec<ObjectExtent> {
-    let is_live = |it: &ObjectExtent| state.live_in(log, it.extent.base, it.extent.last) > 0;
-    let all = object_extents(state, log, range.start).flatten().filter(is_live);
-    let prefix = all.map_while(|found| {
-        let extent = tier_rows::part_of(&found.extent, &range)?;
-        let is_next = state.visible_in(log, range.start..extent.base) == 0;
+    let mut prefix = Vec::new();
+    for stored in object_extents(state, log, range.start).flatten() {
+        if state.live_in(log, stored.extent.base, stored.extent.last) == 0 {
+            continue;
+        }
+        let Some(extent) = tier_rows::part_of(&stored.extent, &range) else { break };
+        let skips_records = state.visible_in(log, range.start..extent.base) > 0;
+        let is_evicted =
+            state.extent_from(log, extent.base).is_some_and(|local| local.is_evicted());
+        if skips_records || !is_evicted {
+            break;
+        }
+
         range.start = extent.last + 1;
-        let is_evicted = state.extent_from(log, extent.base)?.is_evicted();
-        (is_next && is_evicted).then_some(ObjectExtent { extent, ..found })
-    });
-    prefix.take(PART_OBJECTS).collect()
+        prefix.push(ObjectExtent { extent, ..stored });
+        if prefix.len() == PART_OBJECTS {
+            break;
+        }
+    }
+    prefix
 }
 
 /// Returns the next part of a log if its records are evicted. It reads only the objects' indexes.
+///
+/// The part has an object row and an extent row for each extent, and then the row of the epoch.
 pub(crate) fn export(
     read_state: &ReadState,
     engine: &dyn Engine,
@@ -103,8 +121,12 @@ pub(crate) fn export(
 ) -> Result<Option<LogPart>, UploadError> {
     // After a move, no shard would copy an object that is still only in its origin.
     let has_all_objects = TierEpoch::origin(engine)?.is_none();
-    let tier = read_state.tier().filter(|_| request.shares_objects && has_all_objects);
-    let Some((tier, epoch)) = tier.zip(TierEpoch::of(engine)?) else { return Ok(None) };
+    let Some(epoch) = TierEpoch::of(engine)? else { return Ok(None) };
+    let Some(tier) = read_state.tier() else { return Ok(None) };
+    if !request.shares_objects || !has_all_objects {
+        return Ok(None);
+    }
+
     let state = read_state.state();
     let index = state.extents(log);
     let hidden = state.hidden_offsets(log);
@@ -112,41 +134,48 @@ pub(crate) fn export(
     let flushed = start..index.last().map_or(0, |last| end.min(last.last + 1));
     let prefix = evicted_prefix(&state, log, flushed);
     drop(state);
+
     let objects = read_state.reader(log).evicted;
-    for found in &prefix {
-        objects.prefetch_index(found);
+    for stored in &prefix {
+        objects.prefetch_index(stored);
     }
+
     let mut evicted = EvictedRecords::default();
     let mut rows = Vec::new();
     let mut offsets = start..start;
-    for found in &prefix {
-        let queries = objects.open(found).map_err(failed)?;
-        let before = evicted.subjects.len();
-        let subjects = queries.subjects(&found.extent, &hidden.within(found.offsets()));
+    for stored in &prefix {
+        let queries = objects.open(stored).map_err(failed)?;
+        let subjects_before = evicted.subjects.len();
+        let subjects = queries.subjects(&stored.extent, &hidden.within(stored.offsets()));
         evicted.subjects.extend(subjects.map_err(failed)?);
         if evicted.bytes() > request.max_bytes {
-            evicted.subjects.truncate(before);
+            evicted.subjects.truncate(subjects_before);
             break;
         }
-        let mut row = ObjectRow::get(engine, found.extent.file).ok_or(UploadError::NotShared)?;
+
+        let mut row = ObjectRow::get(engine, stored.extent.file).ok_or(UploadError::NotShared)?;
         // Two entries suffice to show that the object has other logs.
         row.extents.truncate(2);
-        evicted.rows.extend([row.put(), found.put()].into_iter().filter_map(encoded));
+        push_row(&mut evicted, row.put());
+        push_row(&mut evicted, stored.put());
         rows.push(row);
-        offsets.end = found.extent.last + 1;
+        offsets.end = stored.extent.last + 1;
     }
     if rows.is_empty() {
         return Ok(None);
     }
+
     storage::begin_remote_wait();
     put_holders(&*tier.store, epoch, &rows)?;
-    // Only a current leader can commit, so no other one has released the objects.
+    // This write changes nothing. Only a current leader can commit it, so no other leader has
+    // released the objects.
     commit(engine, vec![Op::Remove { table: tier_rows::EPOCH, key: Bytes::new() }])?;
     if rows.iter().any(|row| ObjectRow::get(engine, row.id).is_none()) {
         return Err(UploadError::NotShared);
     }
-    evicted.rows.extend(encoded(epoch.put()));
-    evicted.extents.extend(index.iter().filter_map(|it| tier_rows::part_of(it, &offsets)));
+
+    push_row(&mut evicted, epoch.put());
+    evicted.extents.extend(index.iter().filter_map(|extent| tier_rows::part_of(extent, &offsets)));
     evicted.subjects.sort_unstable_by_key(|(_, last)| *last);
     evicted.clock_ms = engine.clock_ms();
     Ok(Some(hidden.evicted_part(offsets, evicted)))
@@ -154,57 +183,82 @@ pub(crate) fn export(
 
 /// Returns `true` if no replica has batches of a log in its WAL, which no extent may follow.
 fn can_adopt(state: &State<BatchLocation>, log: LogId) -> bool {
-    let Some(row) = state.row(log).filter(|_| state.log_bytes(log) > 0) else { return true };
+    let Some(row) = state.row(log) else { return true };
+    if state.log_bytes(log) == 0 {
+        return true;
+    }
     object_extents(state, log, row.next - 1).flatten().any(|found| found.link.is_some())
 }
 
-/// See [`Engine::adopt`].
+/// Makes this shard a holder of the objects of an exported part, and turns the part's rows into
+/// links. Returns `false` if the log needs the records themselves. See [`Engine::adopt`].
 pub(crate) fn adopt(
     read_state: &ReadState,
     engine: &dyn Engine,
     log: LogId,
     part: &mut LogPart,
 ) -> Result<bool, UploadError> {
-    let tier = read_state.tier().filter(|_| can_adopt(&read_state.state(), log));
-    let Some((tier, evicted)) = tier.zip(part.evicted.as_mut()) else { return Ok(false) };
+    let Some(tier) = read_state.tier() else { return Ok(false) };
+    if !can_adopt(&read_state.state(), log) {
+        return Ok(false);
+    }
+    let Some(evicted) = part.evicted.as_mut() else { return Ok(false) };
+
+    // The flag makes the uploader begin its first epoch, so that a later attempt finds one.
     tier.is_adopting.store(true, Ordering::Release);
-    let epoch = TierEpoch::of(engine)?.filter(|it| it.epoch > 0).ok_or(UploadError::NotShared)?;
-    let mut given = std::mem::take(&mut evicted.rows).into_iter().map(|(_, key, row)| (key, row));
-    let exporter = TierEpoch::decode(given.next_back().ok_or(TierRowError)?.1)?;
+    let epoch = TierEpoch::of(engine)?.filter(|row| row.epoch > 0).ok_or(UploadError::NotShared)?;
+
+    // Pairs of an object row and an extent row are followed by the exporter's epoch.
+    let mut exported =
+        std::mem::take(&mut evicted.rows).into_iter().map(|(_, key, row)| (key, row));
+    let (_, exporter_row) = exported.next_back().ok_or(TierRowError)?;
+    let exporter = TierEpoch::decode(exporter_row)?;
+
     storage::begin_remote_wait();
     let guard = lock(&tier.link_ids);
-    let (ids, counter) = tier_rows::link_ids(engine, given.len() as u32 / 2)?;
+    let (ids, counter) = tier_rows::link_ids(engine, exported.len() as u32 / 2)?;
     let now_ms = engine.clock_ms();
-    let mut links = Vec::new();
-    let mut markers = Vec::new();
+    // Each shard has its own engine clock, so all times are converted.
     let shift_ms = now_ms - evicted.clock_ms;
+
+    let mut links = Vec::new();
+    let mut exporter_markers = Vec::new();
     for id in ids {
-        let mut row = ObjectRow::decode(given.next().ok_or(TierRowError)?)?;
-        let mut found = ObjectExtent::decode(given.next().ok_or(TierRowError)?)?;
-        markers.push(ObjectInfo { name: marker(exporter, &row), length: 1 });
-        let (place, pack) = exporter.locate(row.id, row.link);
+        let mut row = ObjectRow::decode(exported.next().ok_or(TierRowError)?)?;
+        let mut stored = ObjectExtent::decode(exported.next().ok_or(TierRowError)?)?;
+        exporter_markers.push(ObjectInfo { name: marker(exporter, &row), length: 1 });
+
+        // The exporter's row is already a link if the log has moved before.
+        let (owner, pack) = exporter.locate(row.id, row.link);
         let earlier = row.link.unwrap_or_default();
         row.link = Some(Link {
-            directory: place.namespace ^ epoch.namespace,
+            directory: owner.namespace ^ epoch.namespace,
             pack,
             clock_shift_ms: earlier.clock_shift_ms + shift_ms,
             is_mixed: earlier.is_mixed || row.extents.len() > 1,
         });
-        (row.id, row.extents) = (id, vec![(log, found.extent.last)]);
+        row.id = id;
+        row.extents = vec![(log, stored.extent.last)];
         row.stale_since_ms = row.stale_since_ms.map(|since_ms| since_ms + shift_ms);
-        found.log = log;
-        found.link = row.link;
-        found.extent.file = id;
-        found.extent.appended_ms += shift_ms;
-        found.oldest_appended_ms += shift_ms;
-        evicted.rows.extend([row.put(), found.put()].into_iter().filter_map(encoded));
+        push_row(evicted, row.put());
+
+        stored.log = log;
+        stored.link = row.link;
+        stored.extent.file = id;
+        stored.extent.appended_ms += shift_ms;
+        stored.oldest_appended_ms += shift_ms;
+        push_row(evicted, stored.put());
+
         // The import replaces this row, which otherwise leads to the removal of the marker.
         links.push(ObjectRow { extents: Vec::new(), stale_since_ms: Some(now_ms), ..row });
     }
+
     commit(engine, links.iter().map(ObjectRow::put).chain([counter]).collect())?;
     drop(guard);
     put_holders(&*tier.store, epoch, &links)?;
-    request_each(&markers, |marker, done| tier.store.get(marker, 0..1, done))?;
+    // This fails if the exporter has left an object, which it may then have deleted.
+    request_each(&exporter_markers, |marker, done| tier.store.get(marker, 0..1, done))?;
+
     evicted.extents.iter_mut().for_each(|extent| extent.appended_ms += shift_ms);
     evicted.clock_ms = now_ms;
     evicted.is_adopted = true;

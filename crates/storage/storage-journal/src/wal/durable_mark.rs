@@ -51,7 +51,9 @@ impl DurableMark {
         if wal.durable_lsn() <= self.lsn || wal.poisoned() {
             return;
         }
-        (self.lsn, self.updated) = (wal.durable_lsn(), Some(Instant::now()));
+
+        self.lsn = wal.durable_lsn();
+        self.updated = Some(Instant::now());
         if let Err(error) = write(wal.vfs.as_ref(), self.lsn) {
             tracing::debug!(%error, "failed to record the durable LSN in the data directory");
         }

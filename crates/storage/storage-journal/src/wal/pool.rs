@@ -130,6 +130,7 @@ impl SegmentPool {
         for name in names {
             let number = name.split('.').next().and_then(|number| number.parse::<u64>().ok());
             state.next_number = state.next_number.max(number.unwrap_or_default() + 1);
+
             let opened = vfs.open(&name).and_then(|file| Ok((file.length()?, file)));
             match opened {
                 Ok((length, file))
@@ -143,6 +144,7 @@ impl SegmentPool {
                 Ok(_) | Err(_) => useless.push(name),
             }
         }
+
         state.active = state.free.iter().any(|free| options.fits(free.length));
         let pool = Self {
             reserve: Reserve::open(vfs.clone()),
@@ -170,6 +172,7 @@ impl SegmentPool {
         if state.free.len() <= kept {
             return None;
         }
+
         let best = state.free.iter().enumerate().max_by_key(|(_, free)| free.filled);
         let (index, _) = best?;
         let taken = state.free.swap_remove(index);
@@ -302,7 +305,10 @@ impl SegmentPool {
         let mut erased_below = self.lock_files();
         *erased_below = end;
         let recycled: Vec<_> = self.state().free.extract_if(.., |free| free.is_recycled).collect();
-        recycled.into_iter().for_each(|free| self.discard(free));
+        for free in recycled {
+            self.discard(free);
+        }
+
         if let Err(error) = self.restore_reserve() {
             tracing::debug!(%error, "failed to replace a reserved WAL segment");
             self.notify(&mut self.state());
@@ -313,7 +319,9 @@ impl SegmentPool {
     pub(crate) fn drain_released(&self) {
         let erased_below = self.lock_files();
         let released = std::mem::take(&mut self.state().released);
-        released.into_iter().for_each(|segment| self.recycle(segment, *erased_below));
+        for segment in released {
+            self.recycle(segment, *erased_below);
+        }
     }
 
     /// Recycles, removes or creates one file.
@@ -324,43 +332,53 @@ impl SegmentPool {
             self.recycle(segment, *erased_below);
             return PoolStep::Done;
         }
+
         let surplus = {
-            let most = self.capacity();
+            let capacity = self.capacity();
             let mut state = self.state();
-            if state.free.len() > most { state.free.pop() } else { None }
+            if state.free.len() > capacity { state.free.pop() } else { None }
         };
         if let Some(free) = surplus {
             self.discard(free);
             return PoolStep::Done;
         }
+
+        self.allocate_if_needed()
+    }
+
+    /// Creates one file if the pool lacks a reserved or a spare one, or has one that is too small.
+    fn allocate_if_needed(&self) -> PoolStep {
         let now = Instant::now();
-        let most = self.capacity();
-        let (missing, lacks_reserve) = {
-            let state = self.state();
-            if !(state.active || state.early_bytes.is_some()) || state.closed {
-                return PoolStep::Idle(None);
-            }
-            // One file would take most of the space that a small reserve has released.
-            if !state.active && self.reserve.is_released() {
-                return PoolStep::Idle(Some(now + RETRY));
-            }
-            if let Some(time) = state.not_before.filter(|time| *time > now) {
-                return PoolStep::Idle(Some(time));
-            }
-            let more = state.active && state.free.len() < most && !state.recycling;
-            let has_small = state.free.iter().any(|free| self.options.is_small(free));
-            let lacks_reserve = state.free.len() < RESERVE || state.active && has_small;
-            (lacks_reserve || more, lacks_reserve)
-        };
+        let capacity = self.capacity();
+        let state = self.state();
+        let keeps_files = state.active || state.early_bytes.is_some();
+        if !keeps_files || state.closed {
+            return PoolStep::Idle(None);
+        }
+        // One file would take most of the space that a small reserve has released.
+        if !state.active && self.reserve.is_released() {
+            return PoolStep::Idle(Some(now + RETRY));
+        }
+        if let Some(time) = state.not_before.filter(|time| *time > now) {
+            return PoolStep::Idle(Some(time));
+        }
+
+        let lacks_spare = state.active && state.free.len() < capacity && !state.recycling;
+        let has_small = state.free.iter().any(|free| self.options.is_small(free));
+        let lacks_reserve = state.free.len() < RESERVE || (state.active && has_small);
+        drop(state);
+
         // A file from a nearly full disk is replaced when there is space again.
         let preferred = self.state().early_bytes.unwrap_or_default();
         let is_undersized = self.state().free.iter().any(|free| free.length < preferred);
         let is_needed = lacks_reserve
-            || missing && self.has_spare_disk_space()
-            || is_undersized && self.next_file_bytes() >= preferred;
+            || (lacks_spare && self.has_spare_disk_space())
+            || (is_undersized && self.next_file_bytes() >= preferred);
         if !is_needed {
-            return PoolStep::Idle((missing || is_undersized).then(|| now + RETRY));
+            let waits_for_space = lacks_spare || is_undersized;
+            return PoolStep::Idle(waits_for_space.then(|| now + RETRY));
         }
+
         match self.allocate_file() {
             Ok(()) => PoolStep::Done,
             Err(error) => {
@@ -401,12 +419,16 @@ impl SegmentPool {
             self.cancel_activation();
             return Err(error);
         }
+
         let mut state = self.state();
         let is_lesser = |free: &FreeSegment| self.options.is_small(free) && free.length < length;
         let replaced = state.free.iter().position(is_lesser).map(|at| state.free.swap_remove(at));
         state.free.push(FreeSegment { name, file, length, filled: 0, is_recycled: false });
         drop(state);
-        replaced.into_iter().for_each(|free| self.discard(free));
+
+        if let Some(smaller) = replaced {
+            self.discard(smaller);
+        }
         Ok(())
     }
 
@@ -427,10 +449,14 @@ impl SegmentPool {
         let PoolOptions { file_bytes, spare, rewrites } = self.options;
         let filled = state.free.iter().filter(|free| free.filled >= file_bytes).count();
         let is_wanted = rewrites && state.active && filled < spare && state.free.len() > RESERVE;
+        if !is_wanted {
+            return None;
+        }
+
         let files = state.free.iter().enumerate();
         let unfilled =
             files.filter(|(_, free)| free.filled < file_bytes && free.length >= file_bytes);
-        unfilled.max_by_key(|(_, free)| free.filled).filter(|_| is_wanted).map(|(index, _)| index)
+        unfilled.max_by_key(|(_, free)| free.filled).map(|(index, _)| index)
     }
 
     /// Writes the next chunk of zeros to a free file, if one needs that.
@@ -438,8 +464,11 @@ impl SegmentPool {
         let _files = self.lock_files();
         let mut state = self.state();
         let Some(index) = self.next_unfilled(&state) else { return };
+        // The file leaves the pool meanwhile, so that the WAL writer cannot take it.
         let mut free = state.free.swap_remove(index);
         drop(state);
+
+        debug_assert!(free.filled < self.options.file_bytes, "only an unfilled file is selected");
         let end = (free.filled + CHUNK_BYTES).min(self.options.file_bytes);
         let zeros = vec![0; usize::try_from(end - free.filled).unwrap_or_default()];
         let written = vfs::write_all(free.file.as_ref(), &zeros, free.filled);
@@ -463,15 +492,21 @@ impl SegmentPool {
         let filled = segment.filled();
         let has_capacity = self.len() < self.capacity() && !self.has_small_reserve();
         // A second name means that the segment has become a data file.
-        let useful = self.options.rewrites
+        let is_reusable = self.options.rewrites
             && self.options.fits(length)
             && !segment.file().is_linked()
             && segment.header.sequence >= erased_below;
+
         // A file that is still being read must not be overwritten, so it is removed instead.
-        let unshared = Arc::into_inner(segment);
-        let Some(segment) = unshared.filter(|_| has_capacity && useful) else {
-            return remove(self.vfs.as_ref(), &name);
+        let segment = match Arc::into_inner(segment) {
+            Some(segment) if has_capacity && is_reusable => segment,
+            unusable => {
+                drop(unusable);
+                remove(self.vfs.as_ref(), &name);
+                return;
+            }
         };
+
         let free = self.next_name();
         // The rename must be durable before the file is rewritten. Otherwise a power loss could
         // bring back both names for one file.
@@ -498,11 +533,12 @@ impl SegmentPool {
         let mut state = match until {
             None => self.wake.wait_while(state, idle).unwrap_or_else(PoisonError::into_inner),
             Some(until) => {
-                let left = until.saturating_duration_since(Instant::now());
-                let waited = self.wake.wait_timeout_while(state, left, idle);
+                let timeout = until.saturating_duration_since(Instant::now());
+                let waited = self.wake.wait_timeout_while(state, timeout, idle);
                 waited.unwrap_or_else(PoisonError::into_inner).0
             }
         };
+
         state.changed = false;
         !state.closed
     }
@@ -536,7 +572,8 @@ impl PoolOptions {
     }
 }
 
-fn remove(vfs: &dyn Vfs, name: &str) {
+/// Removes an unused segment file. A failure is only logged.
+pub(super) fn remove(vfs: &dyn Vfs, name: &str) {
     if let Err(error) = vfs.remove(name)
         && error.kind() != io::ErrorKind::NotFound
     {

@@ -47,15 +47,18 @@ fn run(pool: &SegmentPool) {
     if let Err(error) = rustix::process::nice(NICE) {
         tracing::debug!(%error, "failed to lower the priority of the segment preallocator");
     }
-    let mut groups = 0;
+
+    let mut seen_groups = 0;
     let mut quiet_at = Instant::now();
     loop {
         let until = match pool.step() {
             PoolStep::Done => Some(Instant::now()),
             PoolStep::Idle(until) if !pool.has_unfilled() => until,
             PoolStep::Idle(_) => {
-                let written = pool.groups.load(Ordering::Relaxed);
-                if std::mem::replace(&mut groups, written) != written {
+                // Zeros would delay commits, so each new group postpones them.
+                let written_groups = pool.groups.load(Ordering::Relaxed);
+                if written_groups != seen_groups {
+                    seen_groups = written_groups;
                     quiet_at = Instant::now() + QUIET_TIME;
                 } else if quiet_at <= Instant::now() {
                     pool.fill();

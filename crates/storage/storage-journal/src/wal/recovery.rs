@@ -119,6 +119,14 @@ pub struct RecoveryOptions {
 
 /// The number of bytes per read when scanning a segment.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// The kind of server that opens a WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WalOwner {
+    SingleNode,
+    Replica,
+}
+
 /// Recovers the WAL, passes every group to `visit` and starts a new segment.
 ///
 /// Returns the WAL, the engine clock and the trusted wall clock.
@@ -131,21 +139,23 @@ pub fn open(
     start: RecoveryOptions,
     visit: Visit<'_>,
 ) -> Result<(Wal, Clocks), OpenError> {
-    open_as(vfs, start, false, visit)
+    open_as(vfs, start, WalOwner::SingleNode, visit)
 }
 
 /// Like [`open`]. A replica also keeps the flushed segments that still exist, without reading them.
 pub(crate) fn open_as(
     vfs: Arc<dyn Vfs>,
     start: RecoveryOptions,
-    is_replica: bool,
+    owner: WalOwner,
     visit: Visit<'_>,
 ) -> Result<(Wal, Clocks), OpenError> {
     let RecoveryOptions { options, mut uuids, wall_ms, max_downtime_ms, oldest, checkpoint_lsn } =
         start;
+    let is_replica = owner == WalOwner::Replica;
     let space = vfs.space();
     let options = space.map_or(options, |space| options.on_disk_of(space.total));
     let mut chain = Chain::find(vfs.as_ref(), oldest, checkpoint_lsn, is_replica)?;
+
     let sizes = PoolOptions {
         file_bytes: options.segment_bytes,
         spare: options.preallocated_segments,
@@ -154,7 +164,9 @@ pub(crate) fn open_as(
     let (pool, useless) = SegmentPool::open(vfs.clone(), sizes, std::mem::take(&mut chain.free));
     let pool = Arc::new(pool);
     chain.leftovers.extend(useless);
+
     let Some(newest) = chain.segments.last().cloned() else {
+        // The data directory is new.
         let clocks = Clocks { engine_ms: wall_ms, wall_ms };
         let header = first_header(uuids.uuid(), clocks);
         let current = create(vfs.as_ref(), &pool, header, &[])?;
@@ -168,8 +180,12 @@ pub(crate) fn open_as(
     let tail = Tail::scan(&newest, chain.durable_lsn, is_replica)?;
     replay_proven(&newest, tail.proven_end, is_replica, &mut clock_ms, visit)?;
 
+    // Unproven groups may exist only in the page cache. They are copied to the new segment, and
+    // replayed once that is durable.
     let last_lsn = tail.proven_lsn + tail.unproven.len() as u64;
-    clock_ms = tail.unproven.iter().fold(clock_ms, |clock, group| clock.max(group.0.clock_ms));
+    for (unproven, _) in &tail.unproven {
+        clock_ms = clock_ms.max(unproven.clock_ms);
+    }
     let clocks = after_downtime(newest.header.clocks_at(clock_ms), wall_ms, max_downtime_ms);
     let header = SegmentHeader {
         uuid: uuids.uuid(),
@@ -184,6 +200,7 @@ pub(crate) fn open_as(
         is_replicated: newest.header.is_replicated,
     };
     let copied = CopiedGroups::build(&tail, &header)?;
+
     // The previous process may have crashed before it synced the directory. The newest segment's
     // name must be durable before the name of its successor.
     vfs.fsync_dir("")
@@ -193,12 +210,9 @@ pub(crate) fn open_as(
         let lsn = group.lsn;
         visit(group).map_err(|reason| OpenError::Replay { lsn, reason })?;
     }
+
     for name in chain.leftovers {
-        if let Err(error) = vfs.remove(&name)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(%error, name, "failed to remove unused WAL segment file");
-        }
+        wal::pool::remove(vfs.as_ref(), &name);
     }
     truncate_closed(&chain.segments, &current);
     let end = FIRST_GROUP + copied.bytes.len() as u64;
@@ -256,6 +270,7 @@ fn create(
         .map_err(|source| OpenError::Io { what: "creating a segment".into(), source })
 }
 
+/// Assembles a WAL that continues at `position` in `current`, after the durable group `lsn`.
 fn wal(
     vfs: Arc<dyn Vfs>,
     pool: Arc<SegmentPool>,
@@ -295,55 +310,57 @@ struct Chain {
     /// The older segments of a replica.
     flushed: Vec<Arc<Segment>>,
     durable_lsn: u64,
+    /// The files that are removed after a successful recovery.
     leftovers: Vec<String>,
     /// Files of the pool.
     free: Vec<String>,
 }
 
 impl Chain {
-    fn find(vfs: &dyn Vfs, needed: u64, proven: u64, is_replica: bool) -> Result<Self, OpenError> {
+    /// Reads the segment headers and validates their links. `needed_from` is the oldest needed
+    /// segment according to the manifest.
+    fn find(
+        vfs: &dyn Vfs,
+        needed_from: u64,
+        checkpoint_lsn: u64,
+        is_replica: bool,
+    ) -> Result<Self, OpenError> {
         let names = vfs.list("").map_err(|source| OpenError::Io {
             what: "listing the data directory".into(),
             source,
         })?;
-        let proven = proven.max(durable_mark::lsn(&names));
+        let proven_lsn = checkpoint_lsn.max(durable_mark::lsn(&names));
         let mut leftovers: Vec<_> =
             names.iter().filter(|name| name.ends_with(".new")).cloned().collect();
-        let mut found = Vec::new();
-        for name in names.iter().filter(|name| name.ends_with(".seg")) {
-            match read_header(vfs, name) {
-                Ok(segment) => found.push((segment, name)),
-                // The manifest has released this segment and it may be partly recycled, so its
-                // contents are irrelevant.
-                Err(OpenError::Header { .. })
-                    if segment::parse_name(name).is_some_and(|sequence| sequence < needed) =>
-                {
-                    leftovers.push(name.clone());
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        found.sort_by_key(|(segment, _)| segment.header.sequence);
-        let newest = found.last().map(|(segment, _)| segment.header);
+        let on_disk = open_segments(vfs, &names, needed_from, &mut leftovers)?;
+
+        let newest = on_disk.last().map(|(segment, _)| segment.header);
         let is_installing = names.iter().any(|name| name.starts_with(segment::INSTALL_PREFIX));
         if !is_replica && (is_installing || newest.is_some_and(|header| header.is_replicated)) {
             return Err(OpenError::Replicated);
         }
-        if needed > newest.map_or(0, |header| header.sequence) || newest.is_none() && proven > 0 {
+        let is_end_missing = match newest {
+            Some(header) => needed_from > header.sequence,
+            None => needed_from > 0 || proven_lsn > 0,
+        };
+        if is_end_missing {
             let reason = "the newest segments are missing".into();
-            return Err(OpenError::Corrupt { segment: needed, position: 0, reason });
+            return Err(OpenError::Corrupt { segment: needed_from, position: 0, reason });
         }
-        let oldest = newest.map_or(0, |header| header.oldest).max(needed);
+
+        let oldest = newest.map_or(0, |header| header.oldest).max(needed_from);
         let mut segments: Vec<Arc<Segment>> = Vec::new();
         let mut flushed = Vec::new();
-        for (segment, name) in found {
+        for (segment, name) in on_disk {
             if segment.header.sequence < oldest {
-                match is_replica && *name == segment::name(segment.header.sequence) {
-                    true => flushed.push(segment),
-                    false => leftovers.push(name.clone()),
+                if is_replica && *name == segment::name(segment.header.sequence) {
+                    flushed.push(segment);
+                } else {
+                    leftovers.push(name.clone());
                 }
                 continue;
             }
+
             let header = &segment.header;
             let linked = match segments.last().map(|previous| &previous.header) {
                 None => header.sequence == oldest,
@@ -361,11 +378,35 @@ impl Chain {
             }
             segments.push(segment);
         }
+
         let durable_lsn = segments.iter().map(|segment| segment.header.durable_lsn).max();
-        let durable_lsn = durable_lsn.unwrap_or_default().max(proven);
+        let durable_lsn = durable_lsn.unwrap_or_default().max(proven_lsn);
         let free = names.into_iter().filter(|name| name.ends_with(".free")).collect();
         Ok(Self { segments, flushed, durable_lsn, leftovers, free })
     }
+}
+
+/// Opens the segments among `names`, and returns them in order, each with its file name. Invalid
+/// ones below `needed_from` are added to `leftovers`.
+fn open_segments<'a>(
+    vfs: &dyn Vfs,
+    names: &'a [String],
+    needed_from: u64,
+    leftovers: &mut Vec<String>,
+) -> Result<Vec<(Arc<Segment>, &'a String)>, OpenError> {
+    let mut segments = Vec::new();
+    for name in names.iter().filter(|name| name.ends_with(".seg")) {
+        let is_released = segment::parse_name(name).is_some_and(|sequence| sequence < needed_from);
+        match read_header(vfs, name) {
+            Ok(segment) => segments.push((segment, name)),
+            // A released segment may be partly recycled, so its contents are irrelevant.
+            Err(OpenError::Header { .. }) if is_released => leftovers.push(name.clone()),
+            Err(error) => return Err(error),
+        }
+    }
+
+    segments.sort_by_key(|(segment, _)| segment.header.sequence);
+    Ok(segments)
 }
 
 fn read_header(vfs: &dyn Vfs, name: &str) -> Result<Arc<Segment>, OpenError> {
@@ -401,11 +442,13 @@ pub(crate) fn read_group(
             header.lsn
         )));
     }
+
     let length = usize::try_from(header.padded()).unwrap_or(GROUP_BYTES_MAX);
     let mut bytes = vec![0; length];
     let read = vfs::read_full(segment.file(), &mut bytes, position).map_err(|e| io(segment, e))?;
     bytes.truncate(read);
     let bytes = Bytes::from(bytes);
+
     match group::decode_frames(&bytes, &header, &segment.header.uuid) {
         Ok(frames) => Ok(GroupRead::Group(header, frames, bytes)),
         // The checksum of this frame is valid, so a newer version has written it.
@@ -452,11 +495,13 @@ fn replay_closed(
 ) -> Result<(), OpenError> {
     let mut position = FIRST_GROUP;
     let mut lsn = segment.header.first_lsn;
+    // The result is unused, because the newest segment has a later time.
     let mut clock_ms = i64::MIN;
     while position < next.previous_end {
         position = replay_group(segment, position, lsn, may_correct, &mut clock_ms, visit)?;
         lsn += 1;
     }
+
     if position != next.previous_end.max(FIRST_GROUP) || lsn != next.first_lsn {
         return Err(corrupt(
             segment,
@@ -467,6 +512,7 @@ fn replay_closed(
     Ok(())
 }
 
+/// Replays the newest segment up to `end`, and advances `clock_ms` to the time of its groups.
 fn replay_proven(
     segment: &Segment,
     end: u64,
@@ -492,10 +538,17 @@ fn replay_group(
     clock_ms: &mut i64,
     visit: Visit<'_>,
 ) -> Result<u64, OpenError> {
-    let read = read_group(segment, position, lsn)?;
-    let is_corrected = may_correct && matches!(read, GroupRead::Invalid(_));
-    let corrected = is_corrected.then(|| read_corrected(segment, position, lsn)).flatten();
-    match corrected.unwrap_or(read) {
+    let mut read = read_group(segment, position, lsn)?;
+    let mut is_corrected = false;
+    if may_correct
+        && matches!(read, GroupRead::Invalid(_))
+        && let Some(corrected) = read_corrected(segment, position, lsn)
+    {
+        read = corrected;
+        is_corrected = true;
+    }
+
+    match read {
         GroupRead::Invalid(reason) => Err(corrupt(segment, position, reason)),
         GroupRead::Group(header, frames, _) => {
             *clock_ms = header.clock_ms.max(*clock_ms);
@@ -522,16 +575,18 @@ struct Tail {
 }
 
 impl Tail {
+    /// Reads groups up to the first invalid one, which must not have been durable.
     fn scan(segment: &Segment, mut durable_lsn: u64, may_correct: bool) -> Result<Self, OpenError> {
-        let first = segment.header.first_lsn;
+        let first_lsn = segment.header.first_lsn;
         let mut position = FIRST_GROUP;
-        let mut lsn = first;
+        let mut lsn = first_lsn;
         // The positions of the valid groups. Unproven ones are read again once the durable LSN is
         // known.
         let mut starts = Vec::new();
         let reason = loop {
             let mut read = read_group(segment, position, lsn)?;
             if let GroupRead::Invalid(_) = read {
+                // A later header can prove that this group was durable, and so is no torn write.
                 durable_lsn = durable_lsn.max(durable_beyond(segment, position)?);
                 if may_correct && lsn <= durable_lsn {
                     read = read_corrected(segment, position, lsn).unwrap_or(read);
@@ -547,6 +602,7 @@ impl Tail {
                 }
             }
         };
+
         if lsn <= durable_lsn {
             let reason = format!(
                 "group {lsn} is invalid, but the WAL was durable up to group {durable_lsn}: \
@@ -554,17 +610,22 @@ impl Tail {
             );
             return Err(corrupt(segment, position, reason));
         }
-        let proven = usize::try_from(durable_lsn.saturating_sub(first - 1)).unwrap_or(usize::MAX);
-        let proven = proven.min(starts.len());
-        let proven_end = starts.get(proven).copied().unwrap_or(position);
+
+        let base_lsn = first_lsn - 1;
+        let proven_count = usize::try_from(durable_lsn.saturating_sub(base_lsn))
+            .unwrap_or(usize::MAX)
+            .min(starts.len());
+        let proven_end = starts.get(proven_count).copied().unwrap_or(position);
+        let proven_lsn = base_lsn + proven_count as u64;
+
         let mut unproven = Vec::new();
-        for (start, lsn) in starts.iter().skip(proven).zip(first + proven as u64..) {
+        for (start, lsn) in starts.iter().skip(proven_count).zip(proven_lsn + 1..) {
             match read_group(segment, *start, lsn)? {
                 GroupRead::Group(header, _, bytes) => unproven.push((header, bytes)),
                 GroupRead::Invalid(reason) => return Err(corrupt(segment, *start, reason)),
             }
         }
-        Ok(Self { proven_end, proven_lsn: first - 1 + proven as u64, unproven, durable_lsn })
+        Ok(Self { proven_end, proven_lsn, unproven, durable_lsn })
     }
 }
 
@@ -575,8 +636,8 @@ fn durable_beyond(segment: &Segment, mut position: u64) -> Result<u64, OpenError
     loop {
         let read = vfs::read_full(segment.file(), &mut chunk, position);
         let read = read.map_err(|error| io(segment, error))?;
-        for at in chunk.get(..read).unwrap_or_default().chunks(ALIGN as usize) {
-            if let Some(header) = GroupHeader::decode(at, &segment.header.uuid) {
+        for block in chunk.get(..read).unwrap_or_default().chunks(ALIGN as usize) {
+            if let Some(header) = GroupHeader::decode(block, &segment.header.uuid) {
                 durable_lsn = durable_lsn.max(header.durable_lsn);
             }
         }
@@ -597,23 +658,26 @@ impl CopiedGroups {
     fn build(tail: &Tail, fresh: &SegmentHeader) -> Result<Self, OpenError> {
         let mut copied = Self { bytes: Vec::new(), groups: Vec::new() };
         for (header, bytes) in &tail.unproven {
-            let mut moved = bytes.to_vec();
-            let sealed = group::reseal(&mut moved, header, &fresh.uuid, tail.durable_lsn);
-            let sealed = sealed.map(|()| Bytes::from(moved));
-            let replay = |reason: GroupError| OpenError::Replay {
+            let failed = |reason: GroupError| OpenError::Replay {
                 lsn: header.lsn,
                 reason: reason.to_string(),
             };
-            let sealed = sealed.ok_or(GroupError::Short).map_err(replay)?;
-            let again = GroupHeader::decode(&sealed, &fresh.uuid).ok_or(GroupError::Frames);
-            let frames =
-                again.and_then(|header| group::decode_frames(&sealed, &header, &fresh.uuid));
+
+            // The UUID of a segment seeds all its checksums, so they must be computed again.
+            let mut sealed = bytes.to_vec();
+            group::reseal(&mut sealed, header, &fresh.uuid, tail.durable_lsn)
+                .ok_or_else(|| failed(GroupError::Short))?;
+            let sealed = Bytes::from(sealed);
+            let new_header = GroupHeader::decode(&sealed, &fresh.uuid)
+                .ok_or_else(|| failed(GroupError::Frames))?;
+            let frames = group::decode_frames(&sealed, &new_header, &fresh.uuid).map_err(failed)?;
+
             copied.groups.push(RecoveredGroup {
                 lsn: header.lsn,
                 clock_ms: header.clock_ms,
                 segment: fresh.sequence,
                 position: FIRST_GROUP + copied.bytes.len() as u64,
-                frames: frames.map_err(replay)?,
+                frames,
                 is_corrected: false,
             });
             copied.bytes.extend_from_slice(&sealed);

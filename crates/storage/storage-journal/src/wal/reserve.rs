@@ -78,10 +78,13 @@ impl Reserve {
         if bytes == 0 {
             return false;
         }
+
         // Block data writes before the space becomes available.
         self.released_bytes.store(bytes, Ordering::Release);
         self.bytes.store(0, Ordering::Release);
+
         // A removal alone can free the space gradually, also when a quota has been reached.
+        // If the truncation fails, the removal still frees it.
         let _ = self.vfs.open(NAME).and_then(|file| file.truncate(0));
         if let Err(error) = self.vfs.remove(NAME) {
             tracing::warn!(%error, "failed to remove the reserve file");
@@ -124,9 +127,10 @@ impl Reserve {
         let space = self.vfs.space();
         let wanted = need.bytes(space);
         let bytes = self.bytes();
-        let more = wanted.saturating_sub(bytes);
-        let fits = space.is_none_or(|space| space.available / 4 >= more);
-        if self.is_released() || !fits || more <= bytes / 4 {
+        let growth = wanted.saturating_sub(bytes);
+        let fits = space.is_none_or(|space| space.available / 4 >= growth);
+        let is_worthwhile = growth > bytes / 4;
+        if self.is_released() || !fits || !is_worthwhile {
             return Ok(());
         }
         self.allocate(wanted)
@@ -138,6 +142,7 @@ impl Reserve {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (self.vfs.create(NAME)?, true),
             Err(error) => return Err(error),
         };
+
         if let Err(error) = file.allocate(length) {
             if is_new {
                 vfs::remove_if_there(self.vfs.as_ref(), NAME)?;

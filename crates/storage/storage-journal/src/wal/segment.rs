@@ -112,6 +112,7 @@ impl SegmentHeader {
         put(&mut copy, 88, &self.clock_ms.to_le_bytes());
         put(&mut copy, 96, &self.wall_ms.to_le_bytes());
         put(&mut copy, 104, &self.oldest.to_le_bytes());
+
         let crc = crc32c::crc32c(copy.get(..COPY_BYTES - 4).unwrap_or_default());
         put(&mut copy, COPY_BYTES - 4, &crc.to_le_bytes());
         copy.repeat(2)
@@ -142,18 +143,22 @@ impl SegmentHeader {
         copies.into_iter().filter(bad).map(|at| at as u64)
     }
 
+    /// Decodes one copy of the header. The module documentation shows the positions.
     fn decode_copy(bytes: Option<&[u8]>) -> Result<Self, HeaderError> {
         let copy = bytes.ok_or(HeaderError::Invalid)?;
         let crc = crc32c::crc32c(copy.get(..COPY_BYTES - 4).unwrap_or_default());
         if copy.get(..8) != Some(MAGIC) || u32_at(copy, COPY_BYTES - 4) != Some(crc) {
             return Err(HeaderError::Invalid);
         }
-        let features = u32_at(copy, 20).unwrap_or_default() & !INCOMPAT_KNOWN
-            | u32_at(copy, 16).unwrap_or_default() & !RO_COMPAT_KNOWN;
+
+        let ro_compat = u32_at(copy, 16).unwrap_or_default();
+        let incompat = u32_at(copy, 20).unwrap_or_default();
+        let unknown_features = (incompat & !INCOMPAT_KNOWN) | (ro_compat & !RO_COMPAT_KNOWN);
         let format = u32_at(copy, 8).unwrap_or_default() as u16;
-        if format != FORMAT || features != 0 {
-            return Err(HeaderError::OtherVersion { format, features });
+        if format != FORMAT || unknown_features != 0 {
+            return Err(HeaderError::OtherVersion { format, features: unknown_features });
         }
+
         let number = |at| u64_at(copy, at).unwrap_or_default();
         let uuid = |at: usize| -> Uuid {
             copy.get(at..at + 16).and_then(|uuid| uuid.try_into().ok()).unwrap_or_default()
@@ -168,7 +173,7 @@ impl SegmentHeader {
             clock_ms: number(88).cast_signed(),
             wall_ms: number(96).cast_signed(),
             oldest: number(104),
-            is_replicated: u32_at(copy, 20).unwrap_or_default() & INCOMPAT_REPLICATED != 0,
+            is_replicated: incompat & INCOMPAT_REPLICATED != 0,
         })
     }
 }
@@ -314,17 +319,15 @@ pub(crate) fn create(
     groups: &[u8],
 ) -> io::Result<Arc<Segment>> {
     let unfinished = name_unfinished(header.sequence);
-    match vfs.remove(&unfinished) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
+    vfs::remove_if_there(vfs, &unfinished)?;
     let file = vfs.create(&unfinished)?;
     if let Err(error) = begin(file.as_ref(), &header, groups) {
-        // Free the space at once, because the disk may be full.
+        // Free the space at once, because the disk may be full. If that fails, the next attempt
+        // removes the file.
         let _ = vfs.remove(&unfinished);
         return Err(error);
     }
+
     vfs.rename(&unfinished, &name(header.sequence))?;
     vfs.fsync_dir("")?;
     let length = FIRST_GROUP + groups.len() as u64;

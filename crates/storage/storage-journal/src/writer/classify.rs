@@ -6,13 +6,17 @@
 //! counts per hash slot. A hash collision only prevents an overtake.
 
 use bytes::Bytes;
-use storage::{Body, LogId, Op, WriteBatch, WriteMode};
+use storage::{Append, Body, LogId, Op, WriteBatch, WriteMode};
 
 use crate::format::tier_rows;
 
 /// The estimated memory of a queued write, and of each of its operations, without their data.
 const WRITE_BYTES: usize = 256;
 const OP_BYTES: usize = 128;
+/// The estimated memory of one element in the lists of an operation.
+const REFERENCE_BYTES: usize = 24;
+const RANGE_BYTES: usize = 16;
+const OFFSET_BYTES: usize = 8;
 
 /// Size and priority of a queued write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,63 +33,102 @@ pub(crate) struct WriteClass {
     pub(crate) requests: usize,
 }
 
+/// The contribution of one operation to the fields of [`WriteClass`] with the same names.
+struct OpClass {
+    bytes: usize,
+    control: bool,
+    lazy: bool,
+}
+
+impl OpClass {
+    fn urgent_data(bytes: usize) -> Self {
+        Self { bytes, control: false, lazy: false }
+    }
+
+    fn urgent_control(bytes: usize) -> Self {
+        Self { bytes, control: true, lazy: false }
+    }
+
+    fn lazy_control(bytes: usize) -> Self {
+        Self { bytes, control: true, lazy: true }
+    }
+}
+
 impl WriteClass {
+    /// Classifies a write. It is a control write, or lazy, only if all its operations are.
     pub(crate) fn of(write: &WriteBatch) -> Self {
         let lazy = write.mode != WriteMode::Durable;
         // A write without operations is a barrier: it only waits for earlier writes.
         let mut class = Self { bytes: WRITE_BYTES, control: true, lazy, delay_ms: 0, requests: 1 };
         let uses_reserve = matches!(write.ops.first(), Some(Op::UseReserve));
+
         for op in &write.ops {
-            let (bytes, control, lazy) = match op {
-                Op::Append(append) => {
-                    let body = match &append.body {
-                        Body::Record(record) => record.tail.len(),
-                        Body::Records(records) => {
-                            // The caller keeps the state of one request per record.
-                            let further = records.len().saturating_sub(1);
-                            class.requests += further;
-                            let tails = records.iter().map(|record| record.tail.len());
-                            tails.sum::<usize>() + further * (WRITE_BYTES + OP_BYTES)
-                        }
-                        Body::Batch { bytes, .. } => Bytes::len(bytes),
-                    };
-                    // An open transaction stops retention, so its marker too frees space.
-                    let is_marker = matches!(&append.body, Body::Batch { producer: Some(producer), .. } if producer.kind.is_marker());
-                    class.delay_ms = append.rules.as_ref().map_or(0, |rules| rules.delay_ms);
-                    (body + 24 * append.targets.len(), is_marker, class.delay_ms > 0)
-                }
-                Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
-                Op::Import { part, .. } => (part.bytes(), false, false),
-                Op::SetRetention { .. } => (0, uses_reserve, true),
+            let OpClass { bytes, control, lazy } = match op {
+                Op::Append(append) => class.count_append(append),
+                Op::CreateLog { .. } | Op::Advance { .. } => OpClass::urgent_data(0),
+                Op::Import { part, .. } => OpClass::urgent_data(part.bytes()),
+                Op::SetRetention { .. } => OpClass { bytes: 0, control: uses_reserve, lazy: true },
                 // Measurements let the limits remove records.
-                Op::CountSubjects { older, .. } => (older.bytes(), true, false),
-                Op::SetSizes { runs, .. } => (size_of_val(&runs[..]), true, false),
+                Op::CountSubjects { older, .. } => OpClass::urgent_control(older.bytes()),
+                Op::SetSizes { runs, .. } => OpClass::urgent_control(size_of_val(&runs[..])),
                 // The rows of the object tier permit evictions, so they too free space.
                 Op::Put { table, key, value } => {
-                    (key.len() + value.len(), uses_reserve || tier_rows::is_tier_table(table), true)
+                    let control = uses_reserve || tier_rows::is_tier_table(table);
+                    OpClass { bytes: key.len() + value.len(), control, lazy: true }
                 }
-                Op::PutEnd { key, .. } => (key.len(), false, true),
-                Op::Remove { key, .. } => (key.len(), true, true),
+                Op::PutEnd { key, .. } => OpClass { bytes: key.len(), control: false, lazy: true },
+                Op::Remove { key, .. } => OpClass::lazy_control(key.len()),
                 Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => {
-                    (16 * ranges.len(), true, true)
+                    OpClass::lazy_control(RANGE_BYTES * ranges.len())
                 }
-                Op::Settle { queue_offsets, .. } => (8 * queue_offsets.len(), true, true),
-                Op::UpdateRefs { states, .. } => (24 * states.len(), true, true),
+                Op::Settle { queue_offsets, .. } => {
+                    OpClass::lazy_control(OFFSET_BYTES * queue_offsets.len())
+                }
+                Op::UpdateRefs { states, .. } => {
+                    OpClass::lazy_control(REFERENCE_BYTES * states.len())
+                }
                 Op::Cursor { state, .. } => {
-                    (state.as_ref().map_or(0, |state| 16 * state.acked.len()), true, true)
+                    let acked_ranges = state.as_ref().map_or(0, |state| state.acked.len());
+                    OpClass::lazy_control(RANGE_BYTES * acked_ranges)
                 }
                 Op::DropLog(_)
                 | Op::Trim { .. }
                 | Op::ExpireProducers { .. }
                 | Op::NoteSkipped { .. }
                 | Op::UseReserve
-                | Op::CountRemovals(_) => (0, true, true),
+                | Op::CountRemovals(_) => OpClass::lazy_control(0),
             };
+
             class.bytes += OP_BYTES + bytes;
             class.control &= control;
             class.lazy &= lazy;
         }
         class
+    }
+
+    /// Records the requests and the delay of an append, and returns its class.
+    #[inline]
+    fn count_append(&mut self, append: &Append) -> OpClass {
+        let body_bytes = match &append.body {
+            Body::Record(record) => record.tail.len(),
+            Body::Records(records) => {
+                // The caller keeps the state of one request per record.
+                let further = records.len().saturating_sub(1);
+                self.requests += further;
+                let tails = records.iter().map(|record| record.tail.len());
+                tails.sum::<usize>() + further * (WRITE_BYTES + OP_BYTES)
+            }
+            Body::Batch { bytes, .. } => Bytes::len(bytes),
+        };
+        self.delay_ms = append.rules.as_ref().map_or(0, |rules| rules.delay_ms);
+
+        // An open transaction stops retention, so its marker too frees space.
+        let is_marker = matches!(
+            &append.body,
+            Body::Batch { producer: Some(producer), .. } if producer.kind.is_marker()
+        );
+        let bytes = body_bytes + REFERENCE_BYTES * append.targets.len();
+        OpClass { bytes, control: is_marker, lazy: self.delay_ms > 0 }
     }
 }
 
@@ -125,6 +168,8 @@ impl ConflictKey<'_> {
                 (5, hash.into())
             }
         };
+
+        // This is Fibonacci hashing: the top 11 bits of the product select the slot.
         let mixed = (number ^ salt << 59).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         usize::try_from(mixed >> 53).unwrap_or_default() % SLOTS
     }
@@ -151,44 +196,47 @@ impl ConflictSet {
 
     /// Returns `true` if the control write must not overtake the queued data writes.
     pub(crate) fn conflicts_with(&self, write: &WriteBatch) -> bool {
+        // A barrier must stay behind all earlier writes.
+        if write.ops.is_empty() {
+            return true;
+        }
+
         let is_touched = |conflict_key: ConflictKey<'_>| {
             self.counts.get(conflict_key.slot()).is_none_or(|count| *count > 0)
         };
-        // A barrier must stay behind all earlier writes.
-        write.ops.is_empty()
-            || write.ops.iter().any(|op| match op {
-                // Earlier appends to the log must be applied first.
-                Op::DropLog(log)
-                | Op::Trim { log, .. }
-                | Op::Delete { log, .. }
-                | Op::SetSizes { log, .. }
-                | Op::ExpireProducers { log, .. }
-                | Op::NoteSkipped { log, .. }
-                | Op::CountSubjects { log, .. } => is_touched(ConflictKey::Log(*log)),
-                Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
-                    is_touched(ConflictKey::Extent(*log))
-                }
-                Op::UpdateRefs { queue, .. } => {
-                    is_touched(ConflictKey::Extent(*queue))
-                        || is_touched(ConflictKey::References(*queue))
-                }
-                Op::Cursor { name, log, .. } => {
-                    is_touched(ConflictKey::Extent(*log))
-                        || is_touched(ConflictKey::Cursor(name, *log))
-                }
-                Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
-                Op::UseReserve | Op::CountRemovals(_) => false,
-                Op::CreateLog { .. }
-                | Op::Advance { .. }
-                | Op::SetRetention { .. }
-                | Op::Import { .. }
-                | Op::Append(_)
-                | Op::Put { .. }
-                | Op::PutEnd { .. } => true,
-            })
+        write.ops.iter().any(|op| match op {
+            // Earlier appends to the log must be applied first.
+            Op::DropLog(log)
+            | Op::Trim { log, .. }
+            | Op::Delete { log, .. }
+            | Op::SetSizes { log, .. }
+            | Op::ExpireProducers { log, .. }
+            | Op::NoteSkipped { log, .. }
+            | Op::CountSubjects { log, .. } => is_touched(ConflictKey::Log(*log)),
+            Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
+                is_touched(ConflictKey::Extent(*log))
+            }
+            Op::UpdateRefs { queue, .. } => {
+                is_touched(ConflictKey::Extent(*queue))
+                    || is_touched(ConflictKey::References(*queue))
+            }
+            Op::Cursor { name, log, .. } => {
+                is_touched(ConflictKey::Extent(*log)) || is_touched(ConflictKey::Cursor(name, *log))
+            }
+            Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
+            Op::UseReserve | Op::CountRemovals(_) => false,
+            Op::CreateLog { .. }
+            | Op::Advance { .. }
+            | Op::SetRetention { .. }
+            | Op::Import { .. }
+            | Op::Append(_)
+            | Op::Put { .. }
+            | Op::PutEnd { .. } => true,
+        })
     }
 }
 
+/// Calls `touch` with the key of each piece of state that a write changes.
 fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'_>)) {
     for op in &write.ops {
         match op {

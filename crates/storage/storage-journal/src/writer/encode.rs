@@ -51,50 +51,56 @@ pub(crate) fn encode_steps(
     framed.reserve(steps.len());
     let mut steps = steps.into_iter().peekable();
     let mut mutations = Vec::new();
+
     while let Some(step) = steps.next() {
         let start = group.length();
         match &step {
-            PlanStep::Batch { volatile: true, .. } => {}
-            PlanStep::Batch { meta: mutation, payload, .. } => {
-                group.push(
-                    FrameKind::Data,
-                    0,
-                    1,
-                    |_| {},
-                    |out| {
-                        entry::put_batch(out, mutation, |out| payload.write(out, mutation.base));
-                    },
-                )?;
+            // A batch of a log in memory has no frame.
+            PlanStep::Batch { volatile: true, .. } => {
+                framed.push(EncodedStep { step, start, length: 0 })
             }
-            PlanStep::Mutation(mutation) => {
+            PlanStep::Batch { meta, payload, .. } => {
+                push_frame(group, FrameKind::Data, 1, |out| {
+                    entry::put_batch(out, meta, |out| payload.write(out, meta.base));
+                })?;
+                framed.push(EncodedStep { step, start, length: group.length() - start });
+            }
+            // Consecutive mutations share one frame, whose length counts for the first of them.
+            PlanStep::Mutation(first) => {
                 mutations.clear();
-                entry::put_mutation(&mut mutations, mutation);
+                entry::put_mutation(&mut mutations, first);
                 let mut entries = 1;
-                let mut after = Vec::new();
+                let mut following = Vec::new();
                 while mutations.len() < META_BYTES
-                    && let Some(step) = steps.next_if(is_mutation)
+                    && let Some(next) = steps.next_if(is_mutation)
                 {
-                    if let PlanStep::Mutation(mutation) = &step {
+                    if let PlanStep::Mutation(mutation) = &next {
                         entry::put_mutation(&mut mutations, mutation);
                     }
                     entries += 1;
-                    after.push(EncodedStep { step, start, length: 0 });
+                    following.push(EncodedStep { step: next, start, length: 0 });
                 }
-                group.push(
-                    FrameKind::Meta,
-                    0,
-                    entries,
-                    |_| {},
-                    |out| out.extend_from_slice(&mutations),
-                )?;
+
+                push_frame(group, FrameKind::Meta, entries, |out| {
+                    out.extend_from_slice(&mutations)
+                })?;
                 framed.push(EncodedStep { step, start, length: group.length() - start });
-                framed.append(&mut after);
-                continue;
+                framed.append(&mut following);
             }
         }
-        framed.push(EncodedStep { step, start, length: group.length() - start });
     }
     Ok(())
+}
+
+/// Appends a frame that has no flags and no extensions.
+#[inline]
+fn push_frame(
+    group: &mut GroupBuilder,
+    kind: FrameKind,
+    entries: u32,
+    body: impl FnOnce(&mut Vec<u8>),
+) -> Result<(), FrameError> {
+    group.push(kind, 0, entries, |_| {}, body).map(drop)
 }
 
 /// Returns `true` if recovery has the same result without a step of a group that needs no fsync. It

@@ -42,11 +42,12 @@ pub(crate) struct WriteGroup {
 
 impl WriteGroup {
     pub(crate) fn push(&mut self, write: WriteBatch, done: CommitCallback, class: WriteClass) {
-        match class.control {
-            true => self.control_bytes += class.bytes,
-            false => self.data_bytes += class.bytes,
+        if class.control {
+            self.control_bytes += class.bytes;
+            self.controls += 1;
+        } else {
+            self.data_bytes += class.bytes;
         }
-        self.controls += usize::from(class.control);
         self.urgent |= !class.lazy;
         self.requests += class.requests;
         self.writes.push(GroupWrite { write, done, is_control: class.control });
@@ -115,7 +116,10 @@ pub(crate) struct InFlightGroup {
     /// `true` if a deferred fsync should use the short interval.
     pub(crate) urgent: bool,
     pub(crate) since: Option<Instant>,
-    pub(crate) bytes: (usize, usize),
+    /// The queue capacity that the data writes use, in bytes.
+    pub(crate) data_bytes: usize,
+    /// The queue capacity that the control writes use, in bytes.
+    pub(crate) control_bytes: usize,
 }
 
 impl std::fmt::Debug for InFlightGroup {

@@ -38,6 +38,23 @@ const GROUP_WRITES: usize = 1_024;
 pub(crate) const OVERLAP_BYTES: usize = 256 << 10;
 /// The maximum number of groups that skip the commit delay after an unsuccessful wait.
 const BACKOFF_MAX: u32 = 63;
+/// The size limit of control writes is 1/`CONTROL_SHARE` of that of data writes.
+const CONTROL_SHARE: usize = 4;
+
+/// The condition under which a control write overtakes the queued data writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Overtake {
+    IfIndependent,
+    Always,
+}
+
+/// The writes that the next group may contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Selection {
+    All,
+    /// Data writes are throttled.
+    ControlOnly,
+}
 
 /// The bounded queue of writes that wait for the WAL writer.
 #[derive(Debug)]
@@ -212,37 +229,42 @@ impl WriteQueue {
     pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
         let waiting = QueuedWrite::new(write, done);
         match self.status.health_state.health() {
-            Health::Good => {}
-            Health::Full if waiting.class.control => {}
+            Health::Good => self.enqueue(waiting, Overtake::IfIndependent),
+            Health::Full if waiting.class.control => self.enqueue(waiting, Overtake::IfIndependent),
             Health::Full => {
                 Metrics::count(&self.status.metrics.rejected_full);
-                return (waiting.done)(Err(SubmitError::Full));
+                (waiting.done)(Err(SubmitError::Full));
             }
-            Health::Poisoned => return (waiting.done)(Err(SubmitError::Poisoned)),
+            Health::Poisoned => (waiting.done)(Err(SubmitError::Poisoned)),
         }
-        self.enqueue(waiting, false);
     }
 
     /// Calls `done` once all applied writes are durable. The barrier overtakes queued writes.
     pub(crate) fn sync_barrier(&self, done: CommitCallback) {
         let write = WriteBatch { ops: Vec::new(), mode: WriteMode::Durable };
-        self.enqueue(QueuedWrite::new(write, done), true);
+        self.enqueue(QueuedWrite::new(write, done), Overtake::Always);
     }
 
-    fn enqueue(&self, waiting: QueuedWrite, overtakes: bool) {
+    /// Queues a write, or fails it if the queue is closed or full. No callback runs under the lock.
+    fn enqueue(&self, waiting: QueuedWrite, overtake: Overtake) {
         let class = waiting.class;
         let mut queues = self.queues();
         if queues.closed {
             drop(queues);
-            return (waiting.done)(Err(self.closed_error.clone()));
+            (waiting.done)(Err(self.closed_error.clone()));
+            return;
         }
-        let limit = self.options.max_pending_bytes / if class.control { 4 } else { 1 };
+
+        let data_limit = self.options.max_pending_bytes;
+        let limit = if class.control { data_limit / CONTROL_SHARE } else { data_limit };
         if !queues.reserve(class, limit) {
             drop(queues);
             Metrics::count(&self.status.metrics.rejected_busy);
-            return (waiting.done)(Err(SubmitError::Busy));
+            (waiting.done)(Err(SubmitError::Busy));
+            return;
         }
-        queues.push(waiting, overtakes);
+
+        queues.push(waiting, overtake);
         self.publish_queue_size(&queues);
         if queues.should_wake() {
             queues.wake_condition = None;
@@ -296,7 +318,10 @@ impl WriteQueue {
                 NextAction::Commit(batch) => writer.commit(batch),
                 NextAction::CompleteSync => writer.await_sync(),
                 NextAction::Idle => writer.tick(Instant::now()),
-                NextAction::Close => return writer.close(),
+                NextAction::Close => {
+                    writer.close();
+                    return;
+                }
             }
             writer.mark_segment();
         }
@@ -312,7 +337,7 @@ impl WriteQueue {
     /// Takes the next group without any delay, for a leader without threads.
     pub(crate) fn take_now(&self) -> Option<WriteGroup> {
         let mut queues = self.queues();
-        (!queues.is_empty()).then(|| queues.take(false))
+        if queues.is_empty() { None } else { Some(queues.take(Selection::All)) }
     }
 
     /// Releases the capacity of the finished writes, and waits for the next action.
@@ -322,13 +347,16 @@ impl WriteQueue {
         queues.finish(finished);
         self.publish_queue_size(&queues);
         if !wait.in_flight {
+            // The writer has already collected the result of any earlier fsync.
             queues.sync_complete = false;
         }
+
         loop {
             if wait.in_flight && queues.sync_complete {
                 queues.sync_complete = false;
                 return NextAction::CompleteSync;
             }
+
             let now = Instant::now();
             let pause = queues.pause(now);
             let ready_at = match pause {
@@ -338,33 +366,42 @@ impl WriteQueue {
             if queues.closed && queues.is_empty() {
                 return NextAction::Close;
             }
-            if queues.closed && !wait.in_flight || ready_at.is_some_and(|ready| ready <= now) {
+
+            let is_draining = queues.closed && !wait.in_flight;
+            if is_draining || ready_at.is_some_and(|ready| ready <= now) {
+                if pause.is_some() {
+                    return NextAction::Commit(self.take(&mut queues, Selection::ControlOnly));
+                }
                 if let Some(timeout) = wait.linger
-                    && pause.is_none()
                     && queues.expects_more_writes()
                     && queues.expected_writers.should_wait()
                 {
                     queues = self.linger(queues, timeout);
                 }
-                return NextAction::Commit(self.take(&mut queues, pause.is_some()));
+                return NextAction::Commit(self.take(&mut queues, Selection::All));
             }
             if deadline.is_some_and(|deadline| deadline <= now) {
                 queues.shrink();
                 return NextAction::Idle;
             }
+
             // A data write that arrives during a pause does not wake this thread.
             let until = [deadline, ready_at, pause].into_iter().flatten().min();
-            queues.wake_condition = Some(match (wait.in_flight, ready_at) {
-                _ if pause.is_some() => WakeCondition::Control,
-                (true, _) => WakeCondition::Pipeline,
-                (false, Some(_)) if queues.delay_ms == 0 => WakeCondition::Urgent,
-                (false, _) => WakeCondition::Any,
+            queues.wake_condition = Some(if pause.is_some() {
+                WakeCondition::Control
+            } else if wait.in_flight {
+                WakeCondition::Pipeline
+            } else if ready_at.is_some() && queues.delay_ms == 0 {
+                WakeCondition::Urgent
+            } else {
+                // The queue is empty, or any write can shorten its delay.
+                WakeCondition::Any
             });
             queues = match until {
                 None => self.wake.wait(queues).unwrap_or_else(PoisonError::into_inner),
                 Some(until) => {
-                    let left = until.saturating_duration_since(now);
-                    let waited = self.wake.wait_timeout(queues, left);
+                    let timeout = until.saturating_duration_since(now);
+                    let waited = self.wake.wait_timeout(queues, timeout);
                     waited.unwrap_or_else(PoisonError::into_inner).0
                 }
             };
@@ -372,9 +409,9 @@ impl WriteQueue {
         }
     }
 
-    /// Takes the next group. If `paused` is set, it contains only control writes.
-    fn take(&self, queues: &mut Queues, paused: bool) -> WriteGroup {
-        let batch = queues.take(paused);
+    /// Takes the next group, and pauses the following data writes if flushing is behind.
+    fn take(&self, queues: &mut Queues, selection: Selection) -> WriteGroup {
+        let batch = queues.take(selection);
         self.publish_queue_size(queues);
         if batch.has_data() {
             let pause = self.read_state.pause(batch.data_bytes);
@@ -398,6 +435,7 @@ impl WriteQueue {
         let waited = self.wake.wait_timeout_while(queues, timeout, expects_more);
         queues = waited.unwrap_or_else(PoisonError::into_inner).0;
         queues.wake_condition = None;
+
         let arrived = queues.waiting() - before;
         queues.expected_writers.on_wait_finished(arrived);
         Metrics::count(&self.status.metrics.lingered);
@@ -447,20 +485,27 @@ impl Queues {
         }
     }
 
-    fn push(&mut self, mut waiting: QueuedWrite, overtakes: bool) {
+    fn push(&mut self, mut waiting: QueuedWrite, overtake: Overtake) {
         self.last_sequence += 1;
         waiting.sequence = self.last_sequence;
         let WriteClass { bytes, control, lazy, delay_ms, requests } = waiting.class;
         self.waiting_requests += requests;
         self.waiting_bytes += bytes;
-        self.urgent += usize::from(!lazy);
+        if !lazy {
+            self.urgent += 1;
+        }
+
         if self.since.is_none() {
             self.since = Some(Instant::now());
             self.delay_ms = delay_ms;
         }
         self.delay_ms = self.delay_ms.min(delay_ms);
-        let free = |write| self.data.is_empty() || !self.conflicts.conflicts_with(write);
-        if control && (overtakes || free(&waiting.write)) {
+
+        let overtakes_data = control
+            && (overtake == Overtake::Always
+                || self.data.is_empty()
+                || !self.conflicts.conflicts_with(&waiting.write));
+        if overtakes_data {
             self.control.push_back(waiting);
         } else {
             self.conflicts.add(&waiting.write);
@@ -493,17 +538,21 @@ impl Queues {
 
     /// Returns when the next group is due while data writes are paused until `pause`.
     fn ready_at_while_paused(&self, pause: Instant, in_flight: bool) -> Option<Instant> {
-        let since = self.since.filter(|_| !in_flight)?;
+        if in_flight {
+            return None;
+        }
+        let since = self.since?;
         Some(if self.is_control_next() { since } else { pause })
     }
 
-    /// Takes the writes of the next group: control writes first, then data writes unless `paused`.
-    fn take(&mut self, paused: bool) -> WriteGroup {
+    /// Takes the writes of the next group: first from the control queue, then from the data queue.
+    fn take(&mut self, selection: Selection) -> WriteGroup {
         let writes = Vec::with_capacity((self.control.len() + self.data.len()).min(GROUP_WRITES));
         // An intended delay does not count as commit latency.
-        let since = self.since.filter(|_| self.delay_ms == 0);
+        let since = if self.delay_ms == 0 { self.since } else { None };
         let mut batch =
             WriteGroup { since, delay_ms: self.delay_ms, writes, ..WriteGroup::default() };
+
         while fits(&batch, self.control.front())
             && let Some(waiting) = self.control.pop_front()
         {
@@ -511,7 +560,7 @@ impl Queues {
         }
         while fits(&batch, self.data.front())
             && let Some(next) = self.data.front()
-            && (next.class.control || !paused)
+            && (next.class.control || selection == Selection::All)
             // Do not overtake an earlier control write that did not fit into this group.
             && self.control.front().is_none_or(|first| first.sequence > next.sequence)
             && let Some(waiting) = self.data.pop_front()
@@ -519,6 +568,8 @@ impl Queues {
             self.conflicts.remove(&waiting.write);
             self.move_to_group(waiting, &mut batch);
         }
+
+        debug_assert!(!self.is_empty() || self.waiting_bytes == 0, "an empty queue has no bytes");
         self.since = (!self.is_empty()).then(Instant::now);
         self.expected_writers.completed = 0;
         self.expected_writers.expected = 0;
@@ -527,9 +578,12 @@ impl Queues {
     }
 
     fn move_to_group(&mut self, waiting: QueuedWrite, batch: &mut WriteGroup) {
+        debug_assert!(waiting.class.bytes <= self.waiting_bytes, "`push` has counted the write");
         self.waiting_bytes -= waiting.class.bytes;
         self.waiting_requests -= waiting.class.requests;
-        self.urgent -= usize::from(!waiting.class.lazy);
+        if !waiting.class.lazy {
+            self.urgent -= 1;
+        }
         batch.push(waiting.write, waiting.done, waiting.class);
     }
 
@@ -540,16 +594,17 @@ impl Queues {
     /// succeed on a busy server, and it would make all other writes fail.
     fn reserve(&mut self, class: WriteClass, limit: usize) -> bool {
         if self.data_bytes < self.large_bytes {
+            // The exempt write has completed.
             self.large_bytes = 0;
         }
-        let (bytes, exempt) = match class.control {
-            true => (&mut self.control_bytes, 0),
-            false => (&mut self.data_bytes, self.large_bytes),
-        };
+
+        let exempt = if class.control { 0 } else { self.large_bytes };
+        let bytes = if class.control { &mut self.control_bytes } else { &mut self.data_bytes };
         let counted = *bytes - exempt;
         if counted > limit / 2 && counted + class.bytes > limit {
             return false;
         }
+
         *bytes += class.bytes;
         if !class.control && class.bytes > limit / 2 {
             self.large_bytes = class.bytes;
@@ -598,12 +653,18 @@ mod tests {
         let value = Bytes::new();
         // The second write does not fit into a group with the first.
         for length in [GROUP_BYTES - 2_000, 4_000] {
-            queues.push(waiting(Op::Remove { table, key: vec![0; length].into() }), false);
+            queues.push(
+                waiting(Op::Remove { table, key: vec![0; length].into() }),
+                Overtake::IfIndependent,
+            );
         }
-        queues.push(waiting(Op::Put { table, key: Bytes::from("ab"), value }), false);
-        queues.push(waiting(Op::Remove { table, key: Bytes::from("c") }), false);
-        assert_eq!(keys(&queues.take(false)), [GROUP_BYTES - 2_000]);
-        assert_eq!(keys(&queues.take(false)), [4_000, 1, 2]);
+        queues.push(
+            waiting(Op::Put { table, key: Bytes::from("ab"), value }),
+            Overtake::IfIndependent,
+        );
+        queues.push(waiting(Op::Remove { table, key: Bytes::from("c") }), Overtake::IfIndependent);
+        assert_eq!(keys(&queues.take(Selection::All)), [GROUP_BYTES - 2_000]);
+        assert_eq!(keys(&queues.take(Selection::All)), [4_000, 1, 2]);
         assert!(queues.is_empty());
     }
 
@@ -613,10 +674,10 @@ mod tests {
         for number in 0..20_u8 {
             let key = Bytes::from(vec![number]);
             let put = Op::Put { table: "t", key: key.clone(), value: Bytes::new() };
-            queues.push(waiting(put), false);
-            queues.push(waiting(Op::Remove { table: "t", key }), false);
+            queues.push(waiting(put), Overtake::IfIndependent);
+            queues.push(waiting(Op::Remove { table: "t", key }), Overtake::IfIndependent);
         }
-        assert_eq!(queues.take(false).writes.len(), 40);
+        assert_eq!(queues.take(Selection::All).writes.len(), 40);
     }
 
     #[test]
@@ -624,7 +685,7 @@ mod tests {
         let mut queues = Queues::default();
         let mut wait_after = |delay_ms, lazy| {
             let class = WriteClass { bytes: 1, control: false, lazy, delay_ms, requests: 1 };
-            queues.push(QueuedWrite { class, ..waiting(Op::UseReserve) }, false);
+            queues.push(QueuedWrite { class, ..waiting(Op::UseReserve) }, Overtake::IfIndependent);
             let ready_at = queues.ready_at(false, Duration::from_millis(50));
             (ready_at.unwrap() - queues.since.unwrap()).as_millis()
         };
@@ -667,14 +728,14 @@ mod tests {
     #[test]
     fn commit_delay_backs_off_when_writers_do_not_return() {
         let waits = |expected_writers: &mut ExpectedWriters, arrived: usize| {
-            let awaited = (0..1_000).filter(|_| {
-                let awaited = expected_writers.should_wait();
-                if awaited {
+            let mut count = 0;
+            for _ in 0..1_000 {
+                if expected_writers.should_wait() {
                     expected_writers.on_wait_finished(arrived);
+                    count += 1;
                 }
-                awaited
-            });
-            awaited.count()
+            }
+            count
         };
         let mut expected_writers = ExpectedWriters { completed: 64, ..ExpectedWriters::default() };
         assert_eq!(waits(&mut expected_writers, 60), 1_000);

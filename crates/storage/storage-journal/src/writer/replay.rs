@@ -35,8 +35,10 @@ pub(crate) fn replay(
     group: &RecoveredGroup,
 ) -> Result<(), String> {
     let segment = u32::try_from(group.segment).map_err(|error| error.to_string())?;
-    let known = state.is_checkpointed(group.lsn);
+    // A checkpoint has the effects of its groups, but not the WAL locations of their batches.
+    let is_checkpointed = state.is_checkpointed(group.lsn);
     state.begin(group.lsn);
+
     for frame in &group.frames {
         match frame.kind {
             FrameKind::Data => {
@@ -48,12 +50,14 @@ pub(crate) fn replay(
                 let length = u32::try_from(padded(frame.length));
                 let length = length.map_err(|error| error.to_string())?;
                 let location = BatchLocation::Disk { segment, position, length };
-                match known {
-                    true => state.restore_batch_location(&mutation, location),
-                    false => state.apply_batch(&mutation, location),
+
+                if is_checkpointed {
+                    state.restore_batch_location(&mutation, location);
+                } else {
+                    state.apply_batch(&mutation, location);
                 }
             }
-            FrameKind::Meta if known => {}
+            FrameKind::Meta if is_checkpointed => {}
             FrameKind::Meta => {
                 let mutations: Vec<Mutation> =
                     entry::mutations(frame).map_err(|error| error.to_string())?;

@@ -70,10 +70,12 @@ impl WalWriter {
             let priority = if is_control { AllocPriority::Control } else { AllocPriority::Data };
             match self.write(group, priority) {
                 Ok(placed) => return Ok(placed),
+                // This marks the disk as full, and the write is repeated below.
                 Err(error @ WriteError::NotWritten(_)) => drop(self.on_write_error(&error)),
                 Err(error) => return Err(self.on_write_error(&error)),
             }
         }
+
         let written = self.write(group, AllocPriority::Reserved);
         written.map_err(|error| self.on_control_write_error(&error))
     }
@@ -86,8 +88,10 @@ impl WalWriter {
         done: impl FnOnce(bool) + Send + 'static,
     ) {
         if self.wal.poisoned() {
-            return done(false);
+            done(false);
+            return;
         }
+
         let mut in_flight = InFlightGroup { sync: true, ..InFlightGroup::default() };
         let planned = Ok(Committed::default());
         in_flight.results.push((planned, Box::new(move |result| done(result.is_ok()))));
@@ -129,6 +133,7 @@ impl WalWriter {
                 }
             }
         }
+
         self.write_commit_marker();
         self.sync();
         self.durable_mark.update(&self.wal);

@@ -6,6 +6,10 @@ use crate::metrics::Metrics;
 
 /// The number of recent fsyncs from which the median is computed.
 const WINDOW: usize = 32;
+/// The number of fsyncs from which the median is used.
+const SAMPLES_MIN: usize = 8;
+/// From then on, the median is updated once in this many fsyncs.
+const UPDATE_PERIOD: usize = 8;
 /// The shortest commit delay. A shorter one costs more than it gains.
 const COMMIT_DELAY_MIN: Duration = Duration::from_micros(25);
 /// The longest commit delay.
@@ -32,13 +36,15 @@ impl SyncLatency {
     pub(crate) fn record(&mut self, time: Duration, metrics: &Metrics) {
         metrics.syncs.record_time(time);
         self.detect_slow_sync(time, metrics);
+
         if let Some(place) = self.recent.get_mut(self.next) {
             *place = time;
         } else {
             self.recent.push(time);
         }
         self.next = (self.next + 1) % WINDOW;
-        if self.next.is_multiple_of(8) || self.recent.len() < 8 {
+
+        if self.next.is_multiple_of(UPDATE_PERIOD) || self.recent.len() < SAMPLES_MIN {
             let mut sorted = self.recent.clone();
             sorted.sort_unstable();
             self.median = sorted.get(sorted.len() / 2).copied().unwrap_or_default();
@@ -49,19 +55,25 @@ impl SyncLatency {
     /// bounds. A write that misses the group would wait for two fsyncs.
     pub(crate) fn commit_delay(&self) -> Option<Duration> {
         let half = self.median / 2;
-        (self.recent.len() >= 8 && half >= COMMIT_DELAY_MIN).then(|| half.min(COMMIT_DELAY_MAX))
+        if self.recent.len() < SAMPLES_MIN || half < COMMIT_DELAY_MIN {
+            return None;
+        }
+        Some(half.min(COMMIT_DELAY_MAX))
     }
 
     fn detect_slow_sync(&mut self, time: Duration, metrics: &Metrics) {
-        if time < SLOW_SYNC_MIN.max(self.median * SLOW_SYNC_FACTOR) || self.recent.len() < 8 {
+        let threshold = SLOW_SYNC_MIN.max(self.median * SLOW_SYNC_FACTOR);
+        if time < threshold || self.recent.len() < SAMPLES_MIN {
             return;
         }
+
         Metrics::count(&metrics.slow_syncs);
         let now = Instant::now();
         let since_last = self.last_slow.replace(now).map(|last| now - last);
         if self.logged.is_some_and(|logged| now - logged < LOG_INTERVAL) {
             return;
         }
+
         self.logged = Some(now);
         let group_bytes = metrics.last_group_bytes();
         tracing::warn!(
@@ -99,7 +111,7 @@ mod tests {
         assert_eq!(slow(&metrics), 1, "the threshold is twenty times the median");
         latency.record(Duration::from_millis(101), &metrics);
         assert_eq!(slow(&metrics), 2);
-        let (_, syncs, _) = metrics.syncs.below(0..1);
+        let syncs = metrics.syncs.below(0..1).count;
         assert_eq!(syncs, 204);
     }
 }

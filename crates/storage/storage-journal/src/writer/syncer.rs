@@ -74,6 +74,7 @@ impl Syncer {
                 }
             }
         }
+
         *self.slot.state() = SlotState::Requested(file);
         self.slot.requested.notify_one();
     }
@@ -116,6 +117,8 @@ impl SyncSlot {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs the requested fsyncs until the slot is closed. Neither an fsync nor `on_done` runs
+    /// under the lock.
     fn run(&self, on_done: &(dyn Fn() + Send + Sync)) {
         let mut state = self.state();
         loop {
@@ -126,12 +129,15 @@ impl SyncSlot {
                     drop(state);
                     let synced = sync(file.as_ref());
                     drop(file);
+
                     state = self.state();
+                    // The syncer can have been dropped during the fsync.
                     if matches!(*state, SlotState::Closed) {
                         return;
                     }
                     *state = SlotState::Done(synced);
                     self.done.notify_one();
+
                     drop(state);
                     on_done();
                     state = self.state();

@@ -27,6 +27,7 @@ mod seeds;
 mod writes;
 
 use history::{Action, History};
+use storage::suite::Shutdown;
 use storage_journal::sim::CrashModel;
 
 #[test]
@@ -136,7 +137,7 @@ fn recovery_is_idempotent() {
             history.start().expect("opens");
             let mut shown = shown.clone();
             let journal = history.journal().expect("runs");
-            shown.stop(journal, false);
+            shown.stop(journal, Shutdown::Unclean);
             assert_eq!(shown.difference(journal), None, "seed {seed}: replay must be idempotent");
         }
     }

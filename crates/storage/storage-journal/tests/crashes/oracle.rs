@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use storage::suite::Model;
+use storage::suite::{Model, Shutdown};
 use storage::{Committed, Engine, LogId, Offset, SubmitError, WriteBatch, WriteMode};
 
 /// `Ok`, or a description of the violation.
@@ -96,7 +96,7 @@ impl Oracle {
         let mut observed = None;
         let mut found = Vec::new();
         for mut model in self.candidates.iter().skip(first).flatten().rev().cloned() {
-            model.stop(engine, clean);
+            model.stop(engine, if clean { Shutdown::Clean } else { Shutdown::Unclean });
             match model.difference(engine) {
                 None => found.push(model),
                 Some(difference) => observed = observed.or(Some(difference)),

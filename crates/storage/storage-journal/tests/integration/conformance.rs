@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use storage::suite::Shutdown;
 use storage::{Engine, LogId, Op, SubmitError, WriteBatch, WriteMode, suite};
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::{RealFs, Vfs};
@@ -197,7 +198,7 @@ fn flushed_segments_are_reclaimed_while_old_data_stays_live() {
         let vfs = Arc::new(sim.clone());
         let options = Options { flush_threshold_segments: 3, ..options() };
         let journal = JournalEngine::open_inline(vfs, options).expect("opens");
-        model.stop(&journal, true);
+        model.stop(&journal, Shutdown::Clean);
         let commit = |model: &mut suite::Model, write: WriteBatch| {
             let expected = model.apply(&write);
             assert_eq!(suite::commit(&journal, write), expected);
@@ -224,7 +225,7 @@ fn flushed_segments_are_reclaimed_while_old_data_stays_live() {
     // data files.
     assert!(most < (8 + 7 + 2) * (128 << 10) + (1 << 20), "{most} bytes at most");
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
-    model.stop(&journal, true);
+    model.stop(&journal, Shutdown::Clean);
     assert_eq!(model.difference(&journal), None);
 }
 
@@ -246,7 +247,7 @@ fn random_writes_survive_flushes_and_restarts() {
             };
             let journal =
                 JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("opens");
-            model.stop(&journal, true);
+            model.stop(&journal, Shutdown::Clean);
             assert_eq!(model.difference(&journal), None, "seed {seed} round {round}: opened");
             for step in 0..150 {
                 let write = generator.write(&model);

@@ -59,20 +59,32 @@ impl CatalogWriter {
     ) -> Self {
         let is_encrypted = store.keys().current_id().is_some();
         let redact: RedactRow = if is_encrypted { |_, _, value, _| Some(value) } else { redact };
-        let (directory, parts) = Default::default();
         let cluster = cluster.map(|id| format!("{id:032x}"));
-        Self { store, shard, cluster, redact, directory, parts, checks: 0, created_ms: 0 }
+        Self {
+            store,
+            shard,
+            cluster,
+            redact,
+            directory: String::new(),
+            parts: [Vec::new(), Vec::new()],
+            checks: 0,
+            created_ms: 0,
+        }
     }
 
+    /// Stores a catalog in both repositories of the epoch, and then deletes the older catalogs.
     fn write(&mut self, epoch: TierEpoch, snapshot: &CatalogSnapshot) -> Result<(), BackupError> {
         let namespace = format!("{ROOT}/{:032x}", epoch.namespace);
         let directory = |epoch: u32| format!("{namespace}/{epoch:010}");
         let repositories = repositories(&self.store, &directory(epoch.epoch));
+
         // After a failure, all parts are uploaded again.
         let previous = std::mem::take(&mut self.parts);
         let stored = previous.iter().flatten().map(|part| (part.name.clone(), part.length));
-        let mut uploads =
-            repositories.each_ref().map(|it| Upload::new(it, stored.clone().collect()));
+        let mut uploads = repositories
+            .each_ref()
+            .map(|repository| Upload::new(repository, stored.clone().collect()));
+
         let mut parts = [Vec::new(), Vec::new()];
         let mut omitted = BTreeSet::new();
         snapshot.encode::<BackupError>(
@@ -85,6 +97,8 @@ impl CatalogWriter {
             },
         )?;
         let uploaded_bytes = uploads.into_iter().map(Upload::finish).sum::<Result<u64, _>>()?;
+
+        // Parts are named by their content, so equal parts need no new manifest.
         if parts != previous {
             let Clocks { engine_ms, wall_ms } = snapshot.clocks;
             let shard = self.shard;
@@ -105,13 +119,18 @@ impl CatalogWriter {
                     shards: Vec::new(),
                 })?;
             }
+
             // Rows can have payloads, such as retained messages, so no older catalog is kept.
             let needed: HashSet<_> = parts.iter().flatten().map(|part| &part.name).collect();
-            let later = directory(epoch.epoch + 1);
-            for object in older.iter().filter(|it| it.name < later && !needed.contains(&it.name)) {
-                PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
+            // Later epochs belong to a successor of this leader.
+            let next_epoch = directory(epoch.epoch + 1);
+            for object in older {
+                if object.name < next_epoch && !needed.contains(&object.name) {
+                    PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
+                }
             }
         }
+
         self.directory = directory(epoch.epoch);
         self.parts = parts;
         Ok(())
@@ -123,6 +142,7 @@ impl CatalogWriter {
         for (repository, parts) in
             repositories(&self.store, &self.directory).iter().zip(&self.parts)
         {
+            // There are no parts before the first upload and after a failure.
             let Some(index) = self.checks.checked_rem(parts.len()) else { continue };
             let missing = || ObjectError::NotFound(format!("{}/manifests", self.directory));
             repository.newest()?.ok_or_else(missing)?;
@@ -190,16 +210,20 @@ impl StoredCatalog {
     ///
     /// Returns the error of the listing.
     pub fn list(store: &Arc<RemoteStore>) -> Result<Vec<Self>, ObjectError> {
+        /// Returns the namespace and the epoch directory of a manifest, or `None` for other
+        /// objects.
         fn parse(object: &ObjectInfo) -> Option<(&str, &str)> {
             let (root, id) = object.name.split_once("/manifests/")?;
             is_backup_id(id)
                 .then_some((root.split('/').nth(1)?, root.trim_end_matches(COPY_SUFFIX)))
         }
+
         let objects = PendingRequest::start(|done| store.list(ROOT, done)).wait()?;
         let mut epochs = BTreeMap::<_, BTreeSet<_>>::new();
         for (namespace, root) in objects.iter().filter_map(parse) {
             epochs.entry(namespace).or_default().insert(root);
         }
+
         let catalogs = epochs.into_iter().map(|(namespace, roots)| Self {
             namespace: namespace.to_owned(),
             repositories: roots.iter().rev().map(|root| repositories(store, root)).collect(),
@@ -218,6 +242,7 @@ impl StoredCatalog {
             let manifest = from.newest()?.ok_or_else(missing)?;
             read(from, manifest.catalog.ok_or_else(missing)?, manifest.summary.id)
         };
+
         let mut first_error = None;
         for copies in &self.repositories {
             let mut is_outage = false;

@@ -76,6 +76,7 @@ impl Manifest {
         struct Versioned {
             version: u32,
         }
+
         let invalid = |error: serde_json::Error| format!("it is not a backup manifest: {error}");
         match serde_json::from_slice::<Versioned>(json).map_err(invalid)?.version {
             VERSION => serde_json::from_slice(json).map_err(invalid),
@@ -97,6 +98,7 @@ impl Manifest {
             data_shards: shards.iter().filter(|copy| copy.shard > 0).count() as u64,
             ..summary
         };
+
         let meta = shards.iter().position(|copy| copy.shard == 0)?;
         let ShardCopy { files, objects, .. } = shards.remove(meta);
         Some(Self { version: VERSION, summary, files, objects, catalog: None, shards })

@@ -79,8 +79,13 @@ pub struct Backups {
 impl Backups {
     /// Creates the service. It has a thread only while an operation runs.
     pub fn new(repository: Repository) -> Self {
-        let (latest, progress, failures, last_success_ms) = Default::default();
-        Self { repository, latest, progress, failures, last_success_ms }
+        Self {
+            repository,
+            latest: Mutex::default(),
+            progress: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+            last_success_ms: AtomicU64::new(0),
+        }
     }
 
     /// Returns the repository.
@@ -130,12 +135,15 @@ impl Backups {
         now_ms: i64,
     ) -> Result<OperationStatus, BackupError> {
         let mut latest = self.latest();
-        if let Some(running) = latest.as_ref().filter(|one| one.state == OperationState::Running) {
+        if let Some(running) = &*latest
+            && running.state == OperationState::Running
+        {
             let OperationStatus { kind, backup, .. } = running;
             let text =
                 format!("the operation {kind} of backup {backup} is running; retry after it");
             return Err(BackupError::Refused(text));
         }
+
         let (kind, backup) = match &request {
             BackupRequest::Create { .. } => ("create", backup_id(now_ms)),
             BackupRequest::Verify(id) => ("verify", id.clone()),
@@ -144,6 +152,8 @@ impl Backups {
         let state = OperationState::Running;
         let status =
             OperationStatus { kind, backup, started_ms: now_ms, bytes: 0, lost_objects: 0, state };
+
+        // The lock is still held, so the thread cannot store its outcome before this status.
         let backups = self.clone();
         let started = status.clone();
         self.progress.store(0, Ordering::Relaxed);
@@ -153,24 +163,24 @@ impl Backups {
         Ok(status)
     }
 
+    /// Runs an operation on the calling thread, and stores its outcome as the latest status.
     fn run(&self, request: BackupRequest, mut status: OperationStatus) {
-        let repository = &self.repository;
-        let progress = &self.progress;
-        let OperationStatus { kind, backup, started_ms, .. } = &status.clone();
         let result = match request {
             BackupRequest::Create { source, kind, cluster_id } => {
                 let summary = BackupSummary {
-                    id: backup.clone(),
-                    created_ms: *started_ms,
+                    id: status.backup.clone(),
+                    created_ms: status.started_ms,
                     cluster_id,
                     is_scheduled: matches!(kind, BackupKind::Scheduled { .. }),
                     ..Default::default()
                 };
                 self.create(&*source, &summary, kind).map(|lost| status.lost_objects = lost)
             }
-            BackupRequest::Verify(id) => repository.verify(&id, progress),
-            BackupRequest::Delete(id) => repository.delete(&id, progress),
+            BackupRequest::Verify(id) => self.repository.verify(&id, &self.progress),
+            BackupRequest::Delete(id) => self.repository.delete(&id, &self.progress),
         };
+
+        let OperationStatus { kind, backup, .. } = &status;
         status.state = match result {
             Ok(()) => {
                 tracing::info!("the operation {kind} of backup {backup} is complete");
@@ -186,14 +196,15 @@ impl Backups {
         *self.latest() = Some(status);
     }
 
-    /// Returns the number of lost objects that the new backup lacks.
+    /// Creates a backup, and returns the number of lost objects that it lacks.
     fn create(
         &self,
         source: &dyn BackupSource,
         summary: &BackupSummary,
         kind: BackupKind,
     ) -> Result<u64, BackupError> {
-        // The backup of a server that has started with an empty disk would be the one to be restored.
+        // A server that has started with an empty disk must not create the newest backup by
+        // itself, because a restore selects that one by default.
         if summary.is_scheduled
             && let Some((id, Ok(newest))) = self.repository.list()?.pop()
             && newest.cluster_id != summary.cluster_id
@@ -203,9 +214,11 @@ impl Backups {
                  backup.url, or take the store over with `robust-ctl backup create`"
             )));
         }
+
         let is_full = kind == BackupKind::Full;
         let lost = self.repository.create(source, summary.clone(), is_full, &self.progress)?;
         self.last_success_ms.store(summary.created_ms.unsigned_abs(), Ordering::Relaxed);
+
         // An older backup can have the last copy of a lost object.
         if let BackupKind::Scheduled { keep } = kind
             && lost == 0
@@ -219,8 +232,9 @@ impl Backups {
 
     fn delete_expired(&self, cluster_id: &str, keep: usize) -> Result<(), BackupError> {
         let readable = self.repository.list()?.into_iter().filter_map(|(_, summary)| summary.ok());
-        let own = readable.filter(|it| it.is_scheduled && it.cluster_id == cluster_id);
-        for BackupSummary { id, .. } in own.rev().skip(keep) {
+        let scheduled =
+            readable.filter(|backup| backup.is_scheduled && backup.cluster_id == cluster_id);
+        for BackupSummary { id, .. } in scheduled.rev().skip(keep) {
             self.repository.delete(&id, &AtomicU64::new(0))?;
             tracing::info!("deleted backup {id}, because backup.keep is {keep}");
         }

@@ -84,15 +84,22 @@ impl Repository {
     /// Returns the error of the listing.
     pub fn list(&self) -> Result<Vec<ListedBackup>, ObjectError> {
         let summaries = || self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
-        let summarize = |(id, object): (String, ObjectInfo)| {
-            let known = summaries().get(&id).cloned();
-            let summary = known.map_or_else(|| Ok(self.read_manifest(&object)?.summary), Ok);
-            summaries().extend(summary.as_ref().ok().map(|one| (id.clone(), one.clone())));
-            (id, summary)
-        };
         let manifests = self.manifests()?;
         summaries().retain(|id, _| manifests.contains_key(id));
-        Ok(manifests.into_iter().map(summarize).collect())
+
+        let mut backups = Vec::with_capacity(manifests.len());
+        for (id, object) in manifests {
+            let cached = summaries().get(&id).cloned();
+            let summary = match cached {
+                Some(summary) => Ok(summary),
+                None => self.read_manifest(&object).map(|manifest| manifest.summary),
+            };
+            if let Ok(summary) = &summary {
+                summaries().insert(id.clone(), summary.clone());
+            }
+            backups.push((id, summary));
+        }
+        Ok(backups)
     }
 
     /// Returns the manifests by the id of their backup.
@@ -125,14 +132,21 @@ impl Repository {
                 let text = format!("{error}, or use --full to start again with the current key");
                 return Err(BackupError::Refused(text));
             }
+            // Without a readable manifest, all parts are uploaded again.
             Err(BackupError::Store(error)) if error.is_permanent() => None,
             newest => newest?,
         };
-        let (stored, mut damaged) = (self.stored_parts()?, self.damaged().clone());
+
+        let stored = self.stored_parts()?;
+        let mut damaged = self.damaged().clone();
         damaged.extend(options.damaged.iter().cloned());
+
         let parts = newest.iter().flat_map(Manifest::parts);
-        let parts = parts.map(|part| (part.name.clone(), part.length));
-        Ok(parts.filter(|part| stored.contains(part) && !damaged.contains(&part.0)).collect())
+        let intact = parts.filter(|part| !damaged.contains(&part.name));
+        Ok(intact
+            .map(|part| (part.name.clone(), part.length))
+            .filter(|part| stored.contains(part))
+            .collect())
     }
 
     pub(super) fn manifest(&self, id: &str) -> Result<Manifest, BackupError> {
@@ -156,16 +170,26 @@ impl Repository {
         parts: impl IntoIterator<Item = &'a Part>,
         mut take: impl FnMut(Bytes) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
+        // The iterator is lazy: taking a part from it starts the download.
         let mut parts = parts.into_iter().map(|part| (part, get(&*self.store, &part.object())));
         let mut requests: VecDeque<_> = parts.by_ref().take(REQUESTS_MAX).collect();
         while let Some((part, request)) = requests.pop_front() {
             let content = request.wait();
-            requests.extend(parts.next());
+            if let Some(next) = parts.next() {
+                requests.push_back(next);
+            }
+
             let checked = content.and_then(|content| part.check(&content).map(|()| content));
             match &checked {
-                Ok(_) => self.damaged().remove(&part.name),
-                Err(error) => error.is_permanent() && self.damaged().insert(part.name.clone()),
-            };
+                Ok(_) => {
+                    self.damaged().remove(&part.name);
+                }
+                Err(error) if error.is_permanent() => {
+                    self.damaged().insert(part.name.clone());
+                }
+                // An outage says nothing about the part.
+                Err(_) => {}
+            }
             take(checked?)?;
         }
         Ok(())
@@ -184,6 +208,7 @@ impl Repository {
         let manifest = Manifest::of_copies(summary, source.upload(self, &options, progress)?);
         let manifest = manifest.ok_or_else(|| BackupError::Refused("it lacks shard 0".into()))?;
         self.finish(&manifest)?;
+
         // The damaged parts that this backup contains were uploaded again, possibly by other nodes.
         for part in manifest.parts().filter(|part| options.damaged.contains(&part.name)) {
             self.damaged().remove(&part.name);
@@ -206,6 +231,7 @@ impl Repository {
         let stored = if options.is_full { HashSet::new() } else { self.reusable_parts(options)? };
         let mut upload = Upload::new(self, stored);
         let files = upload.files(&pinned.files, report)?;
+
         // The files can refer to every object that was not released before they were pinned.
         let mut rows = ObjectRow::all(&**journal)?;
         rows.retain(|row| !released.contains(&row.id));
@@ -214,6 +240,7 @@ impl Repository {
             (_, _) if rows.is_empty() => Vec::new(),
             (_, _) => return Err(BackupError::Refused("the object tier is not configured".into())),
         };
+
         let lost_objects = (rows.len() - objects.len()) as u64;
         let uploaded_bytes = upload.finish()?;
         Ok(ShardCopy { shard: *shard, files, objects, uploaded_bytes, lost_objects })
@@ -226,6 +253,7 @@ impl Repository {
         {
             return Err(ObjectError::NotFound(part.name.clone()).into());
         }
+
         let content = serde_json::to_vec(manifest).map_err(io::Error::other)?;
         let name = format!("{}/{}", self.manifests, manifest.summary.id);
         Ok(PendingRequest::start(|done| self.store.put(&name, content.into(), done)).wait()?)
@@ -244,7 +272,8 @@ impl Repository {
         let delete = |name: &str| PendingRequest::start(|done| self.store.delete(name, done));
         let mut unused: BTreeMap<_, _> = self.stored_parts()?.into_iter().collect();
         let mut manifests = self.manifests()?;
-        let own = manifests.remove(id).ok_or_else(|| BackupError::NotFound(id.to_owned()))?;
+        let deleted = manifests.remove(id).ok_or_else(|| BackupError::NotFound(id.to_owned()))?;
+
         for (other, object) in &manifests {
             match self.read_manifest(object) {
                 Ok(manifest) => {
@@ -252,6 +281,7 @@ impl Repository {
                         unused.remove(&part.name);
                     }
                 }
+                // An unreadable manifest can refer to any part.
                 Err(BackupError::Store(error)) if error.is_permanent() => {
                     tracing::warn!("no data is freed until backup {other} is deleted too: {error}");
                     unused.clear();
@@ -259,7 +289,9 @@ impl Repository {
                 Err(error) => return Err(error),
             }
         }
-        delete(&own.name).wait()?;
+
+        // The manifest goes first, so that an interruption leaves no backup without its data.
+        delete(&deleted.name).wait()?;
         for (name, length) in unused {
             delete(&name).wait()?;
             progress.fetch_add(length, Ordering::Relaxed);
@@ -297,19 +329,25 @@ impl<'a> Upload<'a> {
         Ok(self.new.iter().map(|part| part.length).sum())
     }
 
+    /// Verifies the pinned files, and starts the uploads of their parts.
     fn files(
         &mut self,
         set: &FileSet,
         report: &ReportProgress<'_>,
     ) -> Result<Vec<FileEntry>, BackupError> {
-        let mut files = Vec::new();
-        let unreadable = |error: io::Error| match error.kind() == io::ErrorKind::InvalidData {
-            true => BackupError::Damaged(error),
-            false => BackupError::Io(error),
+        let unreadable = |error: io::Error| {
+            if error.kind() == io::ErrorKind::InvalidData {
+                BackupError::Damaged(error)
+            } else {
+                BackupError::Io(error)
+            }
         };
+
+        let mut files = Vec::new();
         for file in set.files().map_err(unreadable)? {
             // The checksums of the parts would only preserve the damage.
             set.verify(&file).map_err(unreadable)?;
+
             let reader = set.open(&file)?;
             let mut parts = Vec::new();
             let mut position = 0;
@@ -328,6 +366,7 @@ impl<'a> Upload<'a> {
         Ok(files)
     }
 
+    /// Copies the objects of the tier that the repository lacks. The result omits the lost ones.
     fn objects(
         &mut self,
         tier: &ObjectTier,
@@ -338,19 +377,24 @@ impl<'a> Upload<'a> {
         let mut objects = Vec::new();
         let mut unknown_keys = UnknownKeys::default();
         for ObjectRow { id, link, length, .. } in rows {
-            let (place, pack) = epoch.locate(*id, *link);
-            let name = self.name(&format!("{:032x}-{pack:016x}", place.namespace));
+            let (owner, pack) = epoch.locate(*id, *link);
+            let name = self.name(&format!("{:032x}-{pack:016x}", owner.namespace));
             let part = Part { name, length: *length, sha256: None };
+
             if !self.stored.contains(&(part.name.clone(), part.length)) {
-                let read = get(&**tier.store(), &place.object(pack, *length)).wait();
-                match read.inspect_err(|error| tier.report_failure(*id, error)) {
-                    Err(error) if unknown_keys.is_loss(&error) => {
+                match get(&**tier.store(), &owner.object(pack, *length)).wait() {
+                    Ok(content) => self.put(&part, content)?,
+                    Err(error) => {
+                        tier.report_failure(*id, &error);
+                        if !unknown_keys.is_loss(&error) {
+                            return Err(error.into());
+                        }
                         tracing::error!("{error}; the backup continues without it");
                         continue;
                     }
-                    read => self.put(&part, read?)?,
                 }
             }
+
             objects.push(ObjectEntry { id: *id, part });
             report(*length)?;
         }

@@ -49,6 +49,7 @@ impl RestoreTarget<'_> {
         self.vfs.fsync_dir("")?;
         let options = Options { tier: None, ..self.options };
         storage_journal::detach(self.vfs.clone(), options).map_err(refused)?;
+        // The seed of the segment UUIDs must differ between two starts.
         let options = Options { seed: options.seed.wrapping_add(1), ..options };
         JournalEngine::open_inline(self.vfs.clone(), options).map_err(refused)
     }
@@ -108,6 +109,8 @@ impl<'a> StoredBackup<'a> {
         let mut sizes: Vec<_> =
             self.shards.iter().map(|(id, it)| (*id, it.local_bytes())).collect();
         sizes.sort_by_key(|(id, bytes)| (*id != 0, Reverse(*bytes)));
+
+        // Shard 0 and then the largest shards are each added to the group that is smallest so far.
         let mut groups = vec![(0, BTreeSet::new()); count];
         for (id, bytes) in sizes {
             if let Some((total, ids)) = groups.iter_mut().min_by_key(|(total, _)| *total) {
@@ -143,22 +146,42 @@ impl StoredShard<'_> {
     ) -> Result<(JournalEngine, Vec<ObjectError>), BackupError> {
         self.write_files(&*target.vfs, |_| true)?;
         let journal = target.open()?;
-        let mut lost = Vec::new();
-        if let Some((store, old)) = target.tier.zip(TierEpoch::of(&journal)?) {
-            let copies: HashMap<_, _> = self.objects.iter().map(|it| (it.id, &it.part)).collect();
-            let rows = ObjectRow::all(&journal)?.into_iter().filter(|it| it.delete_at_ms.is_none());
-            let (rows, lacking): (Vec<_>, Vec<_>) =
-                rows.partition(|it| copies.contains_key(&it.id));
-            lost.extend(lacking.iter().map(|row| ObjectError::NotFound(row.object(old).name)));
-            let new = TierEpoch { namespace: target.namespace, ..old };
-            let mut names = rows.iter().map(|row| row.object(new).name);
-            self.repository.read_parts(rows.iter().map(|row| copies[&row.id]), |content| {
-                let Some(name) = names.next() else { return Ok(()) };
-                Ok(PendingRequest::start(|done| store.put(&name, content, done)).wait()?)
-            })?;
-        }
+
+        let lost = match (target.tier, TierEpoch::of(&journal)?) {
+            (Some(store), Some(epoch)) => {
+                self.restore_objects(store, &journal, epoch, target.namespace)?
+            }
+            (None, _) | (_, None) => Vec::new(),
+        };
         target.change_namespace(&journal)?;
         Ok((journal, lost))
+    }
+
+    /// Uploads the objects in use to a new namespace. Returns those that the backup lacks.
+    fn restore_objects(
+        &self,
+        store: &dyn ObjectStore,
+        journal: &JournalEngine,
+        old: TierEpoch,
+        namespace: u128,
+    ) -> Result<Vec<ObjectError>, BackupError> {
+        let copies: HashMap<_, _> =
+            self.objects.iter().map(|object| (object.id, &object.part)).collect();
+        let in_use = ObjectRow::all(journal)?.into_iter().filter(|row| row.delete_at_ms.is_none());
+        let (copied, lacking): (Vec<_>, Vec<_>) =
+            in_use.partition(|row| copies.contains_key(&row.id));
+
+        let new = TierEpoch { namespace, ..old };
+        let mut names = copied.iter().map(|row| row.object(new).name);
+        self.repository.read_parts(copied.iter().map(|row| copies[&row.id]), |content| {
+            let Some(name) = names.next() else {
+                debug_assert!(false, "one part is read for each row");
+                return Ok(());
+            };
+            Ok(PendingRequest::start(|done| store.put(&name, content, done)).wait()?)
+        })?;
+
+        Ok(lacking.iter().map(|row| ObjectError::NotFound(row.object(old).name)).collect())
     }
 
     /// Restores only the checkpoint and the WAL, and leaves the data files empty. The engine has all
@@ -172,16 +195,18 @@ impl StoredShard<'_> {
         target.open()
     }
 
+    /// Creates all files of the shard. Those that are not needed stay empty.
     fn write_files(&self, vfs: &dyn Vfs, is_needed: fn(&str) -> bool) -> Result<(), BackupError> {
         for entry in &self.files {
             if entry.name.contains('/') {
                 return Err(refused(format!("invalid file name {:?}", entry.name)));
             }
             let file = vfs.create(&entry.name)?;
-            let mut position = 0;
             if !is_needed(&entry.name) {
                 continue;
             }
+
+            let mut position = 0;
             self.repository.read_parts(&entry.parts, |content| {
                 vfs::write_all(&*file, &content, position)?;
                 position += content.len() as u64;

@@ -43,6 +43,8 @@ pub const HEADER_BYTES: usize = 61;
 /// The attribute bit that marks a batch built by the broker.
 pub const BROKER_BUILT: i16 = 0x80;
 
+/// The format version.
+const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0x07;
 const LOG_APPEND_TIME: i16 = 0x08;
 const CONTROL: i16 = 0x20;
@@ -184,16 +186,19 @@ impl BatchHeader {
     pub fn decode(bytes: &[u8]) -> Result<Self, BatchError> {
         // The magic byte determines the layout of the other fields, so check it first.
         let magic = bytes.get(16).ok_or(BatchError::Length)?.cast_signed();
-        if magic != 2 {
+        if magic != MAGIC {
             return Err(BatchError::Magic(magic));
         }
+
         let mut fields = Fields { rest: bytes };
         let base = fields.i64()?.cast_unsigned();
         let length = usize::try_from(fields.i32()?).map_err(|_| BatchError::Length)?;
         if length < HEADER_BYTES - LENGTH_FROM || length > bytes.len() - LENGTH_FROM {
             return Err(BatchError::Length);
         }
+
         let leader_epoch = fields.i32()?;
+        // Skip the magic byte.
         fields.take::<1>()?;
         Ok(Self {
             base,
@@ -239,10 +244,12 @@ impl BatchHeader {
         self.attributes & LOG_APPEND_TIME != 0
     }
 
+    /// Validates the producer fields. Returns `None` if the producer is not idempotent.
     fn producer(&self) -> Result<Option<Producer>, BatchError> {
         if self.producer_id == -1 && !self.is_transactional() {
             return Ok(None);
         }
+
         let kind =
             if self.is_transactional() { BatchKind::Transactional } else { BatchKind::Idempotent };
         let count = i32::try_from(self.count).map_err(|_| BatchError::Count)?;
@@ -291,6 +298,7 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
     if crc(bytes) != Some(header.crc) {
         return Err(BatchError::Checksum);
     }
+
     if header.attributes & !(CODEC_BITS | TRANSACTIONAL) != 0 {
         return Err(BatchError::Attributes(header.attributes));
     }
@@ -299,9 +307,12 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
         return Err(BatchError::Count);
     }
     let producer = header.producer()?;
+
+    // The count alone can exceed the memory limit, so it is checked before the decompression.
     let too_large = BatchError::TooLarge(limits.decoded_bytes);
     let records_bytes = (header.count as usize).saturating_mul(DECODED_RECORD_BYTES);
     let mut memory_left = limits.decoded_bytes.checked_sub(records_bytes).ok_or(too_large)?;
+
     let block = iter::block(bytes, &header, limits.decode)?;
     let mut rest = &block[..];
     let mut checked = CheckedBatch {
@@ -312,12 +323,14 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
         producer,
         codec,
     };
+
     for index in 0..header.count {
         let record = iter::RawRecord::read(&mut rest, &header)?;
         let tail = iter::RawTail::read(record.tail)?;
         if record.offset != header.base.wrapping_add(index.into()) {
             return Err(BatchError::Record);
         }
+
         if tail.value.is_some_and(|value| value.len() > limits.message_bytes)
             || record.tail.len() > limits.message_bytes.saturating_add(RECORD_METADATA_BYTES)
         {
@@ -328,8 +341,12 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
         }
         let headers_bytes = tail.header_count.saturating_mul(DECODED_HEADER_BYTES);
         memory_left = memory_left.checked_sub(headers_bytes).ok_or(too_large)?;
+        // Parsing the headers validates them.
         tail.each_header(|_, _| {})?;
-        checked.keyless += u32::from(tail.key.is_none());
+
+        if tail.key.is_none() {
+            checked.keyless += 1;
+        }
         checked.min_timestamp_ms = checked.min_timestamp_ms.min(record.timestamp_ms);
         checked.max_timestamp_ms = checked.max_timestamp_ms.max(record.timestamp_ms);
     }

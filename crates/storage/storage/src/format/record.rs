@@ -83,6 +83,7 @@ pub fn encode_in(
     block.split().freeze()
 }
 
+/// Encodes a tail into the empty buffer `out`. [`encode_in`] describes the other parameters.
 fn put_tail(
     out: &mut BytesMut,
     block_bytes: usize,
@@ -94,10 +95,12 @@ fn put_tail(
         (Some(key), _) | (None, Address::Queue(key)) => Key::Given(key),
         (None, Address::Subject(_, subject)) => dotted.map_or(Key::Dotted(subject), Key::Given),
     };
-    let mut count = record.headers.len();
+
+    // The length is computed first, so that the tail needs at most one allocation.
+    let mut header_count = record.headers.len();
     let mut length = 0;
     each_reserved(address, record, |name, value| {
-        count += 1;
+        header_count += 1;
         length += bytes_length(Some(name)) + parts_length(value);
     });
     for header in &record.headers {
@@ -106,14 +109,15 @@ fn put_tail(
     let key_length = key.length();
     length += batch::varint_length(signed(key_length)) + key_length;
     length += bytes_length(record.value.as_deref());
-    length += batch::varint_length(signed(count));
+    length += batch::varint_length(signed(header_count));
     if out.capacity() < length {
         *out = BytesMut::with_capacity(length.max(block_bytes));
     }
+
     put_length(out, key_length);
     key.put(out);
     put_bytes(out, record.value.as_deref());
-    put_length(out, count);
+    put_length(out, header_count);
     for header in &record.headers {
         put_parts(out, stored_name(header));
         put_bytes(out, header.value.as_deref());
@@ -158,6 +162,7 @@ fn each_reserved(address: &Address, record: &Record, mut each: impl FnMut(&[u8],
     if let Some(properties) = &record.properties {
         each_property(properties, &mut each);
     }
+
     match address {
         Address::Subject(exchange, _) => {
             if let Some(exchange) = exchange.name() {
@@ -166,12 +171,15 @@ fn each_reserved(address: &Address, record: &Record, mut each: impl FnMut(&[u8],
         }
         Address::Queue(queue) => each(name::QUEUE, [queue, b""]),
     }
-    let flags = match record.guarantee {
+
+    let guarantee = match record.guarantee {
         DeliveryGuarantee::AtMostOnce => FLAG_AT_MOST_ONCE,
         DeliveryGuarantee::AtLeastOnce => 0,
         DeliveryGuarantee::ExactlyOnce => FLAG_EXACTLY_ONCE,
-    } | if record.retain { FLAG_RETAIN } else { 0 }
-        | if record.key.is_some() { FLAG_OWN_KEY } else { 0 };
+    };
+    let retain = if record.retain { FLAG_RETAIN } else { 0 };
+    let own_key = if record.key.is_some() { FLAG_OWN_KEY } else { 0 };
+    let flags = guarantee | retain | own_key;
     if flags != 0 {
         each(name::FLAGS, [&[flags], b""]);
     }
@@ -192,34 +200,27 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         properties: None,
     };
     if !trusted {
-        record.headers = view
-            .headers
-            .iter()
-            .map(|(name, value)| Header { name: name.clone(), value: value.clone() })
-            .collect();
-        for header in &record.headers {
-            let Some(value) = &header.value else { continue };
-            if header.name.eq_ignore_ascii_case(b"content-type") {
-                record.properties.get_or_insert_default().content_type = Some(value.clone());
-            } else if header.name.eq_ignore_ascii_case(b"correlation-id") {
-                record.properties.get_or_insert_default().correlation = Some(value.clone());
-            }
-        }
+        copy_client_headers(view, &mut record);
         return (Address::shared(subject.clone()), record);
     }
+
     let mut reader = ReservedHeaders::default();
     for (name, value) in &view.headers {
-        match value {
-            _ if name.starts_with(name::ESCAPE) => {
-                let name = name.slice(name::ESCAPE.len()..);
-                record.headers.push(Header { name, value: value.clone() });
-            }
-            Some(value) if name.starts_with(name::PREFIX) => reader.take(name, value),
-            _ => record.headers.push(Header { name: name.clone(), value: value.clone() }),
+        if name.starts_with(name::ESCAPE) {
+            let name = name.slice(name::ESCAPE.len()..);
+            record.headers.push(Header { name, value: value.clone() });
+        } else if let Some(value) = value
+            && name.starts_with(name::PREFIX)
+        {
+            reader.take(name, value);
+        } else {
+            record.headers.push(Header { name: name.clone(), value: value.clone() });
         }
     }
+
     record.properties = reader.properties;
     if reader.flags & FLAG_OWN_KEY == 0 {
+        // The stored key is only the subject or the queue name; see `encode`.
         record.key = None;
     }
     record.retain = reader.flags & FLAG_RETAIN != 0;
@@ -230,11 +231,31 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
     } else {
         DeliveryGuarantee::AtLeastOnce
     };
+
     let address = match reader.queue {
         Some(queue) => Address::Queue(queue),
         None => Address::Subject(reader.exchange, subject.clone()),
     };
     (address, record)
+}
+
+/// Copies all headers of a record in a client's batch. Two common ones also become properties.
+#[inline]
+fn copy_client_headers(view: &RecordView, record: &mut Record) {
+    record.headers = view
+        .headers
+        .iter()
+        .map(|(name, value)| Header { name: name.clone(), value: value.clone() })
+        .collect();
+
+    for header in &record.headers {
+        let Some(value) = &header.value else { continue };
+        if header.name.eq_ignore_ascii_case(b"content-type") {
+            record.properties.get_or_insert_default().content_type = Some(value.clone());
+        } else if header.name.eq_ignore_ascii_case(b"correlation-id") {
+            record.properties.get_or_insert_default().correlation = Some(value.clone());
+        }
+    }
 }
 
 /// Rewrites a client's batch so that each record names the subject to which it was published. The
@@ -254,16 +275,22 @@ pub fn with_published_subject(
     if per_record.saturating_mul(original.count as usize) > added_bytes_max {
         return Err(BatchError::TooLarge(added_bytes_max));
     }
+
     let rewritten = batch::rewritten(sent, |view| {
-        let (address, mut record) = decode(subject, view, false);
+        let is_trusted = false;
+        let (address, mut record) = decode(subject, view, is_trusted);
         record.properties_mut().published_subject = Some(subject.clone());
+
+        // The result is trusted, so no header of the client may look like a reserved one.
         let escaped = |header: &Header| (stored_name(header).concat().into(), header.value.clone());
         view.headers = record.headers.iter().map(escaped).collect();
         each_reserved(&address, &record, |name, value| {
             view.headers.push((Bytes::copy_from_slice(name), Some(value.concat().into())));
         });
+        // Every record is kept.
         true
     })?;
+
     let rewritten = rewritten.ok_or(BatchError::Count)?;
     let trusted = batch::as_broker_built(&rewritten, &BatchHeader::decode(&rewritten)?);
     Ok(batch::with_codec(trusted, original.codec()?))
@@ -280,9 +307,11 @@ struct ReservedHeaders {
 }
 
 impl ReservedHeaders {
+    /// Decodes one reserved header. An unknown name is ignored.
     fn take(&mut self, name: &Bytes, value: &Bytes) {
         let number = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok());
         let text = || std::str::from_utf8(value).unwrap_or_default();
+
         match &name[..] {
             name::FLAGS => self.flags = value.first().copied().unwrap_or_default(),
             name::EXCHANGE => self.exchange = Exchange::named(text()),
@@ -304,24 +333,19 @@ impl ReservedHeaders {
             name::TEXT => self.properties().text = true,
             name::REPLY_QUEUE => self.properties().reply_to = Some(Address::Queue(value.clone())),
             name::REPLY_TO => {
+                // The header with the exchange, if there is one, precedes this header.
                 let exchange = std::mem::take(&mut self.reply_exchange);
                 self.properties().reply_to =
                     render::dotted::parse(value).ok().map(|s| Address::Subject(exchange, s));
             }
-            name::RAW_PROPERTIES => {
-                let raw = value.split_first().and_then(|(&origin, _)| {
-                    Some(RawProperties {
-                        protocol: SourceProtocol::from_byte(origin)?,
-                        block: value.slice(1..),
-                    })
-                });
-                self.properties().raw = raw;
-            }
+            name::RAW_PROPERTIES => self.properties().raw = read_raw_properties(value),
             name::QUEUE_TTL => self.properties().queue_ttl = read_queue_ttl(text()),
             name::DEATH => {
                 let deaths = &mut self.properties().deaths;
-                if deaths.len() < DEATHS_MAX {
-                    deaths.extend(death::read(value));
+                if deaths.len() < DEATHS_MAX
+                    && let Some(death) = death::read(value)
+                {
+                    deaths.push(death);
                 }
             }
             _ => {}
@@ -337,6 +361,7 @@ impl ReservedHeaders {
     }
 }
 
+/// Calls `each` with the name and the two-part value of the header of every property that is set.
 fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2])) {
     let mut put = |name, value: Option<&[u8]>| {
         if let Some(value) = value {
@@ -352,6 +377,7 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
         Some(Address::Queue(queue)) => put(name::REPLY_QUEUE, Some(queue)),
         None => {}
     }
+
     put(name::CORRELATION, properties.correlation.as_deref());
     if let Some(at) = properties.expires_at_ms {
         put(name::EXPIRES, Some(at.to_string().as_bytes()));
@@ -360,13 +386,19 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
     if let Some(priority) = properties.priority {
         put(name::PRIORITY, Some(priority.to_string().as_bytes()));
     }
+
     put(name::SCHEDULE_AUTHOR, properties.schedule_author.as_deref());
     put(name::PUBLISHED_SUBJECT, properties.published_subject.as_ref().map(Subject::as_bytes));
     if let Some(Sender { client, user }) = properties.sender.as_deref() {
         put(name::SENDER_CLIENT, Some(client));
-        put(name::SENDER_USER, Some(&user[..]).filter(|user| !user.is_empty()));
+        if !user.is_empty() {
+            put(name::SENDER_USER, Some(&user[..]));
+        }
     }
-    put(name::TEXT, properties.text.then_some(b"1"));
+    if properties.text {
+        put(name::TEXT, Some(b"1"));
+    }
+
     if let Some(raw) = &properties.raw {
         each(name::RAW_PROPERTIES, [&[raw.protocol as u8], &raw.block]);
     }
@@ -376,6 +408,13 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
     for death in &properties.deaths {
         each(name::DEATH, [&death::write(death), b""]);
     }
+}
+
+/// Decodes `[protocol: u8][block]`.
+#[inline]
+fn read_raw_properties(value: &Bytes) -> Option<RawProperties> {
+    let protocol = SourceProtocol::from_byte(*value.first()?)?;
+    Some(RawProperties { protocol, block: value.slice(1..) })
 }
 
 /// Formats the TTL as `since` or `since ttl`.
@@ -409,6 +448,7 @@ mod death {
     const FIRST: u8 = 1;
     const TTL: u8 = 2;
     const TO_QUEUE: u8 = 4;
+    /// The size of the fields before the three names.
     const FIXED: usize = 26;
 
     pub(super) fn write(death: &Death) -> Bytes {
@@ -418,6 +458,7 @@ mod death {
             }
             Address::Queue(queue) => (&b""[..], &queue[..], TO_QUEUE),
         };
+
         let mut out = BytesMut::with_capacity(64 + death.queue.len() + exchange.len() + name.len());
         out.put_u8(death.reason as u8);
         let first = if death.first { FIRST } else { 0 };
@@ -426,6 +467,7 @@ mod death {
         out.put_u64_le(death.count);
         out.put_i64_le(death.time_ms);
         out.put_u64_le(death.ttl_ms.unwrap_or_default());
+
         for field in [&death.queue[..], exchange, name] {
             out.put_u32_le(u32::try_from(field.len()).expect("names are far shorter than 4 GiB"));
             out.put_slice(field);
@@ -443,13 +485,18 @@ mod death {
         let count = rest.get_u64_le();
         let time_ms = rest.get_i64_le();
         let ttl = rest.get_u64_le();
+
         let mut field = || {
-            let length = if rest.len() < 4 { return None } else { rest.get_u32_le() as usize };
-            (length <= rest.len()).then(|| rest.split_to(length))
+            let length = rest.try_get_u32_le().ok()? as usize;
+            if length > rest.len() {
+                return None;
+            }
+            Some(rest.split_to(length))
         };
         let queue = field()?;
         let exchange = field()?;
         let name = field()?;
+
         let address = if flags & TO_QUEUE != 0 {
             Address::Queue(name)
         } else {

@@ -142,6 +142,7 @@ impl<P> Repr<P> {
         else {
             return None;
         };
+
         Some(BatchView {
             base: *base,
             last: *last,
@@ -153,6 +154,7 @@ impl<P> Repr<P> {
         })
     }
 
+    /// Returns the inline extent, if the index has that form.
     fn extent(&self) -> Option<Extent> {
         let Self::Extent {
             bytes,
@@ -167,6 +169,7 @@ impl<P> Repr<P> {
         else {
             return None;
         };
+
         Some(Extent {
             base: *base,
             last: base + u64::from(*last_delta),
@@ -194,6 +197,7 @@ impl<P> Many<P> {
         self.extents = extents.into();
     }
 
+    /// Converts the index to the most compact form that can hold its entries.
     fn into_repr(mut self: Box<Self>) -> Repr<P> {
         let single = match &*self.extents {
             [] => match self.wal.take_single() {
@@ -274,9 +278,11 @@ impl<P> BatchIndex<P> {
     pub(super) fn remove(&mut self, base: Offset) -> Option<(P, Column)> {
         if let Repr::Many(many) = &mut self.0 {
             let removed = many.wal.remove(base)?;
+            // The remaining entries might fit an inline form.
             self.change(|_| {});
             return Some(removed);
         }
+
         self.0.batch().filter(|batch| batch.base == base)?;
         match std::mem::replace(&mut self.0, Repr::Empty) {
             Repr::Batch { slot, location, .. } => Some((location, Column::One(slot))),

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use super::mutation::Mutation;
 use super::planner::Planner;
+use super::retention::OffsetBounds;
 use super::size_index::{NO_SIZES, SizeIndex, completed_sizes};
 use super::{Location, discards_new};
 use crate::engine::{Append, Body, LogId, Offset, RetentionPolicy, StoredRecord, SubmitError};
@@ -25,24 +26,33 @@ impl Usage {
     /// Returns the usage of an append of `count` records, without the unwanted ones.
     pub(super) fn of_append(append: &Append, count: u32) -> Self {
         let unwanted = append.rules.as_ref().map_or(&[][..], |rules| &rules.unwanted);
-        let add = |sum: Self, (records, bytes): (u64, u64)| Self {
-            records: sum.records + records,
-            bytes: sum.bytes + bytes,
-        };
-        let singles = |records: &[StoredRecord]| {
-            let wanted = (0..).zip(records).filter(|(at, _)| !ranges::contains(unwanted, *at));
-            wanted.map(|(_, record)| (1, record_size(&record.tail))).fold(Self::default(), add)
-        };
         match &append.body {
-            Body::Record(record) => singles(std::slice::from_ref(record)),
-            Body::Records(records) => singles(records),
+            Body::Record(record) => Self::of_records(std::slice::from_ref(record), unwanted),
+            Body::Records(records) => Self::of_records(records, unwanted),
             Body::Batch { bytes, .. } => {
                 let run = SizeRun::batch(0, count, bytes);
                 let wanted = ranges::gaps(&run.offsets(), unwanted);
-                let parts = wanted.iter().filter_map(|range| run.within(range));
-                parts.map(|part| (part.count, part.bytes)).fold(Self::default(), add)
+                let mut usage = Self::default();
+                for part in wanted.iter().filter_map(|range| run.within(range)) {
+                    usage.records += part.count;
+                    usage.bytes += part.bytes;
+                }
+                usage
             }
         }
+    }
+
+    /// Returns the usage of the records whose indexes are not in `unwanted`.
+    #[inline]
+    fn of_records(records: &[StoredRecord], unwanted: &[Range<u64>]) -> Self {
+        let mut usage = Self::default();
+        for (index, record) in (0..).zip(records) {
+            if !ranges::contains(unwanted, index) {
+                usage.records += 1;
+                usage.bytes += record_size(&record.tail);
+            }
+        }
+        usage
     }
 }
 
@@ -55,8 +65,10 @@ impl<P: Location> Planner<'_, P> {
     /// Returns the usage of a log that discards new records, after the pending groups.
     pub(super) fn usage(&self, log: LogId) -> Usage {
         *self.usage.borrow_mut().entry(log).or_insert_with(|| {
-            let stored = self.state.existing(log).filter(|_| self.measured(log).is_none());
-            let unmeasured = stored.map_or(0, |log| log.unmeasured_bytes());
+            let unmeasured = match self.state.existing(log) {
+                Some(stored) if self.measured(log).is_none() => stored.unmeasured_bytes(),
+                Some(_) | None => 0,
+            };
             Usage { records: self.records(log), bytes: self.bytes(log) + unmeasured }
         })
     }
@@ -73,11 +85,16 @@ impl<P: Location> Planner<'_, P> {
         let records = (usage.records + added.records).saturating_sub(replaced.records);
         // As in nats-server, a larger record must fit beside the one that it replaces.
         let bytes = usage.bytes + added.bytes;
-        if (added.records > replaced.records && policy.max_records.is_some_and(|max| records > max))
-            || (added.bytes > replaced.bytes && policy.max_bytes.is_some_and(|max| bytes > max))
-        {
+
+        // A limit rejects only an append that makes the log grow.
+        let exceeds_records =
+            added.records > replaced.records && policy.max_records.is_some_and(|max| records > max);
+        let exceeds_bytes =
+            added.bytes > replaced.bytes && policy.max_bytes.is_some_and(|max| bytes > max);
+        if exceeds_records || exceeds_bytes {
             return Err(SubmitError::Limit(log));
         }
+
         *usage = Usage { records, bytes: bytes.saturating_sub(replaced.bytes) };
         Ok(())
     }
@@ -104,8 +121,10 @@ impl<P: Location> Planner<'_, P> {
         removed: &[Range<Offset>],
         reason: Option<RemovalReason>,
     ) {
-        let Some(reason) = reason.filter(|own| *own != RemovalReason::Purge) else { return };
-        let mut visible = ranges::from(removed, self.offset_bounds(log).0);
+        // Only the removals of retention are counted, not those that a client has requested.
+        let Some(reason) = reason.filter(|reason| *reason != RemovalReason::Purge) else { return };
+
+        let mut visible = ranges::from(removed, self.offset_bounds(log).first);
         for group in self.pending_logs(log) {
             visible = ranges::subtract(&visible, &group.changes.deleted);
         }
@@ -117,19 +136,25 @@ impl<P: Location> Planner<'_, P> {
     pub(super) fn discard_oldest(&mut self, log: LogId) {
         let policy = self.policy(log).filter(|policy| !discards_new(policy));
         let Some(&RetentionPolicy { max_records, max_bytes, .. }) = policy else { return };
-        // Records that exceed the limit per subject must not displace others.
-        let (first, ..) = self.offset_bounds(log);
+
+        // Records that exceed the limit per subject must not displace others, so nothing is
+        // trimmed until that limit has counted the oldest record.
+        let first = self.offset_bounds(log).first;
         let counted_from = self.subject_limit(log).map_or(0, |(_, from)| from);
-        if counted_from > first && self.skip_records(log, 1) <= counted_from {
+        let is_oldest_uncounted = counted_from > first && self.skip_records(log, 1) <= counted_from;
+        if is_oldest_uncounted {
             return;
         }
+
         let by_records =
             max_records.map(|max| self.skip_records(log, self.records(log).saturating_sub(max)));
         let by_bytes =
             max_bytes.map(|max| self.skip_bytes(log, self.bytes(log).saturating_sub(max)));
         if let Some(first) = by_records {
             // A log without capacity only holds the records that queues pin, so it discards nothing.
-            self.trim(log, first, (max_records > Some(0)).then_some(RemovalReason::MaxRecords));
+            let reason =
+                if max_records == Some(0) { None } else { Some(RemovalReason::MaxRecords) };
+            self.trim(log, first, reason);
         }
         if let Some(first) = by_bytes {
             self.trim(log, first, Some(RemovalReason::MaxBytes));
@@ -138,13 +163,14 @@ impl<P: Location> Planner<'_, P> {
 
     /// Plans [`Op::SetSizes`](crate::Op::SetSizes).
     pub(super) fn set_sizes(&mut self, log: LogId, runs: Vec<SizeRun>) {
-        let Some(stored) = self.state.existing(log).filter(|log| log.lacks_sizes()) else {
-            return self.push_mutation(Mutation::SetSizes { log, runs });
-        };
-        let mut index = Box::<SizeIndex>::default();
-        index.extend(completed_sizes(stored, &runs), 0);
-        self.pending_log_mut(log).changes.measured = Some(index);
-        self.usage.get_mut().remove(&log);
+        if let Some(stored) = self.state.existing(log)
+            && stored.lacks_sizes()
+        {
+            let mut index = Box::<SizeIndex>::default();
+            index.extend(completed_sizes(stored, &runs), 0);
+            self.pending_log_mut(log).changes.measured = Some(index);
+            self.usage.get_mut().remove(&log);
+        }
         self.push_mutation(Mutation::SetSizes { log, runs });
     }
 
@@ -160,11 +186,12 @@ impl<P: Location> Planner<'_, P> {
 
     /// Iterates in order over the committed and planned sizes in a range, ignoring planned deletes.
     fn sizes(&self, id: LogId, range: Range<Offset>) -> impl Iterator<Item = SizeRun> {
-        let (_, applied, _) = self.offset_bounds(id);
+        let applied = self.offset_bounds(id).applied;
         let groups = [self.before, Some(&self.pending)].into_iter().flatten();
         let logs = groups.filter_map(move |group| group.logs.get(&id));
         let planned = range.start.max(applied)..range.end;
         let planned = logs.flat_map(move |log| sizes::within(&log.changes.sizes, planned.clone()));
+
         let has_committed = range.start < range.end.min(applied);
         let committed = if has_committed { self.committed_sizes(id) } else { &NO_SIZES };
         committed.within(range).chain(planned)
@@ -177,7 +204,7 @@ impl<P: Location> Planner<'_, P> {
 
     /// Sums the known sizes of the visible records after the pending groups.
     fn bytes(&self, id: LogId) -> u64 {
-        let (first, applied, next) = self.offset_bounds(id);
+        let OffsetBounds { first, applied, next } = self.offset_bounds(id);
         let mut removed = self.deleted(id);
         ranges::add(&mut removed, 0..first);
         let removed: u64 = removed.into_iter().map(|range| self.bytes_in(id, range)).sum();
@@ -187,15 +214,17 @@ impl<P: Location> Planner<'_, P> {
     /// Returns the offset after the fewest visible records that have `excess` bytes. It is neither
     /// inside a client's batch nor beyond the newest record.
     fn skip_bytes(&self, id: LogId, mut excess: u64) -> Offset {
-        let (first, _, next) = self.offset_bounds(id);
+        let OffsetBounds { first, next, .. } = self.offset_bounds(id);
         if excess == 0 {
             return first;
         }
+
         let visible = ranges::gaps(&(first..next), &self.deleted(id));
         let mut runs = visible.into_iter().flat_map(|range| self.sizes(id, range)).peekable();
         while let Some(run) = runs.next() {
             let end = run.end_of_prefix(excess);
             if runs.peek().is_none() {
+                // The newest record or client batch stays, even if it exceeds the limit alone.
                 return if run.is_batch { run.base } else { end.min(run.end() - 1) };
             }
             if run.bytes >= excess {
@@ -208,11 +237,11 @@ impl<P: Location> Planner<'_, P> {
 
     /// Returns the ranges that both pending groups delete.
     pub(super) fn deleted(&self, log: LogId) -> Vec<Range<Offset>> {
-        let mut all = Vec::new();
-        let each =
-            self.pending_logs(log).flat_map(|pending| pending.changes.deleted.iter().cloned());
-        each.for_each(|range| ranges::add(&mut all, range));
-        all
+        let mut deleted = Vec::new();
+        for range in self.pending_logs(log).flat_map(|pending| &pending.changes.deleted) {
+            ranges::add(&mut deleted, range.clone());
+        }
+        deleted
     }
 
     /// Iterates over the ranges that both pending groups append.
@@ -222,7 +251,7 @@ impl<P: Location> Planner<'_, P> {
 
     /// Returns the number of visible records after the pending groups.
     pub(super) fn records(&self, id: LogId) -> u64 {
-        let (first, applied, next) = self.offset_bounds(id);
+        let OffsetBounds { first, applied, next } = self.offset_bounds(id);
         let stored = self.state.existing(id).map_or(0, |log| {
             let trimmed = log.row.first..first.min(applied);
             log.visible - if trimmed.is_empty() { 0 } else { log.live_in(&trimmed) }
@@ -236,7 +265,7 @@ impl<P: Location> Planner<'_, P> {
 
     /// Counts the committed and planned records in a range, ignoring planned deletes.
     fn live(&self, id: LogId, range: Range<Offset>) -> u64 {
-        let (_, applied, next) = self.offset_bounds(id);
+        let OffsetBounds { applied, next, .. } = self.offset_bounds(id);
         let stored = range.start..range.end.min(applied);
         let planned = range.start.max(applied)..range.end.min(next);
         let stored = match self.state.existing(id) {
@@ -256,15 +285,15 @@ impl<P: Location> Planner<'_, P> {
 
     /// Returns the offset after the first `excess` visible records.
     fn skip_records(&self, id: LogId, mut excess: u64) -> Offset {
-        let (first, applied, next) = self.offset_bounds(id);
+        let OffsetBounds { first, applied, next } = self.offset_bounds(id);
         if excess == 0 {
             return first;
         }
+
         let deleted = self.deleted(id);
-        // Between planned deletes, use the committed state's record counts.
         let mut from = first;
-        let ends = deleted.iter().cloned().chain(std::iter::once(next..next));
-        for gap in ends {
+        // Visit the part before each planned delete. An empty range ends the last part.
+        for gap in deleted.iter().cloned().chain(std::iter::once(next..next)) {
             let part = from..gap.start.max(from);
             let live = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
             if live < excess {
@@ -272,27 +301,30 @@ impl<P: Location> Planner<'_, P> {
                 from = from.max(gap.end);
                 continue;
             }
+
+            // The result is in this part, whose committed records precede the planned ones.
             let stored = part.start..part.end.min(applied);
             if let Some(log) = self.state.existing(id)
                 && !stored.is_empty()
             {
-                let here = log.live_in(&stored);
-                if here >= excess {
+                let committed = log.live_in(&stored);
+                if committed >= excess {
                     return log.skip_records(stored.start, excess);
                 }
-                excess -= here;
+                excess -= committed;
             }
-            let rest = part.start.max(applied)..part.end;
+
+            let uncommitted = part.start.max(applied)..part.end;
             let mut appended: Vec<_> = self.appended(id).collect();
             appended.sort_unstable();
             for (base, last) in appended {
-                let base = base.max(rest.start);
-                let end = (last + 1).min(rest.end);
-                let here = end.saturating_sub(base);
-                if here >= excess {
-                    return base + excess;
+                let start = base.max(uncommitted.start);
+                let end = (last + 1).min(uncommitted.end);
+                let planned = end.saturating_sub(start);
+                if planned >= excess {
+                    return start + excess;
                 }
-                excess -= here;
+                excess -= planned;
             }
         }
         next

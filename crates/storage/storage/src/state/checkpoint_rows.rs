@@ -116,15 +116,19 @@ impl<P: Location> State<P> {
             self.recount_usage(),
             "the memory usage counters are up to date"
         );
+
         let mut keys = self.dirty.take();
         keys.sort_unstable();
         keys.dedup();
+
         let mut rows = Vec::with_capacity(keys.len());
-        let mut packed = None;
+        let mut optimized_log = None;
         for key in keys {
+            // The keys are sorted, so adjacent blocks of one log share one optimization.
             if let RowKey::Deleted(log, _) | RowKey::Unpinned(log, _) = key
-                && packed.replace(log) != Some(log)
+                && optimized_log != Some(log)
             {
+                optimized_log = Some(log);
                 self.optimize_offset_sets(log);
             }
             let value = self.row_value(&key);
@@ -143,6 +147,7 @@ impl<P: Location> State<P> {
 
     /// Clears the set of changed rows. Engines without checkpoints use this.
     pub fn clear_dirty(&mut self) {
+        // A recount visits the whole state, so only some groups are checked.
         let counted = || self.usage == self.recount_usage();
         debug_assert!(
             !self.applied().is_multiple_of(256) || counted(),
@@ -158,10 +163,12 @@ impl<P: Location> State<P> {
         self.dirty.extend(keys);
     }
 
+    /// Returns the current value of a row, or `None` if the checkpoint must not have the row.
     fn row_value(&self, key: &RowKey) -> Option<RowValue> {
         // A memory log persists only its metadata, so that its offsets are not reused.
         let persistent =
             |id: &LogId| self.logs.get(*id).filter(|log| log.row.mode != WriteMode::Memory);
+
         match key {
             RowKey::Log(id) => {
                 let log = self.logs.get(*id).filter(|log| log.row.status != RowStatus::Partial)?;
@@ -178,7 +185,10 @@ impl<P: Location> State<P> {
                 let subjects = &persistent(log).filter(|log| !log.row.dropped)?.subjects;
                 let index = subjects.find(subject)?;
                 let slot = subjects.get(index)?;
-                let newest = subjects.histories().map(|all| all.newest(index)).unwrap_or_default();
+                let newest = match subjects.histories() {
+                    Some(histories) => histories.newest(index),
+                    None => Vec::new(),
+                };
                 Some(RowValue::Subject { first: slot.first, last: slot.last?, newest })
             }
             RowKey::History(log, end, subject) => {
@@ -189,20 +199,18 @@ impl<P: Location> State<P> {
                 persistent(queue)?.extra().refs.block(*block).map(RowValue::Refs)
             }
             RowKey::Deleted(log, block) => {
-                let ranges = persistent(log)?.extra().deleted.block(*block);
-                (!ranges.is_empty()).then_some(RowValue::Records(ranges))
+                records_value(persistent(log)?.extra().deleted.block(*block))
             }
             RowKey::Unpinned(log, block) => {
-                let ranges = persistent(log)?.extra().unpinned.block(*block);
-                (!ranges.is_empty()).then_some(RowValue::Records(ranges))
+                records_value(persistent(log)?.extra().unpinned.block(*block))
             }
             RowKey::Transaction(log, id) => {
                 let transactions = persistent(log)?.extra().transactions.as_ref()?;
                 transactions.open.get(id).cloned().map(RowValue::Ranges)
             }
             RowKey::Excluded(log, block) => {
-                let ranges = persistent(log)?.extra().transactions.as_ref()?.excluded.block(*block);
-                (!ranges.is_empty()).then_some(RowValue::Records(ranges))
+                let transactions = persistent(log)?.extra().transactions.as_ref()?;
+                records_value(transactions.excluded.block(*block))
             }
             RowKey::Sizes(log, key) => {
                 persistent(log)?.sizes().page(*key).map(Bytes::copy_from_slice).map(RowValue::Sizes)
@@ -214,6 +222,7 @@ impl<P: Location> State<P> {
         }
     }
 
+    /// Clears the dirty flag of a row. Only logs, subjects and table rows have one.
     fn mark_clean(&mut self, key: &RowKey) {
         match key {
             RowKey::Log(id) => {
@@ -222,6 +231,7 @@ impl<P: Location> State<P> {
                 }
             }
             RowKey::Subject(log, subject) => {
+                // The row can have changed because its log was removed.
                 let Some(log) = self.logs.get_mut(*log) else { return };
                 if let Some(slot) = log.subjects.find(subject) {
                     log.subjects.mark_clean(slot);
@@ -254,8 +264,10 @@ impl<P: Location> State<P> {
                 self.load_cursor(&name, log, &state);
             }
             (RowKey::Producer(log, id), RowValue::Producer(window)) => {
-                let new = self.log_mut(log).extra_mut().producers.insert(id, window).is_none();
-                self.usage.adjust(log, EntryKind::Producer, 0, usize::from(new));
+                let replaced = self.log_mut(log).extra_mut().producers.insert(id, window);
+                if replaced.is_none() {
+                    self.usage.adjust(log, EntryKind::Producer, 0, 1);
+                }
             }
             (RowKey::Row(table, key), RowValue::Row(value)) => {
                 self.load_table_row(&table, &key, &value);
@@ -263,7 +275,7 @@ impl<P: Location> State<P> {
             (RowKey::Subject(log, subject), RowValue::Subject { first, last, newest }) => {
                 let subjects = &mut self.log_mut(log).subjects;
                 let before = subjects.heap_subjects();
-                subjects.load(&subject, (first, last), newest);
+                subjects.load(&subject, first..last.saturating_add(1), newest);
                 let after = subjects.heap_subjects();
                 self.usage.adjust(log, EntryKind::Subject, before, after);
             }
@@ -288,7 +300,9 @@ impl<P: Location> State<P> {
             (RowKey::Transaction(log, id), RowValue::Ranges(ranges)) => {
                 let transactions =
                     self.log_mut(log).extra_mut().transactions.get_or_insert_default();
-                ranges.into_iter().for_each(|range| transactions.extend(id, range));
+                for range in ranges {
+                    transactions.extend(id, range);
+                }
             }
             (RowKey::Excluded(log, _), RowValue::Records(ranges)) => {
                 let transactions =
@@ -307,12 +321,16 @@ impl<P: Location> State<P> {
         for extent in &value.extents {
             self.count_extent(extent);
         }
+
         let log = self.log_mut(id);
         log.set_row(&value.row);
         log.visible = value.visible;
         log.visible_bytes = value.visible_bytes;
         log.bytes = value.bytes;
-        value.extents.into_iter().for_each(|extent| log.index.add_extent(extent));
+        for extent in value.extents {
+            log.index.add_extent(extent);
+        }
+
         if let Some(policy) = value.policy {
             let extra = log.extra_mut();
             extra.policy = *policy;
@@ -322,15 +340,18 @@ impl<P: Location> State<P> {
     }
 }
 
+/// Returns the row of a block of offsets. An empty block has no row.
+fn records_value(ranges: Vec<Range<Offset>>) -> Option<RowValue> {
+    (!ranges.is_empty()).then_some(RowValue::Records(ranges))
+}
+
 fn log_value<P: Location>(log: &Log<P>) -> LogValue {
     let policy = &log.extra().policy;
+    // A memory log is empty after a restart.
     let persistent = |count: u64| if log.row.mode == WriteMode::Memory { 0 } else { count };
     LogValue {
         row: log.row(),
-        policy: Some(policy)
-            .filter(|policy| **policy != RetentionPolicy::default())
-            .cloned()
-            .map(Box::new),
+        policy: (*policy != RetentionPolicy::default()).then(|| Box::new(policy.clone())),
         counted_from: log.extra().counted_from,
         visible: persistent(log.visible),
         visible_bytes: persistent(log.visible_bytes),

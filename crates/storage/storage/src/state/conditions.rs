@@ -53,14 +53,31 @@ impl<P: Location> Planner<'_, P> {
                 false => Ok(Growth::Exempt),
             };
         }
+
         let Some(rules) = append.rules.as_deref() else { return Ok(Growth::Adds) };
         self.check_expectations(log, rules)?;
         if rules.supersedes == Some(Superseded::All) {
             return Ok(Growth::ReplacesAll);
         }
+
+        // The replaced records matter only if a limit can reject the append.
         if !rules.reject_at_subject_limit && !self.can_reject(log) {
             return Ok(Growth::Adds);
         }
+        self.check_subject_limit(append, rules, count, earlier)
+    }
+
+    /// Finds the records that an append replaces under the limit per subject. Fails if its rules
+    /// forbid replacing any.
+    #[inline]
+    fn check_subject_limit(
+        &self,
+        append: &Append,
+        rules: &AppendRules,
+        count: u32,
+        earlier: &mut HashMap<(LogId, Subject), SubjectHistory>,
+    ) -> Result<Growth, SubmitError> {
+        let log = append.log;
         let Some((limit, _)) = self.subject_limit(log) else { return Ok(Growth::Adds) };
         let subject = match &append.body {
             Body::Record(record) => &record.subject,
@@ -68,43 +85,58 @@ impl<P: Location> Planner<'_, P> {
             Body::Records(_) => return Ok(Growth::Adds),
         };
         let added = Usage::of_append(append, count);
-        let Some(size) = added.bytes.checked_div(added.records) else { return Ok(Growth::Exempt) };
+        let Some(average_size) = added.bytes.checked_div(added.records) else {
+            // All records of the append are unwanted.
+            return Ok(Growth::Exempt);
+        };
+
         let history = earlier.entry((log, subject.clone())).or_default();
         let counted = self.counted_offsets(log, subject);
         let present = counted.len() - history.replaced;
-        history.added.extend(std::iter::repeat_n(size, count as usize));
+        history.added.extend(std::iter::repeat_n(average_size, count as usize));
+
+        // A rollup keeps only its own records.
         let kept = if rules.supersedes.is_some() { count.min(limit) } else { limit };
         let excess = (present + history.added.len()).saturating_sub(kept as usize);
         if excess > 0 && rules.reject_at_subject_limit && rules.supersedes.is_none() {
             return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
         }
-        let mut offsets = counted.iter().skip(history.replaced);
-        history.replaced += excess.min(present);
-        let oldest = std::iter::from_fn(|| match offsets.next() {
-            Some(offset) => Some(self.bytes_in(log, offset..offset + 1)),
-            None => history.added.pop_front(),
-        });
-        Ok(Growth::Replaces(Usage { records: excess as u64, bytes: oldest.take(excess).sum() }))
+
+        // The oldest records are replaced: first those from before the write, then its own.
+        let older = excess.min(present);
+        let mut bytes = 0;
+        for offset in counted.iter().skip(history.replaced).take(older) {
+            bytes += self.bytes_in(log, offset..offset + 1);
+        }
+        history.replaced += older;
+        bytes += history.added.drain(..excess - older).sum::<u64>();
+        Ok(Growth::Replaces(Usage { records: excess as u64, bytes }))
     }
 
+    /// Checks the end of the subject, the end of the log and the last message id that an append
+    /// expects.
     fn check_expectations(&self, log: LogId, rules: &AppendRules) -> Result<(), SubmitError> {
         let expect = |expected: Offset, actual: Offset| match expected == actual {
             true => Ok(()),
             false => Err(SubmitError::Condition(FailedCondition::End(actual))),
         };
-        let (_, _, end) = self.offset_bounds(log);
+
+        let end = self.offset_bounds(log).next;
         if let Some((filter, expected)) = &rules.expected_subject_end {
-            expect(*expected, self.last_matching(log, filter)?.map_or(0, |last| last + 1))?;
+            let subject_end = self.last_matching(log, filter)?.map_or(0, |last| last + 1);
+            expect(*expected, subject_end)?;
         }
         if let Some(expected) = rules.expected_end {
             expect(expected, end)?;
         }
-        match rules.expected_last_id {
-            Some(id) if self.find_duplicate(log, id).is_none_or(|offset| offset + 1 != end) => {
-                Err(SubmitError::Condition(FailedCondition::LastId))
+
+        if let Some(id) = rules.expected_last_id {
+            let is_last = self.find_duplicate(log, id).is_some_and(|offset| offset + 1 == end);
+            if !is_last {
+                return Err(SubmitError::Condition(FailedCondition::LastId));
             }
-            Some(_) | None => Ok(()),
         }
+        Ok(())
     }
 
     /// Returns the last visible offset that matches a filter. The planned subjects of the log must
@@ -114,39 +146,36 @@ impl<P: Location> Planner<'_, P> {
         log: LogId,
         filter: &Filter,
     ) -> Result<Option<Offset>, SubmitError> {
-        let (first, ..) = self.offset_bounds(log);
+        let first = self.offset_bounds(log).first;
         let literal = filter.as_literal();
-        let planned = match (self.planned_subjects.get(&log), &literal) {
-            (None, _) => None,
-            (Some(planned), Some(subject)) => planned.last.get(subject).copied(),
-            (Some(planned), None) if planned.last.len() > CONDITION_SUBJECTS_MAX => {
-                return Err(SubmitError::Condition(FailedCondition::Unresolved));
-            }
-            (Some(planned), None) => {
-                let matching = planned.last.iter().filter(|(subject, _)| filter.matches(subject));
-                matching.map(|(_, offset)| *offset).max()
-            }
-        };
+
+        // A planned record is newer than all committed ones.
+        let planned = self.last_planned(log, filter, literal.as_ref())?;
         let Some(stored) = self.state.existing(log) else {
             return Ok(planned.filter(|offset| *offset >= first));
         };
-        let hidden = stored.hidden(false);
+        let hidden = stored.hidden();
         let is_visible = |offset: &Offset| *offset >= first && !hidden.hides(*offset);
         if let Some(offset) = planned.filter(is_visible) {
             return Ok(Some(offset));
         }
+
+        // With a limit per subject that counts all records, the history has the previous record.
         let is_counted = self.subject_limit(log).is_some_and(|(_, from)| from <= first);
-        // `deleted` is the highest deleted offset below which a visible record might exist.
-        let mut last = None;
-        let mut deleted = None;
-        let mut visit = |subject: &Subject, end: Option<Offset>| match end {
-            Some(offset) if is_visible(&offset) => last = last.max(end),
+        let mut last_visible = None;
+        // The highest deleted offset below which a visible record might exist.
+        let mut last_unresolved = None;
+        let mut visit = |subject: &Subject, subject_last: Option<Offset>| match subject_last {
+            Some(offset) if is_visible(&offset) => last_visible = last_visible.max(Some(offset)),
+            // All records of the subject are trimmed.
             Some(offset) if offset < first => {}
             Some(_) if is_counted => {
-                last = last.max(self.counted_offsets(log, subject).iter().last());
+                last_visible = last_visible.max(self.counted_offsets(log, subject).iter().last());
             }
-            Some(_) | None => deleted = deleted.max(end),
+            Some(offset) => last_unresolved = last_unresolved.max(Some(offset)),
+            None => {}
         };
+
         if let Some(subject) = &literal {
             let slot = stored.subjects.find(subject).and_then(|slot| stored.subjects.get(slot));
             visit(subject, slot.and_then(|slot| slot.last));
@@ -158,15 +187,38 @@ impl<P: Location> Planner<'_, P> {
                 visit(&slot.subject(), slot.last);
             }
         }
-        if deleted > last {
+
+        // Only a search of the log could tell, and it would delay all other writes.
+        if last_unresolved > last_visible {
             return Err(SubmitError::Condition(FailedCondition::Unresolved));
         }
-        Ok(last)
+        Ok(last_visible)
+    }
+
+    /// Returns the last uncommitted offset that matches a filter. `literal` is the subject of a
+    /// filter without wildcards.
+    #[inline]
+    fn last_planned(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        literal: Option<&Subject>,
+    ) -> Result<Option<Offset>, SubmitError> {
+        let Some(planned) = self.planned_subjects.get(&log) else { return Ok(None) };
+        if let Some(subject) = literal {
+            return Ok(planned.last.get(subject).copied());
+        }
+
+        if planned.last.len() > CONDITION_SUBJECTS_MAX {
+            return Err(SubmitError::Condition(FailedCondition::Unresolved));
+        }
+        let matching = planned.last.iter().filter(|(subject, _)| filter.matches(subject));
+        Ok(matching.map(|(_, offset)| *offset).max())
     }
 
     /// Returns `true` if a subject might have visible records that no limit per subject counts.
     pub(super) fn has_uncounted(&self, log: LogId, subject: &Subject) -> bool {
-        let (first, ..) = self.offset_bounds(log);
+        let first = self.offset_bounds(log).first;
         self.subject_limit(log).is_none_or(|(_, from)| from > first)
             && self.last_matching(log, &Filter::literal(subject)) != Ok(None)
     }

@@ -18,7 +18,9 @@ pub(super) fn cursor_key(name: &[u8], log: LogId) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 24);
     for byte in name {
         key.push(*byte);
-        key.extend((*byte == 0).then_some(1));
+        if *byte == 0 {
+            key.push(1);
+        }
     }
     key.extend([0, 0]);
     key.extend(log.0.to_be_bytes());
@@ -68,8 +70,8 @@ impl Cursors {
         state: Option<&CursorState>,
     ) -> Option<CursorState> {
         let key = cursor_key(name, log);
-        let detailed = self.detailed.remove(&key[..]);
-        let floor = match state {
+        let old_detailed = self.detailed.remove(&key[..]);
+        let old_floor = match state {
             Some(state) => {
                 let mut value = Vec::with_capacity(10);
                 put_varint(&mut value, state.floor);
@@ -80,7 +82,8 @@ impl Cursors {
             }
             None => self.floors.remove(&key),
         };
-        detailed.or_else(|| floor.as_deref().map(floor_only))
+
+        old_detailed.or_else(|| old_floor.as_deref().map(floor_only))
     }
 
     /// Iterates in order over the cursors from a name on.

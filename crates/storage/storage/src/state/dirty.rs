@@ -58,9 +58,11 @@ impl Dirty {
         self.logs.len() + self.subjects.len + self.rows.len + self.cursors.len() + self.others.len()
     }
 
+    /// Removes and returns all keys, unsorted and possibly with duplicates.
     pub(super) fn take(&mut self) -> Vec<RowKey> {
         let mut keys = Vec::with_capacity(self.len());
         let Self { logs, subjects, rows, tables, cursors, others } = std::mem::take(self);
+
         keys.extend(logs.into_iter().map(RowKey::Log));
         keys.extend(subjects.into_pairs().map(|(log, name)| {
             let subject = Subject::from_canonical(name).expect("the name came from a subject");
@@ -70,6 +72,7 @@ impl Dirty {
             let table = usize::try_from(table).expect("the number was a position");
             RowKey::Row(tables[table].clone(), key)
         }));
+
         let mut cursor = cursors.seek(&[]);
         while let Some((key, _)) = cursor.advance() {
             let (name, log) = parse_cursor_key(key);

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::log::MARKED_GAP_MAX;
 use super::{Extent, Location, State};
 use crate::engine::{LogId, Offset, Subjects};
 
@@ -70,7 +71,10 @@ impl<P: Location> State<P> {
         let log = self.logs.get(id)?;
         let batch = log.index.at(base).filter(|batch| batch.base == base)?;
         let location = batch.location;
-        ((1..=segment_id).contains(&location.segment_id())).then(|| FlushCandidate {
+
+        // Segment 0 stands for a batch that is only in memory.
+        let is_in_segments = (1..=segment_id).contains(&location.segment_id());
+        is_in_segments.then(|| FlushCandidate {
             base,
             last: batch.last,
             max_timestamp_ms: batch.max_timestamp_ms,
@@ -86,13 +90,14 @@ impl<P: Location> State<P> {
         if log.row.dropped || gap.end <= log.row.first {
             return true;
         }
-        let hidden = log.hidden(false);
-        gap.end - gap.start <= 1 << 16 && gap.into_iter().all(|at| hidden.hides(at))
+        let hidden = log.hidden();
+        gap.end - gap.start <= MARKED_GAP_MAX && gap.into_iter().all(|offset| hidden.hides(offset))
     }
 
     /// Replaces flushed WAL batches with their extent. The extent is freed at once if none of its
     /// records is live.
     pub fn add_extent(&mut self, id: LogId, extent: Extent) {
+        // The log can have been dropped while the data file was written.
         let Some(log) = self.logs.get_mut(id) else { return };
         log.add_extent(extent);
         self.count_extent(&extent);
@@ -103,6 +108,7 @@ impl<P: Location> State<P> {
 
     /// Removes an extent. The caller must add its replacements under the same lock.
     pub fn remove_extent(&mut self, id: LogId, extent: &Extent) {
+        // The log can have been dropped since the caller looked up the extent.
         let Some(log) = self.logs.get_mut(id) else { return };
         if log.remove_extent(extent) {
             self.uncount_extent(extent);

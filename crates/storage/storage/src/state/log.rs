@@ -120,6 +120,13 @@ impl DeletedOffsets {
     }
 }
 
+/// Whether the counters of a log already include a batch that is added to its index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BatchAccounting {
+    New,
+    InCheckpoint,
+}
+
 #[derive(Debug)]
 pub(super) struct Log<P> {
     pub(super) row: Row,
@@ -215,11 +222,13 @@ impl Extra {
             transactions,
             sizes,
         } = self;
+
         refs.is_empty()
             && ref_counts.is_empty()
             && producers.is_empty()
             && floors.is_empty()
-            && deleted.last().or(unpinned.last()).is_none()
+            && deleted.last().is_none()
+            && unpinned.last().is_none()
             && *counted_from == 0
             && dedup.order.is_empty()
             && dedup.seen.is_empty()
@@ -239,6 +248,13 @@ pub(super) struct DedupWindow {
     order: VecDeque<(i64, u128)>,
 }
 
+/// A message id in a [`DedupWindow`], with the offset and the append time of its record.
+pub(super) struct DedupEntry {
+    pub(super) id: u128,
+    pub(super) offset: Offset,
+    pub(super) at_ms: i64,
+}
+
 /// Maximum number of message ids per log. Beyond it, the oldest are evicted.
 const DEDUP_IDS_MAX: usize = 1 << 20;
 /// The size toward which a log's window shrinks while the total over all logs exceeds its budget.
@@ -252,37 +268,40 @@ impl DedupWindow {
         id: u128,
         offset: Offset,
         at_ms: i64,
-        for_ms: u64,
+        window_ms: u64,
         over_budget: bool,
     ) -> Vec<u128> {
         self.seen.insert(id, (offset, at_ms));
         self.order.push_back((at_ms, id));
-        let oldest = at_ms.saturating_sub_unsigned(for_ms);
-        let mut removed = Vec::new();
-        while let Some((at, old)) = self.order.front().copied()
-            && (at < oldest
-                || self.order.len() > DEDUP_IDS_MAX
-                || (over_budget
-                    && removed.len() < 2
-                    && self.order.len() > DEDUP_IDS_MAX_OVER_BUDGET))
-        {
+
+        let window_start_ms = at_ms.saturating_sub_unsigned(window_ms);
+        let mut evicted = Vec::new();
+        while let Some((oldest_ms, oldest_id)) = self.order.front().copied() {
+            let is_expired = oldest_ms < window_start_ms;
+            let must_shrink = over_budget && evicted.len() < 2;
+            let max = if must_shrink { DEDUP_IDS_MAX_OVER_BUDGET } else { DEDUP_IDS_MAX };
+            if !is_expired && self.order.len() <= max {
+                break;
+            }
+
             self.order.pop_front();
-            if self.seen.get(&old).is_some_and(|(_, seen)| *seen == at) {
-                if at >= oldest {
+            // An id that was added again stays until its newer entry is evicted.
+            if self.seen.get(&oldest_id).is_some_and(|(_, seen_ms)| *seen_ms == oldest_ms) {
+                if !is_expired {
                     model::reached_limits::report("message ids in deduplication windows");
                 }
-                self.seen.remove(&old);
-                removed.push(old);
+                self.seen.remove(&oldest_id);
+                evicted.push(oldest_id);
             }
         }
-        removed
+        evicted
     }
 
-    /// Iterates over the ids in time order, each with its offset and its time.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u128, Offset, i64)> {
-        self.order.iter().filter_map(|(at_ms, id)| {
-            let (offset, newest_ms) = self.seen.get(id)?;
-            (newest_ms == at_ms).then_some((*id, *offset, *at_ms))
+    /// Iterates over the ids in time order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = DedupEntry> {
+        self.order.iter().filter_map(|&(at_ms, id)| {
+            let &(offset, newest_ms) = self.seen.get(&id)?;
+            (newest_ms == at_ms).then_some(DedupEntry { id, offset, at_ms })
         })
     }
 
@@ -364,17 +383,18 @@ impl<P: Location> Log<P> {
         self.index.is_empty()
     }
 
-    pub(super) fn hidden(&self, include_pinned: bool) -> DeletedOffsets {
-        if include_pinned {
-            return DeletedOffsets::default();
-        }
+    /// Returns the trimmed and deleted offsets.
+    pub(super) fn hidden(&self) -> DeletedOffsets {
         let deleted = self.extra().deleted.clone();
         DeletedOffsets { first: self.row.first, deleted, ..DeletedOffsets::default() }
     }
 
-    /// Returns the offsets that a query must skip: [`Self::hidden`], and those of transactions.
-    pub(super) fn hidden_from(&self, include_pinned: bool, isolation: Isolation) -> DeletedOffsets {
-        let mut hidden = self.hidden(include_pinned);
+    /// Adds the offsets of transactions that a reader with this isolation must skip.
+    pub(super) fn isolated(
+        &self,
+        mut hidden: DeletedOffsets,
+        isolation: Isolation,
+    ) -> DeletedOffsets {
         if let Some(transactions) = &self.extra().transactions
             && isolation != Isolation::Uncommitted
         {
@@ -386,7 +406,7 @@ impl<P: Location> Log<P> {
 
     /// Returns the offsets that a search must skip.
     pub(super) fn hidden_from_search(&self) -> DeletedOffsets {
-        self.hidden_from(false, Isolation::Committed)
+        self.isolated(self.hidden(), Isolation::Committed)
     }
 
     /// Returns the last stable offset, if a transaction is open.
@@ -410,8 +430,12 @@ impl<P: Location> Log<P> {
 
     /// Counts the excluded records in a range that are not deleted.
     fn excluded_in(&self, range: &Range<Offset>) -> u64 {
-        let transactions = self.extra().transactions.as_ref().filter(|_| !range.is_empty());
-        transactions.map_or(0, |all| all.counted.count(range.start, range.end - 1))
+        match &self.extra().transactions {
+            Some(transactions) if !range.is_empty() => {
+                transactions.counted.count(range.start, range.end - 1)
+            }
+            Some(_) | None => 0,
+        }
     }
 
     /// Iterates in order over the extents and batches that end at or after `from`.
@@ -450,10 +474,12 @@ impl<P: Location> Log<P> {
                 count -= live;
                 continue;
             }
-            if live == span.last - base + 1 {
+
+            let has_deleted = live < span.last - base + 1;
+            if !has_deleted {
                 return base + count;
             }
-            let hidden = self.hidden(false);
+            let hidden = self.hidden();
             let mut records = (base..=span.last).filter(|offset| !hidden.is_deleted(*offset));
             let nth = usize::try_from(count.saturating_sub(1)).unwrap_or(usize::MAX);
             return records.nth(nth).map_or(span.last + 1, |offset| offset + 1);
@@ -470,9 +496,9 @@ impl<P: Location> Log<P> {
         for extent in self.index.extents_from(from).take_while(|extent| extent.base < to) {
             bytes += extent.bytes_below(to) - extent.bytes_below(from);
         }
-        let removed = self.index.from(from).take_while(|batch| batch.last < to);
-        bytes
-            + removed.filter(|batch| !batch.hidden).map(|batch| batch.location.bytes()).sum::<u64>()
+        let batches = self.index.from(from).take_while(|batch| batch.last < to);
+        let visible = batches.filter(|batch| !batch.hidden);
+        bytes + visible.map(|batch| batch.location.bytes()).sum::<u64>()
     }
 
     /// Sums the sizes of all extents and batches.
@@ -498,31 +524,38 @@ impl<P: Location> Log<P> {
 
     /// Returns the offsets that do not count toward the limit per subject.
     pub(super) fn uncounted(&self) -> DeletedOffsets {
-        DeletedOffsets {
-            first: self.row.first.max(self.extra().counted_from),
-            ..self.hidden(false)
-        }
+        DeletedOffsets { first: self.row.first.max(self.extra().counted_from), ..self.hidden() }
     }
 
-    /// Adds a batch to the index. `known` means that the checkpoint already includes it in the
-    /// counters. Returns `false` if the batch is already indexed.
-    pub(super) fn insert(&mut self, meta: &BatchMeta, location: P, known: bool) -> bool {
+    /// Adds a batch to the index. Returns `false` if the batch is already indexed.
+    pub(super) fn insert(
+        &mut self,
+        meta: &BatchMeta,
+        location: P,
+        accounting: BatchAccounting,
+    ) -> bool {
         if self.index.last_extent().is_some_and(|extent| extent.last >= meta.base) {
             return false;
         }
+
         let bytes = location.bytes();
         let times = (meta.max_timestamp_ms, meta.appended_ms);
         let column = self.subjects.intern(&meta.subjects, meta.count());
         let mut batch = WalBatch::new((meta.base, meta.last), times, column, location);
-        batch.hidden = known && !self.any_visible(meta.base, meta.last);
+        // The checkpoint can also include a later removal of the records.
+        let is_in_checkpoint = accounting == BatchAccounting::InCheckpoint;
+        batch.hidden = is_in_checkpoint && !self.any_visible(meta.base, meta.last);
+
         let column = batch.column.clone();
-        if !self.index.push(batch) {
+        let is_new = self.index.push(batch);
+        if !is_new {
             self.subjects.release(&column, meta.last - meta.base + 1);
             return false;
         }
-        if known {
+        if is_in_checkpoint {
             return true;
         }
+
         self.row.next = self.row.next.max(meta.last.saturating_add(1));
         self.bytes += bytes;
         if meta.last >= self.row.first {
@@ -538,16 +571,24 @@ impl<P: Location> Log<P> {
     pub(super) fn index_subjects(&mut self, meta: &BatchMeta) -> Vec<u32> {
         let limit = self.extra().policy.max_per_subject.unwrap_or(0);
         let mut dirty = Vec::new();
-        let Some(batch) = self.index.at(meta.base) else { return dirty };
+        let Some(batch) = self.index.at(meta.base) else {
+            debug_assert!(false, "the caller has just inserted the batch");
+            return dirty;
+        };
         let column = batch.column.into_owned();
         let from = meta.base.max(self.row.first);
+        if from > meta.last {
+            return dirty;
+        }
+
+        // Subjects have histories only under a limit above 1.
         let hidden = if limit > 1 { self.uncounted() } else { DeletedOffsets::default() };
         match &column {
             Column::One(slot) if limit <= 1 => {
-                // Without a history per subject, only the first and last offset matter.
-                let ends = if from <= meta.last { [from, meta.last] } else { return dirty };
-                for offset in ends {
-                    if self.subjects.add_record(*slot, offset, limit, &hidden) {
+                // Without a history, only the first and last offset matter.
+                for offset in [from, meta.last] {
+                    let became_dirty = self.subjects.add_record(*slot, offset, limit, &hidden);
+                    if became_dirty {
                         dirty.push(*slot);
                     }
                 }
@@ -556,7 +597,8 @@ impl<P: Location> Log<P> {
                 for offset in from..=meta.last {
                     let index = usize::try_from(offset - meta.base).unwrap_or(usize::MAX);
                     let slot = column.of(index);
-                    if self.subjects.add_record(slot, offset, limit, &hidden) {
+                    let became_dirty = self.subjects.add_record(slot, offset, limit, &hidden);
+                    if became_dirty {
                         dirty.push(slot);
                     }
                 }
@@ -572,21 +614,25 @@ impl<P: Location> Log<P> {
         if range.is_empty() {
             return Vec::new();
         }
+        // A deleted marker or aborted record must not be subtracted from `visible` twice.
         if let Some(transactions) = self.own_extra().and_then(|extra| extra.transactions.as_mut()) {
             transactions.counted.remove(range.clone());
         }
-        let mut touched = Vec::new();
+
         let spans: Vec<_> =
             self.spans(range.start).take_while(|span| span.base < range.end).collect();
         if spans.is_empty() && range.end - range.start <= MARKED_GAP_MAX {
             // Readers then know that the log is not contiguous, and one extent can span the gap.
             self.extra_mut().deleted.add(range.start..=range.end - 1);
         }
+
+        let mut touched = Vec::new();
         for span in spans {
             let base = span.base.max(range.start);
             let last = span.last.min(range.end - 1);
-            let new = self.extra_mut().deleted.add(base..=last);
-            self.visible = self.visible.saturating_sub(new);
+            let newly_deleted = self.extra_mut().deleted.add(base..=last);
+            self.visible = self.visible.saturating_sub(newly_deleted);
+            // The bytes of a WAL batch count as visible until its last record is deleted.
             if !self.any_visible(span.base, span.last)
                 && let Some(location) = self.index.hide(span.base)
             {
@@ -650,16 +696,17 @@ impl<P: Location> Log<P> {
     /// removed extents.
     pub(super) fn free(&mut self, from: Offset, to: Offset) -> Vec<Extent> {
         let batches = self.index.from(from).take_while(|batch| batch.base < to);
-        let removed: Vec<_> = batches
+        let unneeded_batches: Vec<_> = batches
             .filter(|batch| !self.is_needed(batch.base, batch.last))
             .map(|batch| (batch.base, batch.last))
             .collect();
-        for (base, last) in removed {
+        for (base, last) in unneeded_batches {
             if let Some((location, column)) = self.index.remove(base) {
                 self.bytes = self.bytes.saturating_sub(location.bytes());
                 self.subjects.release(&column, last - base + 1);
             }
         }
+
         let extents = self.index.extents_from(from).take_while(|extent| extent.base < to);
         let removed: Vec<_> =
             extents.filter(|extent| !self.is_needed(extent.base, extent.last)).collect();
@@ -669,7 +716,7 @@ impl<P: Location> Log<P> {
             let visible: u64 = removed.iter().map(|extent| extent.bytes_from(self.row.first)).sum();
             self.visible_bytes = self.visible_bytes.saturating_sub(visible);
             self.index
-                .remove_extents(|extent| removed.iter().any(|removed| removed.base == extent.base));
+                .remove_extents(|extent| removed.iter().any(|freed| freed.base == extent.base));
         }
         removed
     }
@@ -694,7 +741,7 @@ impl<P: Location> Log<P> {
     }
 
     /// Records a cursor's new floor. If the lowest floor advances, returns the range that cursors
-    /// no longer pin.
+    /// no longer pin. `before` is `None` for a new cursor, and `after` for a removed one.
     pub(super) fn move_floor(
         &mut self,
         name: &Bytes,
@@ -706,24 +753,28 @@ impl<P: Location> Log<P> {
             if let Some(before) = before {
                 readers.remove(&(before, name.clone()));
             }
-            readers.extend(after.map(|after| (after, Bytes::copy_from_slice(name))));
+            if let Some(after) = after {
+                readers.insert((after, Bytes::copy_from_slice(name)));
+            }
         }
-        let lowest = |floors: &BTreeMap<Offset, u32>| floors.first_key_value().map(|(f, _)| *f);
-        let pinned_from = lowest(floors);
+
+        let old_lowest = floors.keys().next().copied();
         if let Some(after) = after {
             *floors.entry(after).or_default() += 1;
         }
         if let Some(before) = before
             && let Some(count) = floors.get_mut(&before)
         {
+            debug_assert!(*count > 0, "a floor is removed with its last cursor");
             *count -= 1;
             if *count == 0 {
                 floors.remove(&before);
             }
         }
-        let pinned_from = pinned_from?;
-        let now = lowest(floors).unwrap_or(Offset::MAX);
-        (now > pinned_from).then_some((pinned_from, now))
+
+        let old_lowest = old_lowest?;
+        let new_lowest = floors.keys().next().copied().unwrap_or(Offset::MAX);
+        (new_lowest > old_lowest).then_some((old_lowest, new_lowest))
     }
 
     /// Returns the lowest floor of the log's cursors.
@@ -750,15 +801,20 @@ impl<P: Location> Log<P> {
         let max = if over_budget { PRODUCERS_MAX_OVER_BUDGET } else { PRODUCERS_MAX };
         if producers.len() >= max && !producers.contains_key(&id) {
             model::reached_limits::report("remembered idempotent producers");
-            let newest =
+
+            // Evict the least recently active producers until a quarter of the limit is free, so
+            // that the next new producer needs no sort.
+            let last_offset =
                 |window: &ProducerState| window.batches.back().map_or(0, |batch| batch.base);
-            let mut all: Vec<_> = producers.values().map(newest).collect();
-            all.sort_unstable();
-            let quarter = all.len().saturating_sub(max - max / 4);
-            let limit = all.get(quarter).copied().unwrap_or_default();
+            let mut last_offsets: Vec<_> = producers.values().map(last_offset).collect();
+            last_offsets.sort_unstable();
+            let excess = last_offsets.len().saturating_sub(max - max / 4);
+            let cutoff = last_offsets.get(excess).copied().unwrap_or_default();
+
             producers.retain(|id, window| {
-                let is_open = transactions.as_ref().is_some_and(|all| all.open.contains_key(id));
-                let kept = is_open || newest(window) > limit;
+                let is_in_transaction =
+                    transactions.as_ref().is_some_and(|state| state.open.contains_key(id));
+                let kept = is_in_transaction || last_offset(window) > cutoff;
                 if !kept {
                     removed.push(*id);
                 }
@@ -773,7 +829,7 @@ impl<P: Location> Log<P> {
         let from = from.max(self.row.first);
         let mut spans = self.spans(from).map(|span| (span.base.max(from), span.last));
         let shown = spans.find(|(base, last)| self.any_visible(*base, *last));
-        let hidden = self.hidden(false);
+        let hidden = self.hidden();
         let first = shown.and_then(|(base, last)| (base..=last).find(|at| !hidden.is_deleted(*at)));
         first.unwrap_or(self.row.next.max(from))
     }
@@ -782,10 +838,10 @@ impl<P: Location> Log<P> {
         let first = self.first_visible(0);
         let next = self.row.next;
         let end = self.stable_limit().map_or(next, |limit| limit.max(first).min(next));
-        let mut last_deleted = self.extra().deleted.last();
+
+        // `visible` also counts the records that transactions hide from readers.
         let mut records = self.visible;
         if let Some(transactions) = &self.extra().transactions {
-            last_deleted = last_deleted.max(transactions.excluded.last());
             // A lease gap is the only large part of the unstable range that has no records.
             let unstable = match next - end {
                 0 => 0,
@@ -794,31 +850,48 @@ impl<P: Location> Log<P> {
             };
             records = records.saturating_sub(unstable + self.excluded_in(&(first..end)));
         }
-        let undeleted_from = self.row.first.max(last_deleted.map_or(0, |last| last + 1));
-        // A skipped lease is not stored as a range, so only the number of records shows it.
-        // Counting the deleted ones takes time, so a log with recent deletions is spared that.
-        let undeleted = next.saturating_sub(undeleted_from);
-        let has_gap = undeleted > self.visible
-            || undeleted > MARKED_GAP_MAX
-                && next - self.row.first > self.visible + self.deleted_in(self.row.first, next - 1);
+
+        let counted_from = self.extra().counted_from;
+        let has_uncounted = counted_from > first && self.extra().policy.max_per_subject.is_some();
+
         Bounds {
             first,
-            contiguous_from: match has_gap {
-                true if next - first <= self.visible => first.max(undeleted_from),
-                true => next,
-                false => undeleted_from,
-            },
+            contiguous_from: self.contiguous_from(first),
             end,
             unstable: next - end,
             records,
             bytes: self.sizes().bytes + self.unmeasured_bytes(),
             lacks_sizes: self.lacks_sizes(),
             unmeasured_from: self.sizes().first_unknown(),
-            uncounted_end: Some(self.extra().counted_from)
-                .filter(|end| *end > first && self.extra().policy.max_per_subject.is_some()),
+            uncounted_end: has_uncounted.then_some(counted_from),
             stored_bytes: self.bytes,
             pinned_bytes: self.bytes.saturating_sub(self.visible_bytes),
         }
+    }
+
+    /// Returns an offset from which the log has no known gap. `first` is the first visible offset.
+    #[inline]
+    fn contiguous_from(&self, first: Offset) -> Offset {
+        let Row { first: start, next, .. } = self.row;
+        let mut last_deleted = self.extra().deleted.last();
+        if let Some(transactions) = &self.extra().transactions {
+            last_deleted = last_deleted.max(transactions.excluded.last());
+        }
+        let undeleted_from = start.max(last_deleted.map_or(0, |last| last + 1));
+
+        // A skipped lease is not stored as a range, so only the number of records shows it.
+        // Counting the deleted ones takes time, so a log with recent deletions is spared that.
+        let undeleted = next.saturating_sub(undeleted_from);
+        let has_gap = undeleted > self.visible
+            || (undeleted > MARKED_GAP_MAX
+                && next - start > self.visible + self.deleted_in(start, next - 1));
+        if !has_gap {
+            return undeleted_from;
+        }
+
+        // Unless the gap precedes all records, its position is unknown.
+        let is_gap_before_first = next - first <= self.visible;
+        if is_gap_before_first { first.max(undeleted_from) } else { next }
     }
 
     /// Returns the first extent that ends at or after `offset`.
@@ -843,23 +916,25 @@ impl<P: Location> Log<P> {
     /// counters.
     pub(super) fn add_extent(&mut self, extent: Extent) {
         let batches = self.index.from(extent.base).take_while(|batch| batch.base <= extent.last);
-        let removed: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
-        let mut bytes = 0;
-        let mut visible = 0;
-        for (base, last) in removed {
-            let shown = self
-                .index
-                .at(base)
-                .is_some_and(|batch| !batch.hidden && last >= self.row.first && !self.row.dropped);
+        let covered: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
+
+        let mut wal_bytes = 0;
+        let mut visible_wal_bytes = 0;
+        for (base, last) in covered {
+            let is_expired = last < self.row.first || self.row.dropped;
+            let is_visible = !is_expired && self.index.at(base).is_some_and(|batch| !batch.hidden);
             if let Some((location, column)) = self.index.remove(base) {
-                bytes += location.bytes();
-                visible += if shown { location.bytes() } else { 0 };
+                wal_bytes += location.bytes();
+                if is_visible {
+                    visible_wal_bytes += location.bytes();
+                }
                 self.subjects.release(&column, last - base + 1);
             }
         }
-        self.bytes = self.bytes.saturating_sub(bytes) + u64::from(extent.bytes);
-        let now = extent.bytes_from(self.row.first);
-        self.visible_bytes = self.visible_bytes.saturating_sub(visible) + now;
+
+        self.bytes = self.bytes.saturating_sub(wal_bytes) + u64::from(extent.bytes);
+        self.visible_bytes = self.visible_bytes.saturating_sub(visible_wal_bytes);
+        self.visible_bytes += extent.bytes_from(self.row.first);
         self.index.add_extent(extent);
     }
 
@@ -893,48 +968,4 @@ impl<P: Location> LocatedBatch<P> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state::producers::ProducerBatch;
-
-    #[test]
-    fn producers_are_evicted_oldest_first_when_over_budget() {
-        let mut log = Log::<Bytes>::new(LogRow::none(LogId(1)));
-        let write = |log: &mut Log<Bytes>, id: i64, base: u64, over_budget| {
-            let (window, removed) = log.producer(id, over_budget);
-            let batch = ProducerBatch { first_sequence: 0, last_sequence: 0, base, last: base };
-            window.batches.push_back(batch);
-            removed.len()
-        };
-        for id in 0..1_000 {
-            assert_eq!(write(&mut log, id, id.unsigned_abs(), false), 0);
-        }
-        let removed = write(&mut log, 1_000, 1_000, true);
-        assert!(removed > 0);
-        for id in 1_001..1_100 {
-            write(&mut log, id, id.unsigned_abs(), true);
-        }
-        let producers = &log.extra().producers;
-        assert!(producers.len() <= PRODUCERS_MAX_OVER_BUDGET, "{}", producers.len());
-        assert!((1_090..1_100).all(|id| producers.contains_key(&id)));
-    }
-
-    #[test]
-    fn dedup_window_shrinks_oldest_first_when_over_budget() {
-        let mut dedup = DedupWindow::default();
-        for id in 0..5_000 {
-            assert!(dedup.push(id, 0, 0, 1_000, false).is_empty());
-        }
-        for id in 5_000..6_000 {
-            assert_eq!(dedup.push(id, 0, 1, 1_000, true).len(), 2);
-        }
-        assert_eq!(dedup.seen.len(), 4_000);
-        assert!(!dedup.seen.contains_key(&1_999) && dedup.seen.contains_key(&2_000));
-    }
-
-    #[test]
-    fn idle_log_stays_small() {
-        // A log also needs one hash table slot. The journal engine's batch location takes 16 bytes.
-        assert_eq!(size_of::<Log<(u64, u64)>>(), 176);
-    }
-}
+mod tests;

@@ -81,6 +81,7 @@ impl<P: Location> LogTable<P> {
         log.expect("an indexed slot contains a log")
     }
 
+    /// Adds a log that is not in the table, and returns its slot.
     fn insert(&mut self, log: Log<P>) -> u32 {
         let hash = self.hasher.hash_one(log.row.log);
         let slot = match self.free.pop() {
@@ -91,6 +92,7 @@ impl<P: Location> LogTable<P> {
             }
             None => self.chunks.push(log),
         };
+
         let chunks = &self.chunks;
         let hasher = &self.hasher;
         self.slots.insert_unique(hash, slot, |slot| {

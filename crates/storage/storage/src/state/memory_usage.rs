@@ -81,6 +81,10 @@ impl MemoryUsage {
         if before != after {
             self.update(tenant_of_log(log), |counts| {
                 let count = &mut counts.entries[kind as usize];
+                debug_assert!(
+                    *count + after as u64 >= before as u64,
+                    "removed entries were counted"
+                );
                 *count = (*count + after as u64) - before as u64;
             });
         }
@@ -101,8 +105,10 @@ impl MemoryUsage {
     fn update(&mut self, tenant: u32, change: impl Fn(&mut EntryCounts)) {
         change(&mut self.total);
         if tenant == 0 {
-            return change(&mut self.first);
+            change(&mut self.first);
+            return;
         }
+
         let counts = self.others.entry(tenant).or_default();
         change(counts);
         if *counts == EntryCounts::default() {
@@ -131,6 +137,7 @@ impl<P: Location> State<P> {
             let memory = self.usage.others.get(&tenant).map(EntryCounts::memory);
             return IndexMemory { volatile, ..memory.unwrap_or_default() };
         }
+
         let memory = self.usage.first.memory();
         let rows = memory.rows - self.saved_bytes();
         let other = memory.other + self.shared_bytes();
@@ -161,9 +168,11 @@ impl<P: Location> State<P> {
                 usage.add_row(table, &key, value.len());
             }
         }
+
         for (_, log, _) in self.cursors.scan(&[]) {
             usage.adjust(log, EntryKind::Cursor, 0, 1);
         }
+
         for (id, log) in self.logs.ids().filter_map(|id| Some((id, self.logs.get(id)?))) {
             let extra = log.extra();
             usage.adjust(id, EntryKind::Ref, 0, extra.reference_bytes());

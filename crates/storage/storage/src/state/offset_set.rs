@@ -15,6 +15,7 @@ pub(super) fn block_of(offset: Offset) -> u64 {
 }
 
 /// A copy-on-write set of offsets, so that readers can take a cheap snapshot.
+/// `None` is an empty set that needs no allocation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OffsetSet(Option<Arc<RoaringTreemap>>);
 
@@ -49,12 +50,14 @@ impl OffsetSet {
         if !self.contains(from) {
             return from;
         }
-        // All offsets in `from..low` are in the set, and not all of those up to `high` are.
+
+        // Binary search: all of `from..low` is in the set, and not all offsets up to `high` are.
         let mut low = from + 1;
         let mut high = self.last().map_or(from, |last| last + 1);
         while low < high {
             let middle = low.midpoint(high);
-            if self.count(from, middle) == middle + 1 - from {
+            let is_contiguous = self.count(from, middle) == middle + 1 - from;
+            if is_contiguous {
                 low = middle + 1;
             } else {
                 high = middle;

@@ -62,6 +62,7 @@ impl<P: Location> Planner<'_, P> {
         {
             return Err(SubmitError::Condition(FailedCondition::OpenTransaction));
         }
+
         let ranges = self.state.transactions(log).and_then(|all| all.open.get(&producer.id));
         match ranges.is_some_and(|ranges| ranges.len() >= RANGES_MAX) {
             true => Err(SubmitError::Bound("the transaction has too many batches in one log")),

@@ -15,16 +15,14 @@ use hashbrown::{HashMap, HashSet};
 use model::filter::Filter;
 use model::subject::Subject;
 
-use self::op_limits::{check_cursor, check_op};
 use super::capacity::Usage;
-use super::conditions::{Growth, SubjectHistory};
 use super::log::MARKED_GAP_MAX;
 use super::mutation::{BatchMeta, BatchRef, LogRow, Mutation, Payload};
 use super::planned_subjects::{PlannedBatch, PlannedSubjects};
 use super::producers::{ProducerState, SequenceCheck};
 use super::retention::{Changes, RetentionState};
 use super::{Location, State};
-use crate::conditions::{FailedCondition, Superseded};
+use crate::conditions::Superseded;
 use crate::engine::{
     Append, Appended, Body, Committed, LogId, Offset, Op, Producer, RefTarget, StoredRecord,
     Subjects, SubmitError, WriteBatch, WriteMode,
@@ -36,6 +34,7 @@ use crate::sizes::{self, SizeRun};
 mod epochs;
 mod import;
 mod op_limits;
+mod validation;
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
 /// retained message.
@@ -53,6 +52,10 @@ const MIXED_BATCH_BYTES_MAX: usize = 128 << 10;
 /// Maximum size of an open batch of a memory log, in bytes. One visible record keeps its whole batch
 /// in memory.
 const VOLATILE_BATCH_BYTES_MAX: usize = 512;
+/// The approximate size of a queue reference in a batch, in bytes.
+const TARGET_BYTES: usize = 20;
+/// The highest offset to which a write can advance a log.
+const OFFSET_MAX: Offset = 1 << 62;
 
 /// One step of a commit.
 #[derive(Clone, Debug)]
@@ -135,18 +138,14 @@ pub(super) struct PendingLog {
 
 impl PendingLog {
     fn new(row: LogRow, limits: Option<Box<RetentionState>>) -> Self {
-        let windows = HashMap::new();
-        let transactions = HashMap::new();
-        let changes = Changes::default();
-        let batches = Vec::new();
         Self {
             row,
             is_in_epoch: false,
             purged_end: 0,
-            windows,
-            transactions,
-            changes,
-            batches,
+            windows: HashMap::new(),
+            transactions: HashMap::new(),
+            changes: Changes::default(),
+            batches: Vec::new(),
             limits,
         }
     }
@@ -180,18 +179,6 @@ impl OpenBatch {
             self.bytes >= MIXED_BATCH_BYTES_MAX && self.subjects.first() != self.subjects.last();
         follows && !is_mixed_and_full && self.bytes + bytes <= OPEN_BATCH_BYTES_MAX
     }
-}
-
-/// The effects of the earlier operations of a write, tracked while it is validated.
-#[derive(Default)]
-struct WriteOverlay {
-    created: HashMap<LogId, WriteMode>,
-    dropped: HashSet<LogId>,
-    windows: HashMap<(LogId, i64), ProducerState>,
-    /// The usage of each log that discards new records.
-    usage: HashMap<LogId, Usage>,
-    /// The subjects whose history decides if an append is accepted.
-    subjects: HashMap<(LogId, Subject), SubjectHistory>,
 }
 
 impl<'a, P: Location> Planner<'a, P> {
@@ -246,6 +233,8 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Returns [`SubmitError`] if the write is rejected. None of its operations are planned in that
     /// case.
     pub fn submit(&mut self, write: WriteBatch) -> Result<Committed, SubmitError> {
+        // Validation cannot change the planner, so the index that its conditions need is built
+        // first.
         for op in &write.ops {
             if let Op::Append(Append { log, rules: Some(rules), .. }) = op
                 && rules.expected_subject_end.is_some()
@@ -254,13 +243,14 @@ impl<'a, P: Location> Planner<'a, P> {
             }
         }
         let mode = self.check(&write)?;
-        let durable = mode == WriteMode::Durable;
-        self.plan.sync |= durable;
+        self.plan.sync |= mode == WriteMode::Durable;
+
         let mut appended = Vec::with_capacity(write.ops.len().min(1));
+        // `Op::CountRemovals` sets the reason of the trims and deletes that follow it.
         let mut reason = None;
         for op in write.ops {
             match op {
-                Op::Append(append) => appended.push(self.append_with_rules(append, durable)),
+                Op::Append(append) => appended.push(self.append_with_rules(append, mode)),
                 Op::CreateLog { log, mode, first } => self.create(log, mode, first),
                 Op::SetRetention { log, policy } => self.set_policy(log, policy),
                 Op::SetSizes { log, runs } => self.set_sizes(log, runs),
@@ -268,7 +258,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 Op::ExpireProducers { log, idle_since_ms } => {
                     self.expire_producers(log, idle_since_ms);
                 }
-                Op::CountRemovals(next) => reason = Some(next),
+                Op::CountRemovals(next_reason) => reason = Some(next_reason),
                 Op::DropLog(log) => {
                     self.close_batch(log);
                     self.close_batches_referencing(log);
@@ -284,10 +274,13 @@ impl<'a, P: Location> Planner<'a, P> {
                 }
                 Op::UseReserve => {}
                 Op::Delete { log, ranges } => {
-                    self.note_purge(log, ranges.last().map_or(0, |last| last.end), reason);
+                    let end = ranges.last().map_or(0, |last| last.end);
+                    self.note_purge(log, end, reason);
                     self.delete(log, ranges, reason);
                 }
                 Op::Unpin { log, ranges } => self.push_mutation(Mutation::Unpin { log, ranges }),
+                // These operations are ignored for a missing log, so that they do not fail the
+                // write.
                 Op::Cursor { log, state: Some(_), .. }
                 | Op::Settle { queue: log, .. }
                 | Op::UpdateRefs { queue: log, .. }
@@ -303,25 +296,12 @@ impl<'a, P: Location> Planner<'a, P> {
                     self.close_batches_referencing(queue);
                     self.push_mutation(Mutation::UpdateRefs { queue, states });
                 }
-                Op::Put { table, key, value } => {
-                    self.push_mutation(Mutation::Row {
-                        table: Cow::Borrowed(table),
-                        key,
-                        value: Some(value),
-                    });
-                }
+                Op::Put { table, key, value } => self.push_row(table, key, Some(value)),
                 Op::PutEnd { log, table, key } => {
-                    let (.., end) = self.offset_bounds(log);
-                    let value = Some(Bytes::copy_from_slice(&end.to_be_bytes()));
-                    self.push_mutation(Mutation::Row { table: Cow::Borrowed(table), key, value });
+                    let end = self.offset_bounds(log).next;
+                    self.push_row(table, key, Some(Bytes::copy_from_slice(&end.to_be_bytes())));
                 }
-                Op::Remove { table, key } => {
-                    self.push_mutation(Mutation::Row {
-                        table: Cow::Borrowed(table),
-                        key,
-                        value: None,
-                    });
-                }
+                Op::Remove { table, key } => self.push_row(table, key, None),
             }
         }
         Ok(Committed { appended })
@@ -339,165 +319,7 @@ impl<'a, P: Location> Planner<'a, P> {
         (self.plan, self.pending)
     }
 
-    /// Validates a write without side effects and returns its effective mode.
-    fn check(&self, write: &WriteBatch) -> Result<WriteMode, SubmitError> {
-        let mut mode = write.mode;
-        let mut bytes = 0;
-        let mut overlay = WriteOverlay::default();
-        for op in &write.ops {
-            bytes += check_op(op)?;
-            match op {
-                Op::CreateLog { log, mode, .. } => {
-                    let removed = self.is_dropped(*log) || overlay.dropped.contains(log);
-                    if removed {
-                        return Err(SubmitError::Bound("the id of a dropped log cannot be reused"));
-                    }
-                    if self.row(*log).is_none() {
-                        overlay.created.insert(*log, *mode);
-                    }
-                }
-                Op::DropLog(log) => {
-                    self.mode_of(*log, &overlay)?;
-                    overlay.dropped.insert(*log);
-                }
-                Op::Append(append) => {
-                    mode = mode.max(self.mode_of(append.log, &overlay)?);
-                    self.check_append(append, &mut overlay)?;
-                }
-                Op::Import { log, part } => {
-                    self.mode_of(*log, &overlay)?;
-                    self.check_import(*log, part)?;
-                }
-                Op::Advance { log, end, is_exact } => {
-                    self.mode_of(*log, &overlay)?;
-                    let (.., actual) = self.offset_bounds(*log);
-                    if *is_exact && *end < actual {
-                        return Err(SubmitError::Condition(FailedCondition::End(actual)));
-                    }
-                }
-                Op::Trim { log, .. }
-                | Op::Delete { log, .. }
-                | Op::Unpin { log, .. }
-                | Op::PutEnd { log, .. }
-                | Op::SetSizes { log, .. }
-                | Op::CountSubjects { log, .. }
-                | Op::ExpireProducers { log, .. }
-                | Op::NoteSkipped { log, .. }
-                | Op::SetRetention { log, .. } => {
-                    self.mode_of(*log, &overlay)?;
-                }
-                Op::Cursor { state: Some(state), .. } => check_cursor(state)?,
-                Op::Cursor { state: None, .. }
-                | Op::Settle { .. }
-                | Op::UpdateRefs { .. }
-                | Op::Put { .. }
-                | Op::Remove { .. }
-                | Op::CountRemovals(_)
-                | Op::UseReserve => {}
-            }
-        }
-        if bytes > WRITE_BYTES_MAX {
-            return Err(SubmitError::Bound("the write exceeds 524 MiB"));
-        }
-        Ok(mode)
-    }
-
-    fn check_append(&self, append: &Append, overlay: &mut WriteOverlay) -> Result<(), SubmitError> {
-        let mut is_repeated = false;
-        let count = match &append.body {
-            Body::Record(_) => 1,
-            Body::Records(records) => {
-                let has_conditions = append.dedup_id.is_some()
-                    || append.rules.as_ref().is_some_and(|rules| !rules.is_unconditional());
-                if records.is_empty() || has_conditions {
-                    return Err(SubmitError::Bound(
-                        "a list of records must not be empty or have an id or rules",
-                    ));
-                }
-                u32::try_from(records.len()).expect("`check_op` bounds the count")
-            }
-            Body::Batch { bytes, producer, .. } => {
-                let header = BatchHeader::decode(bytes)
-                    .map_err(|_| SubmitError::Bound("the batch header is malformed"))?;
-                if header.count == 0 || header.count - 1 != header.last_delta {
-                    return Err(SubmitError::Bound("a batch must have one record per offset"));
-                }
-                if append.dedup_id.is_some() {
-                    return Err(SubmitError::Bound(
-                        "only a single record can have a deduplication id",
-                    ));
-                }
-                match producer {
-                    // No limit can reject a marker, because it makes the log readable again.
-                    Some(marker) if marker.kind.is_marker() && append.targets.is_empty() => {
-                        return Ok(());
-                    }
-                    Some(producer) => {
-                        is_repeated = self.check_producer(append.log, producer, overlay)?
-                    }
-                    None => {}
-                }
-                header.count
-            }
-        };
-        for target in &append.targets {
-            if target.record >= count {
-                return Err(SubmitError::Bound(
-                    "a queue target refers to a record outside the append",
-                ));
-            }
-        }
-        if is_repeated {
-            return Ok(());
-        }
-        let log = append.log;
-        let growth = self.check_rules(append, count, &mut overlay.subjects)?;
-        if !self.can_reject(log) {
-            return Ok(());
-        }
-        let usage = overlay.usage.entry(log).or_insert_with(|| self.usage(log));
-        let mut replaced = match growth {
-            Growth::Exempt => return Ok(()),
-            Growth::Adds => Usage::default(),
-            Growth::Replaces(replaced) => replaced,
-            Growth::ReplacesAll => {
-                *usage = Usage::default();
-                Usage::default()
-            }
-        };
-        if let Some(offset) = append.rules.as_ref().and_then(|rules| rules.replaces) {
-            replaced.records += 1;
-            replaced.bytes += self.bytes_in(log, offset..offset + 1);
-        }
-        self.check_capacity(log, usage, Usage::of_append(append, count), replaced)
-    }
-
-    /// Checks the sequence of a batch. Returns `true` if the log already has the batch.
-    fn check_producer(
-        &self,
-        log: LogId,
-        producer: &Producer,
-        overlay: &mut WriteOverlay,
-    ) -> Result<bool, SubmitError> {
-        let key = (log, producer.id);
-        let window = overlay.windows.get(&key).or_else(|| self.window(log, producer.id));
-        match ProducerState::check_sequence(window, producer) {
-            SequenceCheck::Fenced => Err(SubmitError::Fenced),
-            SequenceCheck::OutOfOrder => Err(SubmitError::OutOfOrder),
-            SequenceCheck::Duplicate(..) if overlay.windows.contains_key(&key) => Ok(true),
-            SequenceCheck::Duplicate(base, _) => {
-                self.check_duplicate(log, producer, base).map(|()| true)
-            }
-            SequenceCheck::Append => {
-                self.check_transaction(log, producer)?;
-                let mut window = window.cloned().unwrap_or_default();
-                window.push(producer, 0, 0);
-                overlay.windows.insert(key, window);
-                Ok(false)
-            }
-        }
-    }
-
+    /// Returns the row of a log after the pending groups, or `None` if it does not exist then.
     fn row(&self, log: LogId) -> Option<LogRow> {
         match self.pending_log(log) {
             Some(pending) => (!pending.row.dropped).then_some(pending.row),
@@ -505,20 +327,7 @@ impl<'a, P: Location> Planner<'a, P> {
         }
     }
 
-    fn is_dropped(&self, log: LogId) -> bool {
-        let pending = self.pending_log(log).map(|pending| pending.row.dropped);
-        pending.unwrap_or_else(|| self.state.logs.get(log).is_some_and(|log| log.row.dropped))
-    }
-
-    fn mode_of(&self, log: LogId, overlay: &WriteOverlay) -> Result<WriteMode, SubmitError> {
-        let none = SubmitError::NoLog(log);
-        if overlay.dropped.contains(&log) {
-            return Err(none);
-        }
-        let created = overlay.created.get(&log).copied();
-        created.or_else(|| self.row(log).map(|row| row.mode)).ok_or(none)
-    }
-
+    /// Returns the sequence state of a producer after the pending groups.
     pub(super) fn window(&self, log: LogId, id: i64) -> Option<&ProducerState> {
         let own = self.pending.logs.get(&log).and_then(|pending| pending.windows.get(&id));
         let before = || self.before?.logs.get(&log)?.windows.get(&id);
@@ -544,6 +353,8 @@ impl<'a, P: Location> Planner<'a, P> {
         self.pending.logs.get(&log).or_else(|| self.before?.logs.get(&log))
     }
 
+    /// Returns the state of a log in this group. It starts from that of the previous group, or else
+    /// from the committed state.
     pub(super) fn pending_log_mut(&mut self, log: LogId) -> &mut PendingLog {
         let state = self.state;
         let before = self.before;
@@ -554,6 +365,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 let is_in_epoch = pending.is_in_epoch;
                 return PendingLog { is_in_epoch, ..PendingLog::new(pending.row, limits) };
             }
+
             let row = state.row(log).unwrap_or(LogRow::none(log));
             if state.has_offset_gap(log) {
                 // Record the jump to the end of the lease before any mutation that depends on it.
@@ -565,6 +377,11 @@ impl<'a, P: Location> Planner<'a, P> {
 
     pub(super) fn push_mutation(&mut self, mutation: Mutation) {
         self.plan.steps.push(PlanStep::Mutation(mutation));
+    }
+
+    /// Sets a table row, or removes it if `value` is `None`.
+    fn push_row(&mut self, table: &'static str, key: Bytes, value: Option<Bytes>) {
+        self.push_mutation(Mutation::Row { table: Cow::Borrowed(table), key, value });
     }
 
     /// Changes the row of a log and emits it as a mutation.
@@ -595,8 +412,9 @@ impl<'a, P: Location> Planner<'a, P> {
         self.push_mutation(Mutation::Delete { log, ranges });
     }
 
+    /// Moves the end of a log forward, and marks the last skipped offsets as deleted.
     fn advance(&mut self, log: LogId, end: Offset) {
-        let (.., before) = self.offset_bounds(log);
+        let before = self.offset_bounds(log).next;
         if end > before {
             self.enter_epoch(log);
             self.close_batch(log);
@@ -620,12 +438,13 @@ impl<'a, P: Location> Planner<'a, P> {
 
     /// Assigns `count` offsets. Offsets that are acknowledged without an fsync must be covered by a
     /// synced lease, so that a crash cannot cause their reuse.
-    fn assign(&mut self, log: LogId, count: u64, durable: bool) -> Offset {
+    fn assign(&mut self, log: LogId, count: u64, mode: WriteMode) -> Offset {
         let lease = self.lease;
         let pending = self.pending_log_mut(log);
         let base = pending.row.next;
         pending.row.next += count;
-        if !durable && lease > 0 && pending.row.next > pending.row.lease {
+        let needs_lease = mode != WriteMode::Durable && lease > 0;
+        if needs_lease && pending.row.next > pending.row.lease {
             self.change(log, |row| row.lease = row.next + lease);
             self.plan.sync = true;
         }
@@ -646,15 +465,18 @@ impl<'a, P: Location> Planner<'a, P> {
     }
 
     /// Plans an append, and the expiry of the records that it supersedes.
-    fn append_with_rules(&mut self, append: Append, durable: bool) -> Appended {
-        let Some(rules) = append.rules.as_deref() else { return self.append(append, durable) };
+    fn append_with_rules(&mut self, append: Append, mode: WriteMode) -> Appended {
+        let Some(rules) = append.rules.as_deref() else { return self.append(append, mode) };
         let log = append.log;
         let supersedes = rules.supersedes;
         let compress = rules.compress;
         let unwanted = rules.unwanted.clone();
+
+        // The earlier records of the subject must be looked up before the append is planned.
+        let needs_subject = supersedes.is_some() || rules.reports_previous;
         let subject = match &append.body {
             Body::Record(StoredRecord { subject, .. }) | Body::Batch { subject, .. } => {
-                (supersedes.is_some() || rules.reports_previous).then(|| subject.clone())
+                needs_subject.then(|| subject.clone())
             }
             Body::Records(_) => None,
         };
@@ -664,24 +486,33 @@ impl<'a, P: Location> Planner<'a, P> {
             self.index_planned_subjects(log);
             has_uncounted = supersedes.is_some() && self.has_uncounted(log, subject);
             if rules.reports_previous {
+                // The previous record stays unknown if finding it would need a read.
                 previous = self.last_matching(log, &Filter::literal(subject)).unwrap_or_default();
             }
         }
-        let mut appended = Appended { previous, ..self.append(append, durable) };
+
+        let mut appended = Appended { previous, ..self.append(append, mode) };
         if let Some(open_batch) = self.open_batches.get_mut(&log) {
             open_batch.compress |= compress;
         }
-        if !unwanted.is_empty() && !appended.duplicate {
+        if appended.duplicate {
+            return appended;
+        }
+
+        if !unwanted.is_empty() {
             let offsets = unwanted.into_iter().flatten().map(|index| appended.base + index);
             let offsets = offsets.take_while(|offset| *offset <= appended.last);
             self.expire_with_group(log, offsets, RemovalReason::NoInterest);
         }
-        match supersedes.zip(subject).filter(|_| !appended.duplicate) {
-            None => {}
-            Some((Superseded::All, _)) => {
-                self.trim(log, appended.base, Some(RemovalReason::Rollup))
+
+        match (supersedes, subject) {
+            (None, _) | (_, None) => {}
+            (Some(Superseded::All), Some(_)) => {
+                self.trim(log, appended.base, Some(RemovalReason::Rollup));
             }
-            Some((Superseded::Subject, subject)) => {
+            (Some(Superseded::Subject), Some(subject)) => {
+                // Only the offsets that a limit per subject counts are known here. The caller must
+                // delete the others.
                 if self.subject_limit(log).is_some() {
                     let counted = self.counted_offsets(log, &subject);
                     let kept = counted.iter().filter(|offset| *offset >= appended.base).count();
@@ -693,68 +524,87 @@ impl<'a, P: Location> Planner<'a, P> {
         appended
     }
 
-    fn append(&mut self, append: Append, durable: bool) -> Appended {
-        let Append { log, body, targets, dedup_id: dedup, .. } = append;
+    /// Plans an append without its rules. `mode` is the effective mode of the write.
+    fn append(&mut self, append: Append, mode: WriteMode) -> Appended {
+        let Append { log, body, targets, dedup_id, .. } = append;
         let PendingLog { row, is_in_epoch, .. } = *self.pending_log_mut(log);
         if !is_in_epoch {
             self.enter_epoch(log);
         }
+
+        // The batches of a memory log are never synced, even in a synced write.
         let volatile = row.mode == WriteMode::Memory;
-        let durable = durable && !volatile;
+        let mode = if volatile { WriteMode::Memory } else { mode };
         match body {
             Body::Record(record) => {
-                let dedup = dedup.filter(|_| self.deduplicates(log));
-                if let Some(base) = dedup.and_then(|id| self.find_duplicate(log, id)) {
-                    return Appended { base, last: base, duplicate: true, ..Appended::default() };
-                }
-                let bytes = planned_bytes(&record) + 20 * targets.len();
-                let index = self.prepare_open_batch(log, bytes);
-                let base = self.assign(log, 1, durable);
-                let queue_offsets = self.assign_queue_offsets(&targets, durable);
-                if index == 0 {
-                    self.opened.push(log);
-                }
-                self.note_append(log, once((SizeRun::record(base, &record.tail), &record.subject)));
-                if let Some(id) = dedup {
-                    self.note_dedup_id(log, id, base);
-                }
-                let expected = &mut self.expected;
-                let open_batch = self.open_batches.entry(log).or_insert_with(|| {
-                    // Only the first batch of a log is preallocated. If it closes early, later ones
-                    // grow on demand.
-                    let records = expected.remove(&log).unwrap_or_default();
-                    OpenBatch::new(records, if targets.is_empty() { 0 } else { records })
-                });
-                open_batch.dedup_ids.extend(dedup.map(|id| (index, id)));
-                open_batch.volatile = volatile;
-                open_batch.bytes += bytes;
-                open_batch.records.push((base, record.timestamp_ms, record.tail));
-                open_batch.subjects.push(record.subject);
-                self.referenced_queues.extend(targets.iter().map(|target| target.queue));
-                let at_index = |target| RefTarget { record: index, ..target };
-                open_batch
-                    .targets
-                    .extend(batch_refs(targets.into_iter().map(at_index), &queue_offsets));
-                Appended { base, last: base, queue_offsets, ..Appended::default() }
+                self.append_record(log, record, dedup_id, targets, mode, volatile)
             }
+            // Appending them one by one keeps the batches within `VOLATILE_BATCH_BYTES_MAX`.
             Body::Records(records) if targets.is_empty() && volatile => {
                 let base = row.next;
                 let count = records.len() as u64;
                 for record in records {
                     let body = Body::Record(record);
                     let targets = Vec::new();
-                    self.append(
-                        Append { log, body, targets, dedup_id: None, rules: None },
-                        durable,
-                    );
+                    self.append(Append { log, body, targets, dedup_id: None, rules: None }, mode);
                 }
                 Appended { base, last: base + count - 1, ..Appended::default() }
             }
-            Body::Records(records) => self.append_records(log, records, targets, durable, volatile),
+            Body::Records(records) => self.append_records(log, records, targets, mode, volatile),
             Body::Batch { bytes, subject, producer } => {
-                self.append_batch(log, bytes, subject, producer, targets, durable, volatile)
+                self.append_batch(log, bytes, subject, producer, targets, mode, volatile)
             }
         }
+    }
+
+    /// Adds a record to the open batch of a log, unless its id is a duplicate.
+    #[inline]
+    fn append_record(
+        &mut self,
+        log: LogId,
+        record: StoredRecord,
+        dedup_id: Option<u128>,
+        targets: Vec<RefTarget>,
+        mode: WriteMode,
+        volatile: bool,
+    ) -> Appended {
+        let dedup_id = if dedup_id.is_some() && self.deduplicates(log) { dedup_id } else { None };
+        if let Some(base) = dedup_id.and_then(|id| self.find_duplicate(log, id)) {
+            return Appended { base, last: base, duplicate: true, ..Appended::default() };
+        }
+
+        let bytes = planned_bytes(&record) + TARGET_BYTES * targets.len();
+        let index = self.prepare_open_batch(log, bytes);
+        let base = self.assign(log, 1, mode);
+        let queue_offsets = self.assign_queue_offsets(&targets, mode);
+        if index == 0 {
+            self.opened.push(log);
+        }
+
+        self.note_append(log, once((SizeRun::record(base, &record.tail), &record.subject)));
+        if let Some(id) = dedup_id {
+            self.note_dedup_id(log, id, base);
+        }
+
+        let expected = &mut self.expected;
+        let open_batch = self.open_batches.entry(log).or_insert_with(|| {
+            // Only the first batch of a log is preallocated. If it closes early, later ones grow
+            // on demand.
+            let records = expected.remove(&log).unwrap_or_default();
+            OpenBatch::new(records, if targets.is_empty() { 0 } else { records })
+        });
+        if let Some(id) = dedup_id {
+            open_batch.dedup_ids.push((index, id));
+        }
+        open_batch.volatile = volatile;
+        open_batch.bytes += bytes;
+        open_batch.records.push((base, record.timestamp_ms, record.tail));
+        open_batch.subjects.push(record.subject);
+
+        self.referenced_queues.extend(targets.iter().map(|target| target.queue));
+        let targets = targets.into_iter().map(|target| RefTarget { record: index, ..target });
+        open_batch.targets.extend(batch_refs(targets, &queue_offsets));
+        Appended { base, last: base, queue_offsets, ..Appended::default() }
     }
 
     /// Plans the append of a client's batch or of a marker.
@@ -765,26 +615,31 @@ impl<'a, P: Location> Planner<'a, P> {
         subject: Subject,
         producer: Option<Producer>,
         targets: Vec<RefTarget>,
-        durable: bool,
+        mode: WriteMode,
         volatile: bool,
     ) -> Appended {
         if let Some((base, last)) = producer.and_then(|producer| self.find_repeated(log, &producer))
         {
             return Appended { base, last, duplicate: true, ..Appended::default() };
         }
+
+        // The single records in the open batch have lower offsets, so they are written first.
         self.close_batch(log);
         let header = BatchHeader::decode(&bytes).expect("the batch was validated before planning");
-        let base = self.assign(log, header.count.into(), durable);
+        let base = self.assign(log, header.count.into(), mode);
         let last = base + u64::from(header.last_delta);
+
         if let Some(producer) = &producer {
             let mut window = self.window(log, producer.id).cloned().unwrap_or_default();
             window.push(producer, base, last);
             self.pending_log_mut(log).windows.insert(producer.id, window);
             self.note_transaction(log, producer, base);
         }
-        let queue_offsets = self.assign_queue_offsets(&targets, durable);
+
+        let queue_offsets = self.assign_queue_offsets(&targets, mode);
         let targets = batch_refs(targets.into_iter(), &queue_offsets).collect();
         self.note_append(log, once((SizeRun::batch(base, header.count, &bytes), &subject)));
+
         let meta = BatchMeta {
             log,
             base,
@@ -821,33 +676,40 @@ impl<'a, P: Location> Planner<'a, P> {
         log: LogId,
         records: Vec<StoredRecord>,
         targets: Vec<RefTarget>,
-        durable: bool,
+        mode: WriteMode,
         volatile: bool,
     ) -> Appended {
         let count = records.len() as u64;
-        let bytes = records.iter().map(planned_bytes).sum::<usize>() + 20 * targets.len();
-        let first = self.prepare_open_batch(log, bytes);
-        if first == 0 {
+        let bytes = records.iter().map(planned_bytes).sum::<usize>() + TARGET_BYTES * targets.len();
+        let first_index = self.prepare_open_batch(log, bytes);
+        if first_index == 0 {
             self.opened.push(log);
         }
-        let base = self.assign(log, count, durable);
-        let queue_offsets = self.assign_queue_offsets(&targets, durable);
+
+        let base = self.assign(log, count, mode);
+        let queue_offsets = self.assign_queue_offsets(&targets, mode);
         let runs = (base..)
             .zip(&records)
             .map(|(offset, record)| (SizeRun::record(offset, &record.tail), &record.subject));
         self.note_append(log, runs);
+
         let expected = &mut self.expected;
-        let new = || OpenBatch::new(expected.remove(&log).unwrap_or_default(), 0);
-        let open_batch = self.open_batches.entry(log).or_insert_with(new);
+        let open_batch = self
+            .open_batches
+            .entry(log)
+            .or_insert_with(|| OpenBatch::new(expected.remove(&log).unwrap_or_default(), 0));
         open_batch.volatile = volatile;
         open_batch.bytes += bytes;
         for (offset, record) in (base..).zip(records) {
             open_batch.records.push((offset, record.timestamp_ms, record.tail));
             open_batch.subjects.push(record.subject);
         }
-        let runs = targets.chunk_by(|one, next| one.queue == next.queue);
-        self.referenced_queues.extend(runs.map(|run| run[0].queue));
-        let in_batch = |target: RefTarget| RefTarget { record: first + target.record, ..target };
+
+        let by_queue = targets.chunk_by(|one, next| one.queue == next.queue);
+        self.referenced_queues.extend(by_queue.map(|run| run[0].queue));
+        // A target has the index of its record in the append, and needs that in the batch.
+        let in_batch =
+            |target: RefTarget| RefTarget { record: first_index + target.record, ..target };
         open_batch.targets.extend(batch_refs(targets.into_iter().map(in_batch), &queue_offsets));
         Appended { base, last: base + count - 1, queue_offsets, ..Appended::default() }
     }
@@ -857,14 +719,18 @@ impl<'a, P: Location> Planner<'a, P> {
     fn assign_queue_offsets(
         &mut self,
         targets: &[RefTarget],
-        durable: bool,
+        mode: WriteMode,
     ) -> Vec<Option<Offset>> {
         let mut queue_offsets = Vec::with_capacity(targets.len());
         for run in targets.chunk_by(|one, next| one.queue == next.queue) {
             let queue = run[0].queue;
             let count = run.len() as u64;
-            let first = self.row(queue).map(|_| self.assign(queue, count, durable));
-            queue_offsets.extend((0..count).map(|nth| Some(first? + nth)));
+            if self.row(queue).is_some() {
+                let first = self.assign(queue, count, mode);
+                queue_offsets.extend((first..first + count).map(Some));
+            } else {
+                queue_offsets.extend(std::iter::repeat_n(None, run.len()));
+            }
         }
         queue_offsets
     }
@@ -922,23 +788,26 @@ impl<'a, P: Location> Planner<'a, P> {
         self.referenced_queues.clear();
     }
 
+    /// Turns an open batch into a step of the plan.
     fn close(&mut self, log: LogId, open_batch: OpenBatch) {
-        let (Some(first), Some(last)) = (open_batch.records.first(), open_batch.records.last())
-        else {
+        let records = &open_batch.records;
+        let (Some(&(base, ..)), Some(&(last, ..))) = (records.first(), records.last()) else {
+            debug_assert!(false, "a batch is opened with its first record");
             return;
         };
-        let times = open_batch.records.iter().map(|(_, time, _)| *time);
-        let one = open_batch.subjects.split_first();
-        let subjects = match one {
-            Some((one, rest)) if rest.iter().all(|subject| subject == one) => {
-                Subjects::One(one.clone())
+        debug_assert_eq!(last - base + 1, records.len() as u64, "a batch has no offset gaps");
+
+        let times = records.iter().map(|(_, time, _)| *time);
+        let subjects = match open_batch.subjects.split_first() {
+            Some((first, rest)) if rest.iter().all(|subject| subject == first) => {
+                Subjects::One(first.clone())
             }
             Some(_) | None => Subjects::Each(open_batch.subjects.into()),
         };
         let meta = BatchMeta {
             log,
-            base: first.0,
-            last: last.0,
+            base,
+            last,
             max_timestamp_ms: times.max().unwrap_or_default(),
             appended_ms: self.clock_ms,
             is_copy: false,
@@ -946,9 +815,10 @@ impl<'a, P: Location> Planner<'a, P> {
             targets: open_batch.targets,
             producer: None,
             dedup_ids: open_batch.dedup_ids,
-            sizes: self.batch_sizes(log, first.0..last.0 + 1),
+            sizes: self.batch_sizes(log, base..last + 1),
         };
         self.note_batch(&meta);
+
         let mut payload = Payload::Records(open_batch.records);
         // A single large record is left alone, because compressing it would delay all writes.
         if open_batch.compress && open_batch.bytes <= 2 * OPEN_BATCH_BYTES_MAX {

@@ -54,22 +54,28 @@ impl ProducerState {
             return SequenceCheck::Fenced;
         }
         if producer.epoch > window.epoch {
+            // The sequence numbers of a new epoch start at 0.
             return if producer.first_sequence == 0 {
                 SequenceCheck::Append
             } else {
                 SequenceCheck::OutOfOrder
             };
         }
+
         let last_sequence = last_sequence(producer);
-        let same = |batch: &&ProducerBatch| {
+        let is_same = |batch: &&ProducerBatch| {
             batch.first_sequence == producer.first_sequence && batch.last_sequence == last_sequence
         };
-        if let Some(before) = window.batches.iter().find(same) {
-            return SequenceCheck::Duplicate(before.base, before.last);
+        if let Some(original) = window.batches.iter().find(is_same) {
+            return SequenceCheck::Duplicate(original.base, original.last);
         }
-        let follows = window.batches.back().map_or(0, |newest| wrapping(newest.last_sequence, 1))
-            == producer.first_sequence;
-        if follows { SequenceCheck::Append } else { SequenceCheck::OutOfOrder }
+
+        let expected = window.batches.back().map_or(0, |newest| wrapping(newest.last_sequence, 1));
+        if producer.first_sequence == expected {
+            SequenceCheck::Append
+        } else {
+            SequenceCheck::OutOfOrder
+        }
     }
 
     /// Records an appended batch. A marker only raises the epoch.
@@ -80,10 +86,12 @@ impl ProducerState {
             }
             return;
         }
+
         if producer.epoch != self.epoch {
             self.epoch = producer.epoch;
             self.batches.clear();
         }
+
         if self.batches.len() >= PRODUCER_BATCHES_MAX {
             self.batches.pop_front();
         }

@@ -13,8 +13,8 @@ use model::subject::Subject;
 
 use self::by_subject::SearchScope;
 pub use self::by_subject::is_prefix_filter;
+use self::log_search::LastKnown;
 use super::log::{DeletedOffsets, Extent, LocatedBatch, Log};
-use super::subjects::{Column, REMOVED_SLOT, Slot};
 use super::{Location, State};
 use crate::engine::{Bounds, LogId, Offset, ReadError, ReadLimits, StoredBatch};
 use crate::format::batch;
@@ -22,11 +22,10 @@ use crate::transaction::Isolation;
 
 mod by_subject;
 mod export;
+mod log_search;
 
 /// The number of records that a search scans directly before it consults the subject table.
 const NEAR_RECORDS: usize = 64;
-/// The number of subjects for which a scan remembers whether they match.
-const RECENT_SLOTS: usize = 32;
 /// The length from which a read skips a range of excluded offsets without reading it.
 const SKIPPED_MIN: u64 = 1_024;
 /// The maximum number of batches for which a read allocates its list in advance.
@@ -60,7 +59,7 @@ pub trait BatchSource<P> {
     /// Returns [`FetchError`] if the batch has moved or is unreadable.
     fn fetch(&self, log: LogId, found: &LocatedBatch<P>) -> Result<Bytes, FetchError>;
 
-    /// Like [`BatchSource::fetch`], for a reader that fetches the batches in `following` next. The
+    /// Like [`BatchSource::fetch`], for a reader that fetches the given following batches next. The
     /// source can read them together.
     ///
     /// # Errors
@@ -70,9 +69,8 @@ pub trait BatchSource<P> {
         &self,
         log: LogId,
         found: &LocatedBatch<P>,
-        following: &[LocatedBatch<P>],
+        _following: &[LocatedBatch<P>],
     ) -> Result<Bytes, FetchError> {
-        let _ = following;
         self.fetch(log, found)
     }
 
@@ -259,7 +257,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ) -> Result<LogPart<T>, ReadError> {
         let state = self.state();
         let log = state.existing(log).ok_or(ReadError::NoLog)?;
-        let hidden = log.hidden_from(false, isolation);
+        let hidden = log.isolated(log.hidden(), isolation);
         let from = from.max(log.row.first);
         Ok(match log.extent_from(from) {
             Some(extent) => LogPart::Extent(extent, hidden),
@@ -312,6 +310,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         self.read_page(log, from, limits, isolation, WantedPart::ALL)
     }
 
+    /// Collects batches from the extents and then from the WAL, until the limits are reached.
     fn read_page(
         &self,
         log: LogId,
@@ -321,29 +320,31 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         part: WantedPart,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         let mut page = Page { batches: Vec::new(), bytes: 0, limits, isolation, part };
-        let mut at = from;
+        let mut position = from;
         let mut attempts = 0;
         loop {
-            let log_part = self.state().readable(log, &mut at, from, &page)?;
-            let (is_wal, is_end) = match &log_part {
-                LogPart::Wal((found, _)) => (true, found.is_empty()),
-                LogPart::Extent(..) => (false, false),
-            };
+            let log_part = self.state().readable(log, &mut position, from, &page)?;
+            let is_wal = matches!(log_part, LogPart::Wal(_));
+            let is_end = matches!(&log_part, LogPart::Wal((batches, _)) if batches.is_empty());
+
             let result = match log_part {
-                LogPart::Extent(extent, _)
-                    if !page.batches.is_empty()
-                        && self.source.exceeds(&extent, at, page.remaining_bytes()) =>
-                {
-                    return Ok(page.batches);
+                LogPart::Extent(extent, hidden) => {
+                    let max_bytes = page.remaining_bytes();
+                    if !page.batches.is_empty() && self.source.exceeds(&extent, position, max_bytes)
+                    {
+                        return Ok(page.batches);
+                    }
+                    let read =
+                        self.source.read(&extent, position, max_bytes, page.part_from(position));
+                    read.and_then(|batches| {
+                        page.add_extent_batches(batches, &hidden, &mut position, extent.last)
+                    })
                 }
-                LogPart::Extent(extent, hidden) => self
-                    .source
-                    .read(&extent, at, page.remaining_bytes(), page.part_from(at))
-                    .and_then(|batches| {
-                        page.add_extent_batches(batches, &hidden, &mut at, extent.last)
-                    }),
-                LogPart::Wal(found) => page.add_wal_batches(self.source, log, found, &mut at),
+                LogPart::Wal(batches) => {
+                    page.add_wal_batches(self.source, log, batches, &mut position)
+                }
             };
+
             match result {
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
                 // The next read reports the failure, so the records before it stay readable.
@@ -370,33 +371,49 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         filter: &Filter,
         from: Offset,
     ) -> Result<Option<Offset>, ReadError> {
-        let mut from = {
+        let scan_from = {
             let state = self.state();
-            let Some(found) = state.existing(log) else { return Ok(None) };
-            let from = from.max(found.row.first);
-            if !filter.is_literal() && found.extent_from(from).is_none() {
+            let Some(stored) = state.existing(log) else { return Ok(None) };
+            let from = from.max(stored.row.first);
+
+            // For a wildcard, scanning a few records is cheaper than examining its subjects.
+            if !filter.is_literal() && stored.extent_from(from).is_none() {
                 let near = from..from.saturating_add(NEAR_RECORDS as u64);
-                if let Some(next) = found.matching_in_wal(filter, &near).next() {
+                if let Some(next) = stored.matching_in_wal(filter, &near).next() {
                     return Ok(Some(next));
                 }
             }
-            let remaining = found.row.next.saturating_sub(from);
-            match found.scope(filter, &(from..Offset::MAX)) {
+
+            // The subject table has the answer, or else an offset at which a scan can start.
+            let remaining = stored.row.next.saturating_sub(from);
+            match stored.scope(filter, &(from..Offset::MAX)) {
                 SearchScope::Offsets(offsets) => return Ok(offsets.first().copied()),
                 SearchScope::Range(range) => range.start,
                 SearchScope::Unknown if remaining <= NEAR_RECORDS as u64 => from,
-                SearchScope::Unknown => match found.subjects.nearest(filter, from) {
+                SearchScope::Unknown => match stored.subjects.nearest(filter, from) {
                     Some(nearest) => nearest,
                     None => return Ok(None),
                 },
             }
         };
+        self.scan_forward(log, filter, scan_from)
+    }
+
+    /// Scans for the first visible matching record at or after `from`.
+    #[inline]
+    fn scan_forward(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        mut from: Offset,
+    ) -> Result<Option<Offset>, ReadError> {
         let mut attempts = 0;
         loop {
             let log_part = self.next_part(log, from, Isolation::Committed, |log, _| {
                 log.matching_in_wal(filter, &(from..Offset::MAX)).next()
             });
             match log_part {
+                // The log was dropped during the scan.
                 Err(_) => return Ok(None),
                 Ok(LogPart::Wal(found)) => return Ok(found),
                 Ok(LogPart::Extent(extent, hidden)) => {
@@ -424,8 +441,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         }
         let known = {
             let state = self.state();
-            let Some(found) = state.existing(log) else { return Ok(None) };
-            found.last_known(filter)
+            let Some(stored) = state.existing(log) else { return Ok(None) };
+            stored.last_known(filter)
         };
         match known {
             LastKnown::Is(last) => Ok(last),
@@ -446,18 +463,20 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         loop {
             let (extent, hidden) = {
                 let state = self.state();
-                let Some(found) = state.existing(log) else { return Ok(None) };
-                let mut hidden = found.hidden_from_search();
+                let Some(stored) = state.existing(log) else { return Ok(None) };
+                let mut hidden = stored.hidden_from_search();
                 hidden.first = hidden.first.max(range.start);
-                if let Some(last) = found.last_in_wal(filter, before, &hidden) {
+
+                // The WAL has the newest records.
+                if let Some(last) = stored.last_in_wal(filter, before, &hidden) {
                     return Ok(Some(last));
                 }
-                match found.index.extent_below(before).filter(|extent| extent.last >= hidden.first)
-                {
-                    Some(extent) => (extent, hidden),
-                    None => return Ok(None),
+                match stored.index.extent_below(before) {
+                    Some(extent) if extent.last >= hidden.first => (extent, hidden),
+                    Some(_) | None => return Ok(None),
                 }
             };
+
             match self.source.last(&extent, filter, before, &hidden) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Ok(None) => before = extent.base,
@@ -473,25 +492,32 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ///
     /// Returns the same errors as the engine method.
     pub fn offsets(&self, log: LogId, search: &Search<'_>) -> Result<Vec<Offset>, ReadError> {
-        let mut left = search.clone();
+        let mut remaining = search.clone();
         match self.scope(log, search)? {
-            SearchScope::Offsets(all) => return Ok(all.into_iter().take(search.limit).collect()),
-            SearchScope::Range(range) => left.range = range,
+            SearchScope::Offsets(known) => {
+                return Ok(known.into_iter().take(search.limit).collect());
+            }
+            SearchScope::Range(range) => remaining.range = range,
             SearchScope::Unknown => {}
         }
-        let mut all = Vec::new();
-        self.walk(log, left.range.clone(), |log_part| {
-            left.limit = search.limit.saturating_sub(all.len());
-            let found = match log_part {
-                LogPart::Extent(extent, hidden) => self.source.offsets(&extent, &left, &hidden)?,
+
+        let mut offsets = Vec::new();
+        self.walk(log, remaining.range.clone(), |log_part| {
+            remaining.limit = search.limit.saturating_sub(offsets.len());
+            let in_part = match log_part {
+                LogPart::Extent(extent, hidden) => {
+                    self.source.offsets(&extent, &remaining, &hidden)?
+                }
                 LogPart::Wal(log) => {
-                    log.matching_in_wal(left.filter, &left.range).take(left.limit).collect()
+                    let matching = log.matching_in_wal(remaining.filter, &remaining.range);
+                    matching.take(remaining.limit).collect()
                 }
             };
-            all.extend(found);
-            Ok(all.len() < search.limit)
+            offsets.extend(in_part);
+            let needs_more = offsets.len() < search.limit;
+            Ok(needs_more)
         })?;
-        Ok(all)
+        Ok(offsets)
     }
 
     /// See [`Engine::count`](crate::Engine::count).
@@ -500,15 +526,18 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ///
     /// Returns the same errors as the engine method.
     pub fn count(&self, log: LogId, search: &Search<'_>) -> Result<u64, ReadError> {
+        // If every record matches, the index can count them without a search.
         if let Some(log) = self.state().existing(log).filter(|log| log.matches_all(search.filter)) {
             let range = search.range.start.max(log.row.first)..search.range.end;
             return Ok(log.committed_in(&range));
         }
+
         let search = &match self.scope(log, search)? {
-            SearchScope::Offsets(all) => return Ok(all.len() as u64),
+            SearchScope::Offsets(known) => return Ok(known.len() as u64),
             SearchScope::Range(range) => Search { range, ..*search },
             SearchScope::Unknown => search.clone(),
         };
+
         let mut count = 0;
         self.walk(log, search.range.clone(), |log_part| {
             count += match log_part {
@@ -539,15 +568,17 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         loop {
             let (extent, hidden) = {
                 let state = self.state();
-                let found = state.existing(log).ok_or(ReadError::NoLog)?;
-                match found.extent_from(from.max(found.row.first)) {
+                let stored = state.existing(log).ok_or(ReadError::NoLog)?;
+                match stored.extent_from(from.max(stored.row.first)) {
                     Some(extent) if extent.base >= range.end => return Ok(()),
-                    Some(extent) => (extent, found.hidden_from_search()),
-                    None => return visit(LogPart::Wal(found)).map(|_| ()).map_err(failed),
+                    Some(extent) => (extent, stored.hidden_from_search()),
+                    None => return visit(LogPart::Wal(stored)).map(|_| ()).map_err(failed),
                 }
             };
+
             // Start at the extent's base or at the end of the previous extent, whichever is later.
             let part = Extent { base: extent.base.max(from), ..extent };
+            // An open transaction also hides all later records, so the walk ends there.
             let is_stable = !hidden.is_unstable(extent.last);
             match visit(LogPart::Extent(part, hidden)) {
                 Ok(true) if is_stable => from = extent.last + 1,
@@ -573,29 +604,31 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut from = 0;
         let mut attempts = 0;
         loop {
+            // Fetch the next batch whose highest timestamp is late enough.
             let log_part = self.next_part(log, from, isolation, |log, hidden| {
                 Some((log.at_or_after(from, timestamp_ms)?, hidden.clone()))
             })?;
-            let (found, hidden, part_last) = match log_part {
+            let (candidate, hidden, part_last) = match log_part {
                 LogPart::Wal(None) => return Ok(None),
-                LogPart::Wal(Some((found, hidden))) => {
-                    let bytes = self.source.fetch(log, &found);
-                    let result = (found.base, found.last, found.max_timestamp_ms);
-                    (bytes.map(|bytes| Some((result, bytes))), hidden, found.last)
+                LogPart::Wal(Some((located, hidden))) => {
+                    let fetched = self.source.fetch(log, &located);
+                    let LocatedBatch { base, last, max_timestamp_ms, subjects, .. } = located;
+                    let candidate = fetched.map(|bytes| {
+                        Some(StoredBatch { base, last, max_timestamp_ms, bytes, subjects })
+                    });
+                    (candidate, hidden, last)
                 }
                 LogPart::Extent(extent, hidden) => {
-                    let at = from.max(hidden.first);
-                    let found = self.source.at_or_after(&extent, at, timestamp_ms);
-                    let found = found.map(|found| {
-                        found.map(|b| ((b.base, b.last, b.max_timestamp_ms), b.bytes))
-                    });
-                    (found, hidden, extent.last)
+                    let start = from.max(hidden.first);
+                    let candidate = self.source.at_or_after(&extent, start, timestamp_ms);
+                    (candidate, hidden, extent.last)
                 }
             };
-            match found {
+
+            match candidate {
                 Ok(None) | Err(FetchError::Lost) => from = part_last + 1,
-                Ok(Some(((base, ..), _))) if hidden.is_unstable(base) => return Ok(None),
-                Ok(Some(((base, last, max_timestamp_ms), bytes))) => {
+                Ok(Some(batch)) if hidden.is_unstable(batch.base) => return Ok(None),
+                Ok(Some(StoredBatch { base, last, max_timestamp_ms, bytes, .. })) => {
                     let Ok(records) = batch::records(&bytes) else {
                         return Ok(Some((base.max(hidden.first), max_timestamp_ms)));
                     };
@@ -603,6 +636,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                     if let Some(hit) = shown.find(|record| record.timestamp_ms >= timestamp_ms) {
                         return Ok(Some((hit.offset, hit.timestamp_ms)));
                     }
+                    // All records of the batch that are late enough are hidden.
                     from = last + 1;
                 }
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
@@ -625,13 +659,14 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                     Some(extent) => extent,
                     None => {
                         let mut wal = log.index.from(0);
-                        let found = wal.find(|batch| batch.appended_ms >= clock_ms);
-                        return Ok(found.map_or(log.row.next, |batch| batch.base));
+                        let batch = wal.find(|batch| batch.appended_ms >= clock_ms);
+                        return Ok(batch.map_or(log.row.next, |batch| batch.base));
                     }
                 }
             };
+
             match self.source.appended_since(&extent, clock_ms) {
-                Ok(found) => return Ok(found),
+                Ok(offset) => return Ok(offset),
                 Err(FetchError::Moved) => {}
                 Err(error) => return Err(failed(error)),
             }
@@ -675,29 +710,32 @@ impl Page {
         })
     }
 
+    /// Adds the batches of an extent that fit the page, and advances `position` past them.
     fn add_extent_batches(
         &mut self,
         batches: Vec<StoredBatch>,
         hidden: &DeletedOffsets,
-        at: &mut Offset,
-        last: Offset,
+        position: &mut Offset,
+        extent_last: Offset,
     ) -> Result<(), FetchError> {
         if batches.is_empty() {
-            *at = last + 1;
+            *position = extent_last + 1;
         }
 
         for batch in batches {
             if hidden.is_unstable(batch.base) {
                 // The next lookup ends the read, unless the transaction has ended meanwhile.
-                *at = batch.base;
+                *position = batch.base;
                 return Ok(());
             }
             let bytes = batch.bytes.len();
             if !self.batches.is_empty() && self.bytes + bytes > self.limits.max_bytes {
+                // This marks the page as full. Only its first batch can exceed the limit.
                 self.bytes = self.limits.max_bytes;
                 return Ok(());
             }
-            *at = batch.last + 1;
+
+            *position = batch.last + 1;
             if let Some(batch) = without_deleted(batch, hidden, self.isolation)? {
                 self.bytes += bytes;
                 self.batches.push(batch);
@@ -706,35 +744,39 @@ impl Page {
         Ok(())
     }
 
+    /// Fetches and adds WAL batches, except lost ones, and advances `position` past them.
     fn add_wal_batches<P: Location>(
         &mut self,
         source: &impl BatchSource<P>,
         log: LogId,
         (batches, hidden): WalBatches<P>,
-        at: &mut Offset,
+        position: &mut Offset,
     ) -> Result<(), FetchError> {
         self.batches.reserve(batches.len());
-        let hides_any = hidden.deleted().next(0).or(hidden.excluded.next(0)).is_some();
-        let from = *at;
-        let mut batches = batches.into_iter();
+        let hides_any = hidden.deleted().next(0).is_some() || hidden.excluded.next(0).is_some();
+        let from = *position;
         let part = self.part_from(from);
-        while let Some(found) = batches.find(|found| found.last >= from) {
-            let bytes = match source.fetch_ahead(log, &found, batches.as_slice()) {
+
+        let mut batches = batches.into_iter();
+        while let Some(located) = batches.find(|located| located.last >= from) {
+            let bytes = match source.fetch_ahead(log, &located, batches.as_slice()) {
                 Err(FetchError::Lost) => {
-                    *at = found.last + 1;
+                    *position = located.last + 1;
                     continue;
                 }
                 fetched => fetched?,
             };
             self.bytes += bytes.len();
-            // The subjects are narrowed already, but the source needed the offsets of the whole batch.
-            let (base, last) = part.narrow(found.base, found.last);
-            *at = last + 1;
-            let LocatedBatch { max_timestamp_ms, subjects, .. } = found;
+
+            // The subjects are narrowed already, but the source needed the whole batch's offsets.
+            let (base, last) = part.narrow(located.base, located.last);
+            *position = last + 1;
+            let LocatedBatch { max_timestamp_ms, subjects, .. } = located;
             let batch = StoredBatch { base, last, max_timestamp_ms, bytes, subjects };
-            match hides_any {
-                true => self.batches.extend(without_deleted(batch, &hidden, self.isolation)?),
-                false => self.batches.push(batch),
+            if !hides_any {
+                self.batches.push(batch);
+            } else if let Some(visible) = without_deleted(batch, &hidden, self.isolation)? {
+                self.batches.push(visible);
             }
         }
         Ok(())
@@ -751,178 +793,111 @@ fn without_deleted(
         isolation == Isolation::CommittedWithMarkers
             && batch::BatchHeader::decode(&batch.bytes).is_ok_and(|header| header.is_control())
     };
+    // A transaction excludes whole batches, so the first offset decides.
     if hidden.excluded.contains(batch.base) && !is_wanted_marker() {
         return Ok(None);
     }
+
     let deleted = hidden.deleted();
     if deleted.next(batch.base).is_none_or(|next| next > batch.last) {
         return Ok(Some(batch));
     }
-    let left = batch::without(&batch.bytes, |offset| deleted.contains(offset));
-    let left = left.map_err(|error| ReadError::Unreadable(error.to_string()))?;
-    Ok(left.map(|bytes| StoredBatch { bytes, ..batch }))
+
+    let remaining = batch::without(&batch.bytes, |offset| deleted.contains(offset))
+        .map_err(|error| ReadError::Unreadable(error.to_string()))?;
+    Ok(remaining.map(|bytes| StoredBatch { bytes, ..batch }))
 }
 
 impl<P: Location> State<P> {
-    /// Returns the next part of a read that started at `start` and has reached `at`.
+    /// Returns the next part of a read that started at `start` and has reached `position`, which
+    /// skips a long range of aborted records. An empty list of WAL batches ends the read.
     fn readable(
         &self,
         log: LogId,
-        at: &mut Offset,
+        position: &mut Offset,
         start: Offset,
         page: &Page,
     ) -> Result<LogPart<WalBatches<P>>, ReadError> {
         let include_pinned = page.limits.include_pinned;
+        // Queues can pin the records of a dropped log.
         let log = self.logs.get(log).filter(|log| log.exists() || include_pinned);
         let log = log.ok_or(ReadError::NoLog)?;
         if start > log.row.next || (start < log.row.first && !include_pinned) {
             let Bounds { first, end, .. } = log.bounds();
             return Err(ReadError::OutOfRange { first, end });
         }
-        let hidden = log.hidden_from(include_pinned, page.isolation);
+
+        let expired = if include_pinned { DeletedOffsets::default() } else { log.hidden() };
+        let hidden = log.isolated(expired, page.isolation);
         // The last offset of an aborted range is read, because it is usually its marker.
-        let included = hidden.excluded.next_absent(*at);
-        if included - *at > SKIPPED_MIN {
-            *at = included - 1;
+        let excluded_end = hidden.excluded.next_absent(*position);
+        if excluded_end - *position > SKIPPED_MIN {
+            *position = excluded_end - 1;
         }
-        let at = *at;
-        if hidden.is_unstable(at) {
+
+        if hidden.is_unstable(*position) {
             return Ok(LogPart::Wal((Vec::new(), hidden)));
         }
-        if let Some(extent) = log.extent_from(at) {
+        if let Some(extent) = log.extent_from(*position) {
             return Ok(LogPart::Extent(extent, hidden));
         }
-        let mut found: Vec<LocatedBatch<P>> = Vec::new();
-        let mut bytes = 0;
-        let mut last_column = None;
-        let part = page.part_from(at);
-        for batch in log.index.from(at).take_while(|batch| !hidden.is_unstable(batch.base)) {
-            if !include_pinned && batch.hidden {
-                continue;
-            }
-            bytes += usize::try_from(batch.location.bytes()).unwrap_or(usize::MAX);
-            let any = !found.is_empty() || !page.batches.is_empty();
-            if any && bytes > page.remaining_bytes() {
-                break;
-            }
-            if found.is_empty() {
-                // The following batches probably resemble the first one.
-                let stored =
-                    log.row.next.saturating_sub(batch.base) / (batch.last - batch.base + 1);
-                let fitting = (page.remaining_bytes() / bytes.max(1)).min(RESERVED_BATCHES_MAX);
-                found.reserve(fitting.min(usize::try_from(stored).unwrap_or(usize::MAX)));
-            }
-            let (base, last) = part.narrow(batch.base, batch.last);
-            let is_whole = (base, last) == (batch.base, batch.last);
-            // The batches of a Kafka partition all have one subject, which is copied once.
-            let subjects = match found.last() {
-                _ if !is_whole => log
-                    .subjects
-                    .subjects(&batch.column.part(batch.index(base)..batch.index(last) + 1)),
-                Some(last) if last_column.as_ref() == Some(&batch.column) => last.subjects.clone(),
-                Some(_) | None => log.subjects.subjects(&batch.column),
-            };
-            found.push(LocatedBatch::new(&batch, subjects));
-            if part.ends_by(last) {
-                break;
-            }
-            last_column = is_whole.then_some(batch.column);
-        }
-        Ok(LogPart::Wal((found, hidden)))
+        let batches = log.locate_wal_batches(*position, &hidden, page);
+        Ok(LogPart::Wal((batches, hidden)))
     }
-}
-
-/// The subject table's answer for the last matching record.
-enum LastKnown {
-    Is(Option<Offset>),
-    /// The record at this offset was deleted, so a backward scan is needed.
-    Below(Offset),
 }
 
 impl<P: Location> Log<P> {
-    fn matches(&self, filter: &Filter, slot: u32) -> bool {
-        self.subjects.get(slot).is_some_and(|slot| filter.matches_canonical(slot.name))
-    }
-
-    /// Iterates over the visible offsets in WAL batches that match a filter.
-    fn matching_in_wal<'a>(
-        &'a self,
-        filter: &'a Filter,
-        range: &Range<Offset>,
-    ) -> impl Iterator<Item = Offset> + use<'a, P> {
-        let hidden = self.hidden_from_search();
-        let from = range.start.max(self.row.first);
-        let end = range.end.min(hidden.stable_limit.unwrap_or(Offset::MAX));
-        let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
-        let batches = self.index.from(from).take_while(move |batch| batch.base < end);
-        // Searching a column for one slot is much faster than visiting its records.
-        let batches = batches.filter(move |batch| {
-            literal.is_none_or(|slot| slot.is_some_and(|slot| batch.column.contains(slot)))
-        });
-        let records = batches.flat_map(move |batch| {
-            (from.max(batch.base)..end.min(batch.last + 1))
-                .map(move |offset| (offset, batch.column.of(batch.index(offset))))
-        });
-        // Subjects repeat, so the results for the most recent slots are kept.
-        let mut recent = [(REMOVED_SLOT, false); RECENT_SLOTS];
-        let mut matches = move |slot: u32| {
-            if let Some(literal) = literal {
-                return literal == Some(slot);
-            }
-            let known = &mut recent[slot as usize % RECENT_SLOTS];
-            if known.0 != slot {
-                *known = (slot, self.matches(filter, slot));
-            }
-            known.1
-        };
-        records
-            .filter_map(move |(at, slot)| (matches(slot) && !hidden.is_deleted(at)).then_some(at))
-    }
-
-    /// Returns the last visible matching offset below `before` in the WAL batches.
-    fn last_in_wal(
+    /// Returns the stable WAL batches from `from` on that fit the rest of a page.
+    #[inline]
+    fn locate_wal_batches(
         &self,
-        filter: &Filter,
-        before: Offset,
+        from: Offset,
         hidden: &DeletedOffsets,
-    ) -> Option<Offset> {
-        for batch in self.index.below(before).rev() {
-            if batch.last < hidden.first {
+        page: &Page,
+    ) -> Vec<LocatedBatch<P>> {
+        let part = page.part_from(from);
+        let mut located: Vec<LocatedBatch<P>> = Vec::new();
+        let mut bytes = 0;
+        let mut previous_column = None;
+        for batch in self.index.from(from).take_while(|batch| !hidden.is_unstable(batch.base)) {
+            if !page.limits.include_pinned && batch.hidden {
+                continue;
+            }
+
+            // The first batch can exceed the limit, so that every read makes progress.
+            bytes += usize::try_from(batch.location.bytes()).unwrap_or(usize::MAX);
+            let is_first_of_page = located.is_empty() && page.batches.is_empty();
+            if !is_first_of_page && bytes > page.remaining_bytes() {
                 break;
             }
-            let offsets = (batch.base..=batch.last.min(before - 1)).rev();
-            let mut shown = offsets.filter(|offset| !hidden.hides(*offset));
-            let hit = match &*batch.column {
-                Column::One(slot) if self.matches(filter, *slot) => shown.next(),
-                Column::One(_) => None,
-                Column::Each(_) => {
-                    shown.find(|offset| self.matches(filter, batch.column.of(batch.index(*offset))))
-                }
-            };
-            if hit.is_some() {
-                return hit;
+            if located.is_empty() {
+                // The following batches probably resemble the first one.
+                let records_per_batch = batch.last - batch.base + 1;
+                let stored = self.row.next.saturating_sub(batch.base) / records_per_batch;
+                let fitting = (page.remaining_bytes() / bytes.max(1)).min(RESERVED_BATCHES_MAX);
+                located.reserve(fitting.min(usize::try_from(stored).unwrap_or(usize::MAX)));
             }
-        }
-        None
-    }
 
-    fn last_known(&self, filter: &Filter) -> LastKnown {
-        let is_match = |(_, slot): &(u32, Slot<'_>)| filter.matches_canonical(slot.name);
-        let recent =
-            self.subjects.ending_in(0..Offset::MAX).rev().take(NEAR_RECORDS).find(is_match);
-        let last = recent.and_then(|(_, slot)| slot.last).or_else(|| {
-            self.subjects.matching(filter, None).filter_map(|(_, slot)| slot.last).max()
-        });
-        match last {
-            Some(last) if self.hidden_from_search().hides(last) => LastKnown::Below(last),
-            Some(_) | None => LastKnown::Is(last),
-        }
-    }
+            let (base, last) = part.narrow(batch.base, batch.last);
+            let is_whole = base == batch.base && last == batch.last;
+            let subjects = if !is_whole {
+                let indexes = batch.index(base)..batch.index(last) + 1;
+                self.subjects.subjects(&batch.column.part(indexes))
+            } else if let Some(previous) = located.last()
+                && previous_column.as_ref() == Some(&batch.column)
+            {
+                // The batches of a Kafka partition all have one subject, which is copied once.
+                previous.subjects.clone()
+            } else {
+                self.subjects.subjects(&batch.column)
+            };
+            located.push(LocatedBatch::new(&batch, subjects));
 
-    fn at_or_after(&self, from: Offset, timestamp_ms: i64) -> Option<LocatedBatch<P>> {
-        let mut batches = self.index.from(from.max(self.row.first));
-        let batch =
-            batches.find(|batch| batch.max_timestamp_ms >= timestamp_ms && !batch.hidden)?;
-        Some(LocatedBatch::new(&batch, self.subjects.subjects(&batch.column)))
+            if part.ends_by(last) {
+                break;
+            }
+            previous_column = is_whole.then_some(batch.column);
+        }
+        located
     }
 }

@@ -88,33 +88,44 @@ impl Block {
     /// Fills a vacant slot.
     fn insert(&mut self, index: usize, reference: &StoredRef) {
         let StoredRef { log, offset, priority, .. } = *reference;
+        // Reuse a source from which the offset is within reach. The newest is the most likely.
         let existing = self.sources.iter().enumerate().rev().find_map(|(number, source)| {
             let distance = u16::try_from(offset.checked_sub(source.base)?).ok()?;
             let fits = source.log == log && source.priority == priority && distance < u16::MAX;
             fits.then_some((number, distance))
         });
         let (number, distance) = existing.unwrap_or((self.sources.len(), 0));
+
         let Ok(source) = u8::try_from(number) else {
-            // A slot was filled twice, so one of the sources is no longer used.
+            // A block has 256 slots, so more sources are needed only if a slot was filled twice.
+            // Rebuilding the block drops the sources that are no longer used.
             let old = std::mem::take(self);
-            let kept = (0..1 << BLOCK_SHIFT).filter_map(|at| Some((at, old.get(at)?)));
-            kept.for_each(|(at, kept)| self.insert(at, &kept));
-            return self.insert(index, reference);
+            for old_index in 0..1 << BLOCK_SHIFT {
+                if let Some(kept) = old.get(old_index) {
+                    self.insert(old_index, &kept);
+                }
+            }
+            self.insert(index, reference);
+            return;
         };
         if existing.is_none() {
             self.sources.reserve_exact(1);
             self.sources.push(Source { log, base: offset, priority });
         }
+
+        // The list covers only the indexes from the lowest to the highest that was filled.
         if self.slots.is_empty() {
             self.start = index;
         } else if index < self.start {
             self.slots.splice(..0, std::iter::repeat_n(VACANT, self.start - index));
             self.start = index;
         }
-        let at = index - self.start;
+
+        let slot = index - self.start;
         let [low, high] = distance.to_le_bytes();
-        self.slots.resize(self.slots.len().max(at + 1), VACANT);
-        self.slots[at] = [source, low, high];
+        self.slots.resize(self.slots.len().max(slot + 1), VACANT);
+        debug_assert_eq!(self.slots[slot], VACANT, "a reference never replaces another");
+        self.slots[slot] = [source, low, high];
         self.set_delivered(index, (reference.deliveries, reference.expires_ms));
         self.occupied += 1;
     }
@@ -253,6 +264,7 @@ impl ReferenceCounts {
     pub(super) fn add(&mut self, offset: Offset) {
         let (word, bit) = position(offset);
         let digits = self.blocks.entry(refs_block(offset)).or_default();
+        // Binary increment: flip the bits up to and including the lowest that is 0.
         for digit in digits.iter_mut() {
             digit[word] ^= bit;
             if digit[word] & bit != 0 {
@@ -270,6 +282,8 @@ impl ReferenceCounts {
         let Some(lowest) = digits.iter().position(|digit| digit[word] & bit != 0) else {
             return false;
         };
+
+        // Binary decrement: flip the bits up to and including the lowest that is 1.
         digits[..=lowest].iter_mut().for_each(|digit| digit[word] ^= bit);
         let was_last = digits.iter().all(|digit| digit[word] & bit == 0);
         while digits.pop_if(|digit| *digit == [0; 4]).is_some() {}

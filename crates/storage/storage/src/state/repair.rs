@@ -19,9 +19,11 @@ impl<P: Location> State<P> {
     /// No mutation records this change, so only the next checkpoint makes it durable.
     pub fn discard(&mut self, id: LogId, offsets: &Range<Offset>) {
         self.apply_delete(id, std::slice::from_ref(offsets));
+        // The lost records can belong to a log that was dropped.
         let Some(log) = self.logs.get_mut(id) else { return };
         let batches = log.index.from(offsets.start).take_while(|batch| batch.last < offsets.end);
         let batches: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
+
         let before = log.subjects.heap_subjects();
         for (base, last) in batches {
             if let Some((location, column)) = log.index.remove(base) {
@@ -67,11 +69,14 @@ impl<P: Location> State<P> {
     /// these offsets, which is a gap of unknown size. A checkpoint or [`Self::power_loss_ops`] makes this
     /// durable.
     pub(super) fn note_skipped_lease(&mut self, id: LogId, skipped: Range<Offset>) {
+        // A log that does not exist has no readers that could notice the gap.
         let Some(mode) = self.row(id).map(|row| row.mode) else { return };
         self.interrupted_logs.push((id, skipped.end));
+
         let table = unknown_gaps::TABLE;
         let key = id.0.to_be_bytes();
         let mut row = GapRow::decode(self.get(table, &key));
+        // A log without a later write skips the same lease at every start.
         if ranges::contains(&row.skipped, skipped.end - 1) {
             return;
         }
@@ -90,30 +95,35 @@ impl<P: Location> State<P> {
         self.apply_row(unknown_gaps::TABLE, unknown_gaps::ROWS_KEY, Some(&value));
     }
 
-    /// See [`Engine::power_loss_ops`](crate::Engine::power_loss_ops).
+    /// Returns the write that stores the skipped leases, and the number of logs that can have lost
+    /// records. See [`Engine::power_loss_ops`](crate::Engine::power_loss_ops).
     pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
         let table = unknown_gaps::TABLE;
-        let mut ops = Vec::new();
-        let mut logs = 0;
         let last_boot_id = self.get(table, &BOOT_KEY);
         // The page cache outlives the process, so a crash of that alone loses nothing.
         let has_rebooted = boot_id.is_none() || boot_id != last_boot_id;
+
+        let mut ops = Vec::new();
+        let mut affected_logs = 0;
         for &(log, lease_end) in &self.interrupted_logs {
             let key = Bytes::copy_from_slice(&log.0.to_be_bytes());
             let mut row = GapRow::decode(self.get(table, &key));
+            // If the row has this lease, an earlier start has already examined it.
             if row.lease_end != lease_end
                 && let Some(mode) = self.row(log).map(|row| row.mode)
             {
                 if has_rebooted && mode == WriteMode::Async {
                     row.mark += self.gap_step(&key);
-                    logs += 1;
+                    affected_logs += 1;
                 }
                 ops.push(Op::Put { table, key, value: GapRow { lease_end, ..row }.encode() });
             }
         }
-        let new_boot_id = boot_id.filter(|_| has_rebooted);
-        ops.extend(new_boot_id.map(|value| Op::Put { table, key: BOOT_KEY, value }));
-        (ops, logs)
+
+        if has_rebooted && let Some(value) = boot_id {
+            ops.push(Op::Put { table, key: BOOT_KEY, value });
+        }
+        (ops, affected_logs)
     }
 
     /// Notes a gap for each `async` log that has skipped a lease. A repair stores these logs without
@@ -173,6 +183,7 @@ impl<P: Location> State<P> {
             let id = log.row.log;
             let extra = log.extra();
             let dirty = &mut self.dirty;
+
             dirty.add(RowKey::Log(id));
             let subjects = log.subjects.all();
             dirty.extend(subjects.map(|slot| RowKey::Subject(id, slot.subject())));
@@ -181,13 +192,18 @@ impl<P: Location> State<P> {
             dirty.extend(extra.dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
             let deleted = extra.deleted.blocks(Offset::MAX).into_iter();
             dirty.extend(deleted.map(|block| RowKey::Deleted(id, block)));
-            dirty.extend(extra.transactions.iter().flat_map(|all| all.row_keys(id)));
+            if let Some(transactions) = &extra.transactions {
+                dirty.extend(transactions.row_keys(id));
+            }
             dirty.extend(log.sizes().keys().map(|key| RowKey::Sizes(id, key)));
-            let pages = log.subjects.histories().into_iter().flat_map(|all| all.pages());
-            dirty.extend(pages.filter_map(|(slot, end)| log.subjects.page_key(id, slot, end)));
+            if let Some(histories) = log.subjects.histories() {
+                let pages = histories.pages();
+                dirty.extend(pages.filter_map(|(slot, end)| log.subjects.page_key(id, slot, end)));
+            }
             let unpinned = extra.unpinned.blocks(Offset::MAX).into_iter();
             dirty.extend(unpinned.map(|block| RowKey::Unpinned(id, block)));
         }
+
         let cursors = self.cursors.scan(&[]);
         self.dirty.extend(cursors.map(|(name, log, _)| RowKey::Cursor(name, log)));
         for (table, rows) in &self.tables {
@@ -234,10 +250,15 @@ impl<P: Location> State<P> {
             }
             self.trim_sizes(id, Offset::MAX);
             self.free(id, 0, Offset::MAX);
-            let Some(log) = self.logs.get_mut(id) else { continue };
+
+            let Some(log) = self.logs.get_mut(id) else {
+                debug_assert!(false, "a log is removed only at the end of its own iteration");
+                continue;
+            };
             if log.row.status == RowStatus::Partial {
                 log.row.status = RowStatus::Complete;
             }
+
             log.bytes = log.indexed_bytes();
             log.visible = log.live_in(&(log.row.first..Offset::MAX));
             log.visible_bytes = log.bytes_between(log.row.first, Offset::MAX);

@@ -19,6 +19,17 @@ use crate::ranges;
 use crate::removals::RemovalReason;
 use crate::sizes::{self, SizeRun};
 
+/// The start and the ends of a log, as the planner sees them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OffsetBounds {
+    /// The log start offset after the pending groups.
+    pub(super) first: Offset,
+    /// The end of the committed records.
+    pub(super) applied: Offset,
+    /// The end after the pending groups.
+    pub(super) next: Offset,
+}
+
 /// The uncommitted retention state of a log that has a policy.
 #[derive(Debug)]
 pub(super) struct RetentionState {
@@ -102,6 +113,7 @@ impl<P: Location> Planner<'_, P> {
         let limits = &pending.limits;
         let keeps_sizes = limits.as_ref().is_some_and(|limits| limits.policy.max_bytes.is_some());
         let max_per_subject = limits.as_ref().and_then(|limits| limits.policy.max_per_subject);
+
         let mut records = 0;
         let mut bytes = 0;
         for (run, _) in runs.clone() {
@@ -112,12 +124,17 @@ impl<P: Location> Planner<'_, P> {
                 sizes::push(&mut changes.sizes, run, 0);
             }
         }
+
+        // Only a log that discards new records has a cached usage.
         if let Some(usage) = self.usage.get_mut().get_mut(&log) {
             usage.records += records;
             usage.bytes += bytes;
         }
+
         if let Some(limit) = max_per_subject {
-            runs.for_each(|(run, subject)| self.count_appended(log, subject, run.offsets(), limit));
+            for (run, subject) in runs {
+                self.count_appended(log, subject, run.offsets(), limit);
+            }
         }
     }
 
@@ -189,11 +206,11 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Returns the log start offset, the committed end offset and the planned end offset.
-    pub(super) fn offset_bounds(&self, log: LogId) -> (Offset, Offset, Offset) {
+    pub(super) fn offset_bounds(&self, log: LogId) -> OffsetBounds {
         let applied = self.state.row(log).unwrap_or(LogRow::none(log));
         let row = self.pending_log(log).map_or(applied, |pending| pending.row);
         // A delete in an earlier group can have advanced the committed log start.
-        (row.first.max(applied.first), applied.next, row.next)
+        OffsetBounds { first: row.first.max(applied.first), applied: applied.next, next: row.next }
     }
 
     /// Plans the expiry of the records that exceed the limits of the logs changed by this group.

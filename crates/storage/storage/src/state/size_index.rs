@@ -27,6 +27,13 @@ const TOTAL_MEMORY_MAX: u64 = 64 << 20;
 /// The number of joined runs that fill the byte limit of a log.
 const JOINED_RUNS: u64 = 16_384;
 
+/// The operation that removes records from a [`SizeIndex`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Removal {
+    Trim,
+    Delete,
+}
+
 /// The sizes of a log's visible records.
 #[derive(Debug, Default)]
 pub(super) struct SizeIndex {
@@ -97,7 +104,7 @@ impl SizeIndex {
 
     /// Replaces the unknown sizes that `measured` has.
     fn resolve(&mut self, measured: &[SizeRun]) {
-        let Some((first, last)) = measured.first().zip(measured.last()) else { return };
+        let (Some(first), Some(last)) = (measured.first(), measured.last()) else { return };
         let covered: Vec<_> = measured.iter().map(SizeRun::offsets).collect();
         for key in self.pages_in(first.base..last.end()).map(|(key, _)| key).collect::<Vec<_>>() {
             let mut runs = self.take_page(key);
@@ -113,32 +120,41 @@ impl SizeIndex {
 
     /// Removes the records in `range`. A trim cuts only one run, but deletes could take the largest
     /// records of every run, so the rest of a run with an average size then becomes unknown.
-    fn remove(&mut self, range: &Range<Offset>, is_trim: bool) {
+    fn remove(&mut self, range: &Range<Offset>, removal: Removal) {
         let keys: Vec<_> = self.pages_in(range.clone()).map(|(key, _)| key).collect();
-        let Some(mut first) = keys.first().copied().filter(|_| !range.is_empty()) else { return };
+        if keys.is_empty() || range.is_empty() {
+            return;
+        }
+
+        let mut first_key = keys[0];
         let mut kept = Vec::with_capacity(PAGE_RUNS + 1);
         for key in keys {
             let mut runs = self.take_page(key);
-            for run in runs.iter_mut().filter(|run| run.is_average && !is_trim) {
-                if run.within(range).is_some() {
+            for run in &mut runs {
+                if removal == Removal::Delete && run.is_average && run.within(range).is_some() {
                     *run = run.to_unknown();
                 }
             }
             kept.extend(sizes::within(&runs, 0..range.start));
             kept.extend(sizes::within(&runs, range.end..Offset::MAX));
         }
+
         // A short page joins the previous one, so that scattered records do not cost a page each.
         if (1..PAGE_RUNS / 4).contains(&kept.len())
-            && let Some((previous, _)) = self.pages.range(..first).next_back()
+            && let Some((previous, _)) = self.pages.range(..first_key).next_back()
         {
-            first = *previous;
-            kept.splice(..0, self.take_page(first));
+            first_key = *previous;
+            kept.splice(..0, self.take_page(first_key));
         }
+
         if !kept.is_empty() {
-            self.put_pages(first, &kept, kept.len().div_ceil(kept.len().div_ceil(PAGE_RUNS)));
+            let page_count = kept.len().div_ceil(PAGE_RUNS);
+            let runs_per_page = kept.len().div_ceil(page_count);
+            self.put_pages(first_key, &kept, runs_per_page);
         }
     }
 
+    /// Removes a page from the index and its totals. Returns its runs, or none if it is absent.
     fn take_page(&mut self, key: Offset) -> Vec<SizeRun> {
         let mut runs = Vec::with_capacity(PAGE_RUNS + 1);
         let Some(page) = self.pages.remove(&key) else { return runs };
@@ -162,11 +178,14 @@ impl SizeIndex {
             let key = if index == 0 { first } else { runs[0].base };
             page.clear();
             sizes::encode(&mut page, runs);
+
             for run in runs {
                 self.records += run.count;
                 self.bytes += run.bytes;
             }
-            self.unknown.extend(runs.iter().find(|run| run.is_unknown()).map(|run| run.base));
+            if let Some(run) = runs.iter().find(|run| run.is_unknown()) {
+                self.unknown.insert(run.base);
+            }
             self.page_memory += PAGE_OVERHEAD + page.len();
             self.pages.insert(key, page[..].into());
             self.changed.push(key);
@@ -174,9 +193,9 @@ impl SizeIndex {
     }
 }
 
-/// Returns the sizes of all visible records of a log. Those that its index lacks are taken from
-/// `measured`, or else get an equal share of their extent or batch if all of it is visible.
-pub(super) fn completed_sizes<P: Location>(log: &Log<P>, measured: &[SizeRun]) -> Vec<SizeRun> {
+/// Returns a run with an average size for each extent and batch. If some of its records were
+/// removed, the size of the others is unknown.
+fn estimated_sizes<P: Location>(log: &Log<P>) -> Vec<SizeRun> {
     let whole = |base: Offset, last: Offset, bytes: u64| {
         let run =
             SizeRun { base, count: last + 1 - base, bytes, is_batch: false, is_average: true };
@@ -185,21 +204,30 @@ pub(super) fn completed_sizes<P: Location>(log: &Log<P>, measured: &[SizeRun]) -
     };
     let extents = log.extents().map(|extent| whole(extent.base, extent.last, extent.bytes.into()));
     let wal = log.index.from(0).map(|batch| whole(batch.base, batch.last, batch.location.bytes()));
-    let estimated: Vec<_> = extents.chain(wal).collect();
+    extents.chain(wal).collect()
+}
+
+/// Returns the sizes of all visible records of a log. Those that its index lacks are taken from
+/// `measured`, or else get an equal share of their extent or batch if all of it is visible.
+pub(super) fn completed_sizes<P: Location>(log: &Log<P>, measured: &[SizeRun]) -> Vec<SizeRun> {
+    let estimated = estimated_sizes(log);
     let known: Vec<_> = log.sizes().within(0..Offset::MAX).collect();
     let offsets = |runs: &[SizeRun]| runs.iter().map(SizeRun::offsets).collect::<Vec<_>>();
+
     let deleted = &log.extra().deleted;
     let blocks = deleted.blocks(Offset::MAX).into_iter();
-    let deleted: Vec<_> = blocks.flat_map(|block| deleted.block(block)).collect();
-    let mut missing =
-        ranges::subtract(&ranges::from(&offsets(&estimated), log.row.first), &deleted);
-    let mut all = Vec::new();
+    let deleted_ranges: Vec<_> = blocks.flat_map(|block| deleted.block(block)).collect();
+    let untrimmed = ranges::from(&offsets(&estimated), log.row.first);
+    let mut missing = ranges::subtract(&untrimmed, &deleted_ranges);
+
+    // Each record gets its size from the first source that has it.
+    let mut runs = Vec::new();
     for source in [&known[..], measured, &estimated[..]] {
-        all.extend(missing.iter().flat_map(|range| sizes::within(source, range.clone())));
+        runs.extend(missing.iter().flat_map(|range| sizes::within(source, range.clone())));
         missing = ranges::subtract(&missing, &offsets(source));
     }
-    all.sort_by_key(|run| run.base);
-    all
+    runs.sort_by_key(|run| run.base);
+    runs
 }
 
 impl<P: Location> State<P> {
@@ -208,15 +236,19 @@ impl<P: Location> State<P> {
         if runs.is_empty() {
             return;
         }
+        // A dropped log keeps no sizes.
         let Some(log) = self.existing(id) else { return };
         let Some(max_bytes) = log.extra().policy.max_bytes else { return };
+
         let is_over_budget = self.usage.total(EntryKind::Size) >= TOTAL_MEMORY_MAX;
         let memory_max = if is_over_budget { MEMORY_MAX_OVER_BUDGET } else { MEMORY_MAX };
-        // The limit can be far above the size that the log ever reaches.
+        // An index that is too large joins new records into runs of this size. The byte limit can
+        // be far above the size that the log ever reaches, so the current size also bounds them.
         let joined_bytes = match log.sizes().memory() < memory_max {
             true => 0,
             false => max_bytes.min(log.sizes().bytes.saturating_mul(16)) / JOINED_RUNS,
         };
+
         let visible = sizes::within(runs, log.row.first..Offset::MAX);
         self.change_sizes(id, |index| index.extend(visible, joined_bytes));
     }
@@ -225,7 +257,9 @@ impl<P: Location> State<P> {
     pub(super) fn remove_sizes(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         if self.logs.get(id).is_some_and(|log| log.extra().sizes.is_some()) {
             self.change_sizes(id, |index| {
-                ranges.iter().for_each(|range| index.remove(range, false))
+                for range in ranges {
+                    index.remove(range, Removal::Delete);
+                }
             });
         }
     }
@@ -233,14 +267,15 @@ impl<P: Location> State<P> {
     /// Removes the sizes of the records below `end`.
     pub(super) fn trim_sizes(&mut self, id: LogId, end: Offset) {
         if self.logs.get(id).is_some_and(|log| log.extra().sizes.is_some()) {
-            self.change_sizes(id, |index| index.remove(&(0..end), true));
+            self.change_sizes(id, |index| index.remove(&(0..end), Removal::Trim));
         }
     }
 
     /// Gives a size to each visible record that has none.
     pub(super) fn complete_sizes(&mut self, id: LogId, measured: &[SizeRun]) {
         let Some(log) = self.existing(id).filter(|log| log.lacks_sizes()) else {
-            return self.change_sizes(id, |index| index.resolve(measured));
+            self.change_sizes(id, |index| index.resolve(measured));
+            return;
         };
         let all = completed_sizes(log, measured);
         self.trim_sizes(id, Offset::MAX);
@@ -256,12 +291,15 @@ impl<P: Location> State<P> {
         });
     }
 
+    /// Changes the index of a log, if that exists, and accounts for its memory and its changed
+    /// pages.
     fn change_sizes(&mut self, id: LogId, change: impl FnOnce(&mut SizeIndex)) {
         let Some(log) = self.logs.get_mut(id) else { return };
         let slot = &mut log.extra_mut().sizes;
         let index = slot.get_or_insert_default();
         let before = index.memory();
         change(index);
+
         self.usage.adjust(id, EntryKind::Size, before, index.memory());
         let changed = std::mem::take(&mut index.changed);
         self.dirty.extend(changed.into_iter().map(|key| RowKey::Sizes(id, key)));
@@ -298,7 +336,7 @@ mod tests {
             };
             let removed = any_range();
             let read = any_range();
-            index.remove(&removed, false);
+            index.remove(&removed, Removal::Delete);
             expected.retain(|offset, _| !removed.contains(offset));
             let found: u64 = index.within(read.clone()).map(|run| run.bytes).sum();
             assert_eq!(found, expected.range(read).map(|(_, bytes)| bytes).sum::<u64>());
@@ -317,7 +355,7 @@ mod tests {
         let all: Vec<_> =
             (0..1_000).map(|at| record(at, if at % 10 == 0 { 9_000 } else { 10 })).collect();
         index.extend(all.clone(), 100_000);
-        (0..1_000).step_by(10).for_each(|at| index.remove(&(at..at + 1), false));
+        (0..1_000).step_by(10).for_each(|at| index.remove(&(at..at + 1), Removal::Delete));
         assert_eq!((index.bytes, index.first_unknown()), (0, Some(1)));
         index.resolve(&all[..505]);
         assert_eq!((index.bytes, index.first_unknown()), (4_540, Some(505)));

@@ -16,6 +16,7 @@ use super::log::Log;
 use super::memory_usage::EntryKind;
 use super::mutation::Mutation;
 use super::planner::Planner;
+use super::retention::OffsetBounds;
 use super::{Location, RowKey, State};
 use crate::engine::{LogId, Offset, SubjectOffsets};
 use crate::ranges;
@@ -78,12 +79,15 @@ impl<'a> CountedOffsets<'a> {
         first.cloned().unwrap_or(Offset::MAX..Offset::MAX)
     }
 
+    /// Appends ascending offsets, except those that are below `from` or are deleted.
     fn extend(&mut self, mut offsets: &'a [Offset]) {
         offsets = &offsets[offsets.partition_point(|at| *at < self.from)..];
         while let Some(first) = offsets.first() {
             let deleted = self.next_deleted(*first);
             let kept = &offsets[..offsets.partition_point(|at| *at < deleted.start)];
-            self.parts.extend((!kept.is_empty()).then_some(kept.into()));
+            if !kept.is_empty() {
+                self.parts.push(kept.into());
+            }
             offsets = &offsets[offsets.partition_point(|at| *at < deleted.end)..];
         }
     }
@@ -108,12 +112,15 @@ impl<P: Location> Planner<'_, P> {
     /// Returns the visible offsets of a subject that count toward its limit, after the pending
     /// groups.
     pub(super) fn counted_offsets(&self, log: LogId, subject: &Subject) -> CountedOffsets<'_> {
-        let (from, applied, _) = self.offset_bounds(log);
-        let mut counted = CountedOffsets { from, ..CountedOffsets::default() };
+        let OffsetBounds { first, applied, .. } = self.offset_bounds(log);
+        let mut counted = CountedOffsets { from: first, ..CountedOffsets::default() };
+
+        // The oldest offsets are those that the pending groups start to count. Counting proceeds
+        // backward through the log, so those of this group precede those of the previous one.
         let mut appended: [&[Offset]; 2] = Default::default();
-        // This group comes first. It has both the oldest and the newest offsets.
         for (index, group) in self.pending_logs(log).enumerate() {
             counted.deleted[index] = &group.changes.deleted;
+            // The log has no policy in this group.
             let Some(limits) = &group.limits else { continue };
             if let Some(history) = limits.histories.subjects.get(subject) {
                 counted.skip_to(history.start);
@@ -122,6 +129,8 @@ impl<P: Location> Planner<'_, P> {
             }
             counted.skip_to(limits.histories.valid_from);
         }
+
+        // The committed offsets follow. Without a history, at most the last record counts.
         if let Some(stored) = self.state.existing(log)
             && let Some(slot) = stored.subjects.find(subject).and_then(|at| stored.subjects.get(at))
         {
@@ -133,8 +142,12 @@ impl<P: Location> Planner<'_, P> {
                 counted.push(last);
             }
         }
+
+        // The newest offsets are the appends of the previous group, and then of this one.
         counted.skip_to(applied);
-        appended.into_iter().rev().for_each(|offsets| counted.extend(offsets));
+        for offsets in appended.into_iter().rev() {
+            counted.extend(offsets);
+        }
         counted
     }
 
@@ -168,21 +181,31 @@ impl<P: Location> Planner<'_, P> {
 
     /// Plans [`Op::CountSubjects`](crate::Op::CountSubjects).
     pub(super) fn count_subjects(&mut self, log: LogId, mut older: SubjectOffsets) {
-        let limit = self.subject_limit(log).filter(|(_, from)| *from == older.range.end);
-        let Some(((limit, _), stored)) = limit.zip(self.state.existing(log)) else { return };
+        // The offsets were read before this write. They are obsolete if the log or its limit is
+        // gone, or if they no longer end where the counted records begin.
+        let Some((limit, counted_from)) = self.subject_limit(log) else { return };
+        let Some(stored) = self.state.existing(log) else { return };
+        if counted_from != older.range.end {
+            return;
+        }
         self.delete_expired(log);
-        let hidden = stored.hidden(false);
+
+        let hidden = stored.hidden();
         let mut removed = self.deleted(log);
-        ranges::add(&mut removed, 0..self.offset_bounds(log).0);
+        ranges::add(&mut removed, 0..self.offset_bounds(log).first);
+
+        // Each subject keeps as many of its newest visible records as its limit has room for.
         let mut excess = Vec::new();
         for (subject, offsets) in &mut older.subjects {
             let room = (limit as usize).saturating_sub(self.counted_offsets(log, subject).len());
             let history = self.history_mut(log, subject);
+            // If this group has superseded a newer record, all older ones are superseded too.
             let room = if history.start > 0 { 0 } else { room };
-            offsets.retain(|at| !hidden.hides(*at) && !ranges::contains(&removed, *at));
+            offsets.retain(|offset| !hidden.hides(*offset) && !ranges::contains(&removed, *offset));
             excess.extend(offsets.drain(..offsets.len().saturating_sub(room)));
             history.older.splice(..0, offsets.iter().copied());
         }
+
         excess.sort_unstable();
         self.delete(log, ranges::of(excess), Some(RemovalReason::MaxPerSubject));
         older.subjects.retain(|(_, offsets)| !offsets.is_empty());
@@ -212,6 +235,7 @@ impl<P: Location> State<P> {
         if self.existing(id).is_none_or(|log| log.extra().counted_from != older.range.end) {
             return;
         }
+
         self.change_histories(id, |log| {
             let uncounted = log.uncounted();
             for (subject, offsets) in &older.subjects {
@@ -219,6 +243,7 @@ impl<P: Location> State<P> {
             }
             log.extra_mut().counted_from = older.range.start;
         });
+
         for (subject, _) in &older.subjects {
             self.dirty.mark_subject(id, subject.as_bytes());
         }
@@ -234,7 +259,8 @@ impl<P: Location> State<P> {
         });
     }
 
-    /// Changes the histories of a log, and accounts for their memory and their changed pages.
+    /// Changes the histories of a log, if it exists, and accounts for their memory and their
+    /// changed pages.
     pub(super) fn change_histories(&mut self, id: LogId, change: impl FnOnce(&mut Log<P>)) {
         let Some(log) = self.logs.get_mut(id) else { return };
         let before = log.subjects.heap_subjects();

@@ -36,11 +36,13 @@ impl<P: Location> Log<P> {
     ) -> Option<impl DoubleEndedIterator<Item = Offset> + use<'a, P>> {
         let first = slot.first.max(self.row.first);
         let extra = self.extra();
+        // The offsets are known if the history has them all, or if only the last record remains.
         let is_counted = extra.policy.max_per_subject.is_some() && first >= extra.counted_from;
         let is_alone = |last| last <= first || extra.deleted.contains_all(first..last);
         if !is_counted && !slot.last.is_none_or(is_alone) {
             return None;
         }
+
         let last = slot.last;
         let older = slot.history.into_iter().flatten().copied().filter(move |at| Some(*at) < last);
         Some(older.chain(last).filter(|offset| !self.is_removed(*offset)))
@@ -65,6 +67,7 @@ impl<P: Location> Log<P> {
         if self.extra().deleted.next(start).is_none_or(|next| next >= end) {
             return;
         }
+
         let batches = self.index.from(start).take_while(|batch| batch.base < end);
         let offsets = batches.flat_map(|batch| batch.base.max(start)..end.min(batch.last + 1));
         let deleted = offsets.filter(|at| self.extra().deleted.contains(*at));
@@ -80,6 +83,7 @@ impl<P: Location> Log<P> {
 impl<P: Location> State<P> {
     /// Updates the subjects whose last record is in one of the ranges and has been removed.
     pub(super) fn update_subjects(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        // The log can have been dropped, or lost with a damaged WAL.
         let Some(log) = self.logs.get(id) else { return };
         let slots = ranges.iter().flat_map(|range| log.subjects.ending_in(range.clone()));
         let removed = slots.filter(|(_, slot)| slot.last.is_some_and(|last| log.is_removed(last)));
@@ -91,20 +95,32 @@ impl<P: Location> State<P> {
 
     /// Replaces the last offset of a slot if that record has been removed.
     fn update_subject(&mut self, id: LogId, index: u32) {
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            debug_assert!(false, "the caller has found the slot in this log");
+            return;
+        };
         let is_stale = |slot: &Slot<'_>| slot.last.is_some_and(|last| log.is_removed(last));
         let Some(slot) = log.subjects.get(index).filter(is_stale) else { return };
+
         let known = log.known_offsets(&slot).map(|mut offsets| offsets.next_back());
-        let counted = slot.history.and_then(|all| all.iter().rfind(|at| !log.is_removed(**at)));
-        if let Some(last) = known.or(counted.map(|at| Some(*at))) {
+        let counted = slot
+            .history
+            .and_then(|history| history.iter().rfind(|offset| !log.is_removed(**offset)).copied());
+        if let Some(last) = known {
             self.set_last(id, index, last);
+        } else if counted.is_some() {
+            // A history that lacks older records still has the newest ones.
+            self.set_last(id, index, counted);
         } else if log.subjects.mark_unresolved(index) {
             self.unresolved_logs.insert(id);
         }
     }
 
     fn set_last(&mut self, id: LogId, slot: u32, last: Option<Offset>) {
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            debug_assert!(false, "the caller has found the slot in this log");
+            return;
+        };
         if log.subjects.set_last(slot, last)
             && let Some(slot) = log.subjects.get(slot)
         {
@@ -114,6 +130,7 @@ impl<P: Location> State<P> {
 
     /// See [`Log::release_deleted_subjects`].
     pub(super) fn release_deleted_subjects(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        // The log can have been dropped, or lost with a damaged WAL.
         let Some(log) = self.logs.get_mut(id) else { return };
         ranges.iter().for_each(|range| log.release_deleted_subjects(range));
         self.sweep_subjects(id);
@@ -121,7 +138,10 @@ impl<P: Location> State<P> {
 
     /// Frees the subjects of a log that nothing refers to.
     fn sweep_subjects(&mut self, id: LogId) {
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            debug_assert!(false, "the caller has just looked up the log");
+            return;
+        };
         let before = log.subjects.heap_subjects();
         log.subjects.sweep();
         self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
@@ -159,6 +179,7 @@ impl<P: Location> State<P> {
         from: Offset,
         to: Option<Offset>,
     ) {
+        // The query ran without the lock, so the log or the subject can be gone or have changed.
         let Some(log) = self.logs.get(id) else { return };
         let Some(slot) = log.subjects.find(subject) else { return };
         if log.subjects.get(slot).is_some_and(|slot| slot.last == Some(from)) {
@@ -171,6 +192,7 @@ impl<P: Location> State<P> {
 
     /// See [`Engine::note_purged`](crate::Engine::note_purged).
     pub(super) fn note_purged(&mut self, id: LogId, subject: &Subject, range: &Range<Offset>) {
+        // The caller has checked this under the read lock, but a write can have come in between.
         let Some(log) = self.logs.get_mut(id) else { return };
         let Some(slot) = log.slot_starting_in(subject, range) else { return };
         log.subjects.set_first(slot, range.end);

@@ -111,7 +111,9 @@ impl Repr {
                     entry.wal_records = wal_records;
                     entry.set_dirty(dirty)
                 });
+
                 map.index_last_offsets();
+                // Releasing no records only lists the slot for the next sweep, if it is idle.
                 map.release(slot, 0);
                 if unresolved {
                     map.mark_unresolved(slot);
@@ -187,20 +189,25 @@ impl SubjectTable {
 
     /// Builds the column for a batch of `count` records, creating slots as needed.
     pub(super) fn intern(&mut self, subjects: &Subjects, count: usize) -> Column {
-        let records = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let as_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         match subjects {
-            Subjects::One(subject) => Column::One(self.acquire_slot(subject, records(count))),
+            Subjects::One(subject) => Column::One(self.acquire_slot(subject, as_u32(count))),
             Subjects::Each(subjects) => {
                 let none = Subject::NONE;
-                let subject = |index| subjects.get(index).unwrap_or(&none);
+                let subject_at = |index| subjects.get(index).unwrap_or(&none);
+
                 // The records of one publisher are usually adjacent and have the same subject.
                 let mut slots = Vec::with_capacity(count);
                 while slots.len() < count {
-                    let first = subject(slots.len());
-                    let later = (slots.len() + 1..count).take_while(|at| subject(*at) == first);
-                    let run = 1 + later.count();
-                    slots.resize(slots.len() + run, self.acquire_slot(first, records(run)));
+                    let start = slots.len();
+                    let subject = subject_at(start);
+                    let repeats =
+                        (start + 1..count).take_while(|index| subject_at(*index) == subject);
+                    let run_length = 1 + repeats.count();
+                    let slot = self.acquire_slot(subject, as_u32(run_length));
+                    slots.resize(start + run_length, slot);
                 }
+
                 match slots.first() {
                     Some(first) if slots.iter().all(|slot| slot == first) => Column::One(*first),
                     _ => Column::Each(slots.into()),
@@ -209,6 +216,7 @@ impl SubjectTable {
         }
     }
 
+    /// Returns the slot of a subject, and counts `records` more WAL records that refer to it.
     fn acquire_slot(&mut self, subject: &Subject, records: u32) -> u32 {
         let slot = self.slot_for(subject);
         match &mut self.0 {
@@ -255,24 +263,27 @@ impl SubjectTable {
     pub(super) fn get(&self, slot: u32) -> Option<Slot<'_>> {
         match self.map() {
             Some(map) => map.get(slot),
-            None => self.single().filter(|_| slot == 0),
+            None if slot == 0 => self.single(),
+            None => None,
         }
     }
 
     /// Restores a subject from a checkpoint row.
-    pub(super) fn load(&mut self, subject: &Subject, ends: (Offset, Offset), newest: Vec<Offset>) {
+    pub(super) fn load(&mut self, subject: &Subject, offsets: Range<Offset>, newest: Vec<Offset>) {
         let slot = self.slot_for(subject);
         if let Repr::Single { first, end, .. } = &mut self.0
             && newest.is_empty()
         {
-            *first = ends.0;
-            *end = ends.1.saturating_add(1);
+            *first = offsets.start;
+            *end = offsets.end;
             return;
         }
+
+        // Only a map can hold a history.
         let map = self.map_mut();
         map.change(slot, |entry| {
-            entry.first = ends.0;
-            entry.end = ends.1.saturating_add(1);
+            entry.first = offsets.start;
+            entry.end = offsets.end;
         });
         map.histories.load(slot, None, newest);
     }
@@ -303,22 +314,33 @@ impl SubjectTable {
         changed.into_iter().flatten().filter_map(move |(slot, end)| self.page_key(log, slot, end))
     }
 
-    /// Makes the ascending offsets of visible records count that precede the counted ones.
+    /// Adds the ascending offsets of older visible records to the front of a subject's history.
     pub(super) fn add_older(
         &mut self,
         subject: &Subject,
         offsets: &[Offset],
         uncounted: &DeletedOffsets,
     ) {
+        // A subject that has been freed has no record to count.
         let Some(slot) = self.find(subject) else { return };
-        let counted = self.get(slot).and_then(|slot| slot.last).filter(|at| !uncounted.hides(*at));
-        if counted.is_some() || offsets.len() > 1 {
+        let last = self.get(slot).and_then(|slot| slot.last);
+        let counted_last = last.filter(|last| !uncounted.hides(*last));
+
+        // A single counted record needs no history, so a new history must start with it.
+        if counted_last.is_some() || offsets.len() > 1 {
             let histories = &mut self.map_mut().histories;
-            let unlisted = counted.filter(|_| histories.get(slot).is_none());
-            offsets.iter().chain(&unlisted).rev().for_each(|at| histories.push_front(slot, *at));
+            if let Some(last) = counted_last
+                && histories.get(slot).is_none()
+            {
+                histories.push_front(slot, last);
+            }
+            for offset in offsets.iter().rev() {
+                histories.push_front(slot, *offset);
+            }
         }
+
         // This also resolves a subject whose last record was removed.
-        self.set_last(slot, counted.or(offsets.last().copied()));
+        self.set_last(slot, counted_last.or(offsets.last().copied()));
     }
 
     /// Clears the dirty flag of a slot.

@@ -39,6 +39,13 @@ pub(super) struct TableRows {
     estimated_bytes: u64,
 }
 
+/// Whether the next checkpoint must store a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowState {
+    Clean,
+    Dirty,
+}
+
 /// A row that was replaced or removed.
 pub(super) struct OldRow {
     /// The size of its value in bytes.
@@ -77,11 +84,12 @@ impl TableRows {
     }
 
     /// Sets a row to a copy of `value`.
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8], is_dirty: bool) -> Option<OldRow> {
-        let flags = if is_dirty { DIRTY } else { 0 };
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8], state: RowState) -> Option<OldRow> {
+        let flags = if state == RowState::Dirty { DIRTY } else { 0 };
         let is_large = value.len() > INLINE_BYTES_MAX;
         let packed = if is_large { vec![flags | LARGE] } else { [&[flags], value].concat() };
         let old = self.rows.insert(key, &packed).and_then(|old| self.release(key, &old));
+
         if is_large {
             self.large.insert(key.into(), Bytes::copy_from_slice(value));
         } else {
@@ -95,12 +103,15 @@ impl TableRows {
         self.release(key, &old)
     }
 
+    /// Frees the value of a row whose entry `packed` has left the pages.
     fn release(&mut self, key: &[u8], packed: &[u8]) -> Option<OldRow> {
         let (flags, inline) = packed.split_first()?;
-        let bytes = if flags & LARGE == 0 { inline.len() } else { self.large.remove(key)?.len() };
-        if flags & LARGE == 0 {
-            self.estimated_bytes -= row_bytes(key.len(), bytes);
-        }
+        let bytes = if flags & LARGE == 0 {
+            self.estimated_bytes -= row_bytes(key.len(), inline.len());
+            inline.len()
+        } else {
+            self.large.remove(key)?.len()
+        };
         Some(OldRow { bytes, was_dirty: flags & DIRTY != 0 })
     }
 

@@ -25,9 +25,12 @@ impl<P: Location> State<P> {
         if self.extent_in(id, extent.file, extent.base) != Some(*extent) {
             return;
         }
+
         let mut evicted = Extent { file: Extent::EVICTED, section: (0, 0), ..*extent };
         let previous = self.logs.get(id).and_then(|log| log.index.extent_below(extent.base));
         self.remove_extent(id, extent);
+
+        // Joining adjacent evicted extents keeps the index short.
         if let Some(previous) = previous
             && previous.is_evicted()
             && previous.last + 1 == extent.base
@@ -44,11 +47,13 @@ impl<P: Location> State<P> {
 
     /// Applies [`Mutation::Adopt`](super::mutation::Mutation::Adopt).
     pub(super) fn adopt(&mut self, id: LogId, extent: Extent, found: &SubjectOffsets) {
+        // Mutations are idempotent, so a log that is gone or has these offsets stays unchanged.
         let Some(log) = self.logs.get_mut(id).filter(|log| log.row.next <= extent.base) else {
             return;
         };
         log.row.next = extent.last + 1;
         log.visible += log.row.next - extent.base;
+
         let before = log.subjects.heap_subjects();
         for (subject, offsets) in &found.subjects {
             let slot = log.subjects.slot_for(subject);
@@ -82,10 +87,12 @@ impl<P: Location> State<P> {
         if !log.is_needed(base, last) {
             return 0;
         }
+
         let end = last.saturating_add(1);
         let first = if log.row.dropped { end } else { log.row.first.clamp(base, end) };
         let deleted = if first < end { log.extra().deleted.count(first, last) } else { 0 };
-        let pinned = first - base + deleted - log.dead_in(base, end);
+        let expired = first - base + deleted;
+        let pinned = expired - log.dead_in(base, end);
         self.visible_in(id, base..end) + pinned
     }
 

@@ -74,20 +74,30 @@ impl<P: Location> Log<P> {
         let unpinned = &self.extra().unpinned;
         let first = if self.row.dropped { end } else { self.row.first.clamp(base, end) };
         let floor = self.floor().map_or(end, |floor| floor.clamp(base, end));
+
+        // First ignore the queues. An offset is expired if it is below `first` or deleted, and no
+        // cursor pins it if it is below `floor` or unpinned. Below both bounds, that holds for all
+        // offsets. Between them, one of the sets decides. Above them, an offset must be in both.
         let low = first.min(floor);
         let high = first.max(floor);
-        let between = if first < floor { deleted } else { unpinned };
-        let above = std::iter::successors(unpinned.next(high), |at| unpinned.next(at + 1));
-        let unread = (low - base)
-            + if low < high { between.count(low, high - 1) } else { 0 }
-            + above.take_while(|at| *at < end).filter(|at| deleted.contains(*at)).count() as u64;
-        if unread == 0 {
+        let deciding_set = if first < floor { deleted } else { unpinned };
+        let below = low - base;
+        let between = if low < high { deciding_set.count(low, high - 1) } else { 0 };
+        let above = std::iter::successors(unpinned.next(high), |offset| unpinned.next(offset + 1))
+            .take_while(|offset| *offset < end)
+            .filter(|offset| deleted.contains(*offset))
+            .count() as u64;
+        let candidates = below + between + above;
+        if candidates == 0 {
             return 0;
         }
-        let is_unread = |at: &Offset| {
-            (*at < first || deleted.contains(*at)) && (*at < floor || unpinned.contains(*at))
+
+        // Then subtract those that a queue references.
+        let is_candidate = |offset: &Offset| {
+            let is_expired = *offset < first || deleted.contains(*offset);
+            is_expired && (*offset < floor || unpinned.contains(*offset))
         };
-        unread - self.referenced_offsets(base, end - 1).filter(is_unread).count() as u64
+        candidates - self.referenced_offsets(base, end - 1).filter(is_candidate).count() as u64
     }
 }
 
@@ -109,6 +119,7 @@ impl<P: Location> State<P> {
 
     /// Requests an erasure if `from..to` has a dead offset.
     pub(super) fn note_dead(&mut self, id: LogId, from: Offset, to: Offset) {
+        // A dropped log can already be gone, and its erasure was requested then.
         let Some(log) = self.logs.get(id) else { return };
         let erasures = &mut self.timed_work.erasures;
         let limit_ms = log.extra().policy.erase_within_ms;

@@ -72,13 +72,17 @@ impl<P: Location> State<P> {
         if producer.kind == BatchKind::Idempotent {
             return;
         }
+
         let id = meta.log;
         self.dirty.add(RowKey::Transaction(id, producer.id));
         let extra = self.logs.get_or_insert(id).extra_mut();
         let transactions = extra.transactions.get_or_insert_default();
         if producer.kind == BatchKind::Transactional {
-            return transactions.extend(producer.id, meta.base..meta.last + 1);
+            transactions.extend(producer.id, meta.base..meta.last + 1);
+            return;
         }
+
+        // The marker itself is always excluded, and the records of its transaction after an abort.
         let mut excluded = transactions.end(producer.id);
         if producer.kind == BatchKind::Commit {
             excluded.clear();
@@ -89,17 +93,21 @@ impl<P: Location> State<P> {
 
     /// Hides markers and aborted records from ordinary queries.
     pub(super) fn exclude(&mut self, id: LogId, excluded: &[Range<Offset>]) {
+        // The replay of a damaged WAL can have missed the creation of the log.
         let Some(extra) = self.logs.get_mut(id).map(Log::extra_mut) else { return };
         let transactions = extra.transactions.get_or_insert_default();
         for range in excluded.iter().filter(|range| !range.is_empty()) {
             let last = range.end - 1;
             transactions.excluded.add(range.start..=last);
             transactions.counted.add(range.start..=last);
+
+            // The log has already stopped counting its deleted records as visible.
             let mut from = range.start;
             while let Some(deleted) = extra.deleted.next(from).filter(|offset| *offset <= last) {
                 from = extra.deleted.next_absent(deleted);
                 transactions.counted.remove(deleted..from);
             }
+
             let blocks = block_of(range.start)..=block_of(last);
             self.dirty.extend(blocks.map(|block| RowKey::Excluded(id, block)));
         }
@@ -108,7 +116,10 @@ impl<P: Location> State<P> {
 
     /// Discards the excluded offsets below the first indexed batch, which no read can return.
     pub(super) fn trim_excluded(&mut self, id: LogId) {
-        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(log) = self.logs.get_mut(id) else {
+            debug_assert!(false, "the caller has just trimmed the log");
+            return;
+        };
         let Some(transactions) = log.extra().transactions.as_deref() else { return };
         let below = log.first_indexed();
         let blocks = transactions.excluded.blocks(below);

@@ -114,14 +114,19 @@ impl<P> WalBatches<P> {
         let location = batch.location.take()?;
         let column = std::mem::replace(&mut batch.column, Column::One(u32::MAX));
         self.gaps += 1;
+
+        // Gaps at the front are cheap to drop. The others stay until they are the majority.
         while self.batches.front().is_some_and(|batch| batch.location.is_none()) {
             self.batches.pop_front();
             self.gaps -= 1;
         }
+        debug_assert!(self.gaps <= self.batches.len(), "each gap is an entry of the list");
         if self.gaps * 2 > self.batches.len() {
             self.batches.retain(|batch| batch.location.is_some());
             self.gaps = 0;
         }
+
+        // Return the memory of a list that has become much shorter.
         let length = self.batches.len();
         let capacity = self.batches.capacity();
         if length == 0 {

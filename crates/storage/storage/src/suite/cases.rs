@@ -85,24 +85,27 @@ fn read_returns_appended_records_with_subjects(engine: &dyn Engine) {
     let ops = ["a/b", "c", "a/b"].map(|name| Op::Append(record(LOG, name, name)));
     let committed = commit_ok(engine, ops);
     assert_eq!(committed.appended, [appended(0, 0), appended(1, 1), appended(2, 2)]);
+
     let batches = engine.read(LOG, 0, READ).expect("in range");
     let mut seen = Vec::new();
-    for found in &batches {
+    for stored in &batches {
         assert!(
-            batch::is_broker_built(&found.bytes),
+            batch::is_broker_built(&stored.bytes),
             "the engine builds batches from single records"
         );
-        for record in batch::records(&found.bytes).expect("readable") {
-            let index = usize::try_from(record.offset - found.base).expect("small");
+        for record in batch::records(&stored.bytes).expect("readable") {
+            let index = usize::try_from(record.offset - stored.base).expect("small");
             assert_eq!(record.timestamp_ms, 1_000);
-            let name = found.subjects.of(index).expect("every record has a subject").clone();
+            let name = stored.subjects.of(index).expect("every record has a subject").clone();
             seen.push((record.offset, name, record.value.unwrap_or_default()));
         }
     }
+
     let expected = ["a/b", "c", "a/b"].map(|name| (subject(name), Bytes::from(name)));
     let expected: Vec<_> =
         (0..).zip(expected).map(|(at, (name, value))| (at, name, value)).collect();
     assert_eq!(seen, expected);
+
     assert_eq!(engine.last(LOG, &Filter::literal(&subject("c"))), Ok(Some(1)));
     let span = engine.subject(LOG, &subject("a/b"));
     assert_eq!(span.map(|span| span.map(|span| span.last)), Ok(Some(2)));
@@ -115,6 +118,8 @@ fn note_of_purge_keeps_other_records_of_subject(engine: &dyn Engine) {
     commit_ok(engine, ["b", "a"].repeat(4).into_iter().map(append).collect::<Vec<_>>());
     let name = subject("a");
     let filter = Filter::literal(&subject("a"));
+
+    // Each step has the deleted offset, the start of the purged range and the offsets left.
     for (offset, start, left) in
         [(7, 6, &[1, 3, 5][..]), (1, 0, &[3, 5]), (3, 2, &[5]), (5, 0, &[])]
     {
@@ -124,6 +129,7 @@ fn note_of_purge_keeps_other_records_of_subject(engine: &dyn Engine) {
         assert_eq!(engine.last(LOG, &filter), Ok(left.last().copied()));
         assert_eq!(engine.subject_count(LOG), Ok(1 + u64::from(!left.is_empty())));
     }
+
     commit_ok(engine, [append("a")]);
     assert_eq!(engine.offsets(LOG, &filter, 0..9, 8), Ok(vec![8]));
 }
@@ -133,6 +139,7 @@ fn client_batch_is_unchanged_except_for_offset(engine: &dyn Engine) {
     let sent = client_batch(&[b"one", b"two"]);
     let committed = commit_ok(engine, [client(&[b"one", b"two"], None)]);
     assert_eq!(committed.appended, [appended(40, 41)]);
+
     let batches = engine.read(LOG, 41, READ).expect("in range");
     let [found] = batches.as_slice() else { panic!("expected one batch, got {batches:?}") };
     assert_eq!((found.base, found.last), (40, 41));
@@ -148,6 +155,8 @@ fn write_is_atomic(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG)]);
     let key = Bytes::from_static(b"k");
     let put = Op::Put { table: "one", key: key.clone(), value: key.clone() };
+
+    // The last operation fails, so none of the earlier ones may take effect.
     let rejected = [
         put.clone(),
         create(LogId(8)),
@@ -158,6 +167,7 @@ fn write_is_atomic(engine: &dyn Engine) {
     assert_eq!(engine.get("one", &key), None);
     assert_eq!(engine.bounds(LogId(8)), None);
     assert_eq!(engine.bounds(LOG), Some(Bounds::default()));
+
     let all = [put, create(LogId(9)), Op::Append(record(LogId(9), "a", "x"))];
     assert_eq!(
         commit_ok(engine, all).appended,
@@ -179,9 +189,12 @@ fn offsets_are_never_reused(engine: &dyn Engine) {
                 [appended(expected, expected)]
             );
         }
+
         commit_ok(engine, [Op::Trim { log, first: 100 }]);
         let empty = Bounds { first: 8, contiguous_from: 8, end: 8, ..Bounds::default() };
         assert_eq!(engine.bounds(log), Some(empty));
+
+        // Neither a lower trim nor a repeated creation moves the log back.
         commit_ok(engine, [Op::Trim { log, first: 2 }, create(log)]);
         assert_eq!(commit(engine, one()).expect("good").appended, [appended(8, 8)]);
         assert_eq!(values(engine, log, 8, READ).len(), 1);
@@ -210,10 +223,12 @@ fn producer_duplicate_returns_original_offsets(engine: &dyn Engine) {
     for sequence in [0, 2, 4] {
         commit_ok(engine, [client(&[b"x", b"y"], producer(0, sequence))]);
     }
+
     let repeat = commit_ok(engine, [client(&[b"x", b"y"], producer(0, 2))]);
     let first = Appended { base: 2, last: 3, duplicate: true, ..Appended::default() };
     assert_eq!(repeat.appended, vec![first]);
     assert_eq!(engine.bounds(LOG).map(|bounds| bounds.end), Some(6), "nothing was appended");
+
     let both = [client(&[b"x", b"y"], producer(0, 6)), client(&[b"x", b"y"], producer(0, 6))];
     let committed = commit_ok(engine, both);
     let second = Appended { base: 6, last: 7, duplicate: true, ..Appended::default() };
@@ -238,6 +253,7 @@ fn read_omits_deleted_records(engine: &dyn Engine) {
         [create(LOG), client(&[b"zero", b"one", b"two"], None), client(&[b"3"], None)],
     );
     commit_ok(engine, [Op::Delete { log: LOG, ranges: vec![1..2, 3..4, 99..100] }]);
+
     let visible = values(engine, LOG, 0, READ);
     assert_eq!(visible, [(0, Bytes::from("zero")), (2, Bytes::from("two"))]);
     let batches = engine.read(LOG, 0, READ).expect("in range");
@@ -245,6 +261,7 @@ fn read_omits_deleted_records(engine: &dyn Engine) {
     assert_eq!(engine.last(LOG, &Filter::literal(&subject("k"))), Ok(Some(2)));
     assert_eq!(engine.next(LOG, &Filter::literal(&subject("k")), 1), Ok(Some(2)));
     assert_eq!(engine.bounds(LOG).map(|bounds| bounds.contiguous_from), Some(4));
+
     commit_ok(engine, [Op::Delete { log: LOG, ranges: vec![0..1, 2..3] }]);
     let empty = Bounds { first: 4, contiguous_from: 4, end: 4, ..Bounds::default() };
     assert_eq!(engine.bounds(LOG), Some(empty));
@@ -282,14 +299,16 @@ fn rows_support_lookup_and_ordered_scan(engine: &dyn Engine) {
 
 fn oversized_operations_are_rejected(engine: &dyn Engine) {
     commit_ok(engine, [create(LOG)]);
-    let put = |key, value| Op::Put {
+    let put = |key_bytes, value_bytes| Op::Put {
         table: "t",
-        key: Bytes::from(vec![0; key]),
-        value: Bytes::from(vec![0; value]),
+        key: Bytes::from(vec![0; key_bytes]),
+        value: Bytes::from(vec![0; value_bytes]),
     };
+
     // One write must fit a message of the default maximum size and a row with a second copy of it.
     let message = record(LOG, "a", &"x".repeat(16 << 20));
     commit_ok(engine, [Op::Append(message), put(64 << 10, 17 << 20)]);
+
     let all_rejected = |ops: Vec<Op>| {
         // An engine can release the queue space of a write after its callback, and until then a
         // large write is `Busy`.
@@ -302,16 +321,22 @@ fn oversized_operations_are_rejected(engine: &dyn Engine) {
         }
     };
     let rejected = |op| all_rejected(vec![op]);
+
     rejected(put(65 << 10, 0));
     rejected(put(0, VALUE_BYTES_MAX + 1));
+
     let mut long = record(LOG, "a", "");
     if let Body::Record(record) = &mut long.body {
         record.tail = Bytes::from(vec![0; BATCH_BYTES_MAX + 1]);
     }
     rejected(Op::Append(long));
+
+    // The target names a second record, which the append does not have.
     let mut stray = record(LOG, "a", "x");
     stray.targets = vec![RefTarget { record: 1, queue: LOG, priority: 0 }];
     rejected(Op::Append(stray));
+
+    // The batch has no header.
     let body = Body::Batch { bytes: Bytes::new(), subject: subject("a"), producer: None };
     rejected(Op::Append(Append {
         log: LOG,
@@ -320,15 +345,18 @@ fn oversized_operations_are_rejected(engine: &dyn Engine) {
         dedup_id: None,
         rules: None,
     }));
+
+    // Each row is within its limit, but the write is not.
     all_rejected((0..3).map(|_| put(0, VALUE_BYTES_MAX)).collect());
 }
 
 fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
-    let none = |op| assert_eq!(commit(engine, write([op])), Err(SubmitError::NoLog(LOG)));
-    none(Op::Append(record(LOG, "a", "x")));
-    none(Op::Trim { log: LOG, first: 1 });
-    none(Op::Delete { log: LOG, ranges: one(1) });
-    none(Op::DropLog(LOG));
+    let rejected = |op| assert_eq!(commit(engine, write([op])), Err(SubmitError::NoLog(LOG)));
+    rejected(Op::Append(record(LOG, "a", "x")));
+    rejected(Op::Trim { log: LOG, first: 1 });
+    rejected(Op::Delete { log: LOG, ranges: one(1) });
+    rejected(Op::DropLog(LOG));
+
     // Operations that only release data are ignored for a missing log, so they do not fail the
     // write.
     let ignored = [
@@ -341,6 +369,7 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
     ];
     assert!(commit(engine, write(ignored)).is_ok());
     assert_eq!(engine.cursors(b"", 10), []);
+
     assert_eq!(engine.bounds(LOG), None);
     assert_eq!(engine.read(LOG, 0, READ).map(|batches| batches.len()), Err(ReadError::NoLog));
     assert_eq!(engine.seek(LOG, 0), Err(ReadError::NoLog));
@@ -350,23 +379,25 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
 pub(super) fn callbacks_are_ordered_across_threads(engine: &Arc<dyn Engine>) {
     const WRITES: usize = 200;
     commit_ok(engine.as_ref(), [create(LOG)]);
+
     let order = Arc::new(Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
                 for _ in 0..WRITES {
                     let order = order.clone();
-                    let one = write([Op::Append(record(LOG, "a", "x"))]);
+                    let append = write([Op::Append(record(LOG, "a", "x"))]);
                     let callback: crate::engine::CommitCallback = Box::new(move |result| {
-                        let base = result.ok().and_then(|done| done.appended.first().cloned());
+                        let appended = result.ok().and_then(|done| done.appended.first().cloned());
                         let mut order = order.lock().unwrap_or_else(PoisonError::into_inner);
-                        order.push(base.map(|appended| appended.base));
+                        order.push(appended.map(|appended| appended.base));
                     });
-                    engine.submit(one, callback);
+                    engine.submit(append, callback);
                 }
             });
         }
     });
+
     engine.close();
     let order = order.lock().unwrap_or_else(PoisonError::into_inner);
     let expected: Vec<_> = (0..4 * WRITES as u64).map(Some).collect();

@@ -93,33 +93,35 @@ impl Generator {
                 ops.push(Op::SetRetention { log, policy: self.policy(log) });
             }
         }
-        let mode = self.pick(&[
-            WriteMode::Memory,
-            WriteMode::Async,
-            WriteMode::Durable,
-            WriteMode::Durable,
-        ]);
-        WriteBatch { ops, mode: mode.unwrap_or(WriteMode::Durable) }
+        WriteBatch { ops, mode: self.mode() }
     }
 
+    /// Picks a write mode, which is durable in half of the cases.
+    fn mode(&mut self) -> WriteMode {
+        let modes = [WriteMode::Memory, WriteMode::Async, WriteMode::Durable, WriteMode::Durable];
+        self.pick(&modes).unwrap_or(WriteMode::Durable)
+    }
+
+    fn create_log(&mut self, model: &Model) -> Op {
+        let mode = self.mode();
+        let log = LogId(model.fresh_id() + self.below(2));
+        Op::CreateLog { log, mode, first: self.below(3) * 10 }
+    }
+
+    /// Generates an operation on a random log. It creates logs until there are four, and rarely
+    /// after that.
     fn op(&mut self, model: &Model) -> Op {
         let logs = model.logs();
-        let log = self.pick(&logs);
-        let Some(log) = log.filter(|_| logs.len() > 3 && self.below(30) > 0) else {
-            let mode = self.pick(&[
-                WriteMode::Memory,
-                WriteMode::Async,
-                WriteMode::Durable,
-                WriteMode::Durable,
-            ]);
-            return Op::CreateLog {
-                log: LogId(model.fresh_id() + self.below(2)),
-                mode: mode.unwrap_or(WriteMode::Durable),
-                first: self.below(3) * 10,
-            };
-        };
+        let Some(log) = self.pick(&logs) else { return self.create_log(model) };
+        if logs.len() <= 3 || self.below(30) == 0 {
+            return self.create_log(model);
+        }
+
+        // An offset of the log, or one just beyond its end.
         let (first, end) = model.range(log);
         let between = first + self.below(end - first + 2);
+
+        // The length of each range is the share of its operation in percent.
         match self.below(100) {
             0..45 => self.append(log, &logs, end),
             45..53 => Op::Trim { log, first: between },
@@ -138,8 +140,8 @@ impl Generator {
             }
             73..80 => {
                 let queue_offsets = model.queue_offsets(log);
-                let some = |_| self.pick(&queue_offsets).unwrap_or(3);
-                Op::Settle { queue: log, queue_offsets: (0..3).map(some).collect() }
+                let picked = (0..3).map(|_| self.pick(&queue_offsets).unwrap_or(3));
+                Op::Settle { queue: log, queue_offsets: picked.collect() }
             }
             80..83 => {
                 let queue_offsets = model.queue_offsets(log);
@@ -170,16 +172,23 @@ impl Generator {
             .collect()
     }
 
+    /// Returns a number in `1..=max` in `percent` of the calls, and otherwise `None`.
+    fn maybe(&mut self, percent: u64, max: u64) -> Option<u64> {
+        (self.below(100) < percent).then(|| 1 + self.below(max))
+    }
+
     fn policy(&mut self, log: LogId) -> RetentionPolicy {
-        let mut some =
-            |percent: u64, upto: u64| (self.below(100) < percent).then(|| 1 + self.below(upto));
-        let max_records = some(50, 12);
-        let max_bytes = some(100, 600).filter(|_| has_byte_limit(log));
-        let max_per_subject = some(40, 3).and_then(|max| u32::try_from(max).ok());
-        let indexes_cursors = some(30, 1).is_some();
-        let dedup_window_ms = some(30, 1).map_or(0, |_| u64::MAX >> 2);
-        let reject = some(30, 1).is_some();
-        let discard = if reject { DiscardPolicy::New } else { DiscardPolicy::Old };
+        let max_records = self.maybe(50, 12);
+        let byte_limit = self.maybe(100, 600);
+        let max_bytes = if has_byte_limit(log) { byte_limit } else { None };
+        let max_per_subject = self.maybe(40, 3).and_then(|max| u32::try_from(max).ok());
+
+        let indexes_cursors = self.maybe(30, 1).is_some();
+        // The model has no clock, so the window must never end.
+        let dedup_window_ms = if self.maybe(30, 1).is_some() { u64::MAX >> 2 } else { 0 };
+        let rejects = self.maybe(30, 1).is_some();
+        let discard = if rejects { DiscardPolicy::New } else { DiscardPolicy::Old };
+
         RetentionPolicy {
             max_records,
             max_bytes,
@@ -207,7 +216,9 @@ impl Generator {
         }
     }
 
+    /// Generates an append to a log that ends at `end`. Any of `logs` can serve as a queue.
     fn append(&mut self, log: LogId, logs: &[LogId], end: u64) -> Op {
+        // Of six appends, one is a list of records, three are single records and two are batches.
         let kind = self.below(6);
         let (body, count) = if kind == 5 {
             let count = 1 + self.below(4);
@@ -228,6 +239,7 @@ impl Generator {
             let bytes = client_batch(&slices);
             (Body::Batch { bytes, subject: self.subject(), producer }, count)
         };
+
         let targets = (0..self.below(3))
             .filter_map(|_| {
                 let record = u32::try_from(self.below(count)).ok()?;
@@ -235,6 +247,7 @@ impl Generator {
                 Some(RefTarget { record, queue: self.pick(logs)?, priority })
             })
             .collect();
+
         let single = matches!(body, Body::Record(_));
         let dedup_id = (single && self.below(5) == 0).then(|| u128::from(self.below(6)));
         Op::Append(Append { log, body, targets, dedup_id, rules: None })

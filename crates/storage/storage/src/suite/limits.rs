@@ -148,9 +148,11 @@ fn new_subject_limit_counts_older_records_before_other_limits_apply(engine: &dyn
     let count = measure(engine, LOG).expect("the records are not counted");
     commit_ok(engine, [plain("b"), Op::Delete { log: LOG, ranges: one(5) }, plain("c")]);
     assert_eq!(visible(engine), [0, 1, 2, 3, 4, 6, 7]);
+
     engine.submit(write([count.clone(), count]), Box::new(drop));
     pipeline(engine, ["c", "a"].map(plain));
     assert_eq!(visible(engine), [0, 3, 6, 7, 8, 9]);
+
     open(engine, per_subject(1, 6));
     commit_ok(engine, Vec::from_iter(measure(engine, LOG)));
     commit_ok(engine, [plain("b")]);
@@ -167,6 +169,7 @@ pub(super) fn long_history_survives_restarts(reopen: impl Fn() -> Arc<dyn Engine
             open(engine, per_subject(1_100, 1_101));
             commit_ok(engine, Vec::from_iter(measure(engine, LOG)));
         }
+
         commit_ok(engine, vec![plain("b"); 600]);
         let bounds = engine.bounds(LOG).expect("the log exists");
         assert_eq!((bounds.first, bounds.records), (0, 1_101));

@@ -24,6 +24,15 @@ pub struct Model {
     cursors: BTreeMap<(Bytes, LogId), CursorState>,
 }
 
+/// The way in which an engine has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shutdown {
+    /// The engine was closed.
+    Clean,
+    /// The engine has crashed or lost power.
+    Unclean,
+}
+
 #[derive(Clone, Debug)]
 struct Log {
     mode: WriteMode,
@@ -83,8 +92,11 @@ impl Log {
 
     /// Returns `true` if a visible record precedes the limit per subject.
     fn has_uncounted(&self) -> bool {
-        let oldest = self.visible().next().filter(|_| self.policy.max_per_subject.is_some());
-        oldest.is_some_and(|(at, _)| !self.counted.values().any(|counted| counted.contains(&at)))
+        if self.policy.max_per_subject.is_none() {
+            return false;
+        }
+        let Some((oldest, _)) = self.visible().next() else { return false };
+        !self.counted.values().any(|counted| counted.contains(&oldest))
     }
 
     /// Sums the known sizes of the visible records.
@@ -129,6 +141,7 @@ impl Model {
         result
     }
 
+    /// Applies a write to a copy of the model, which replaces it only if all operations succeed.
     fn apply_one(&mut self, write: &WriteBatch) -> Result<Committed, SubmitError> {
         let mut after = self.clone();
         let mut appended = Vec::new();
@@ -148,6 +161,7 @@ impl Model {
     }
 
     /// Checks an append to a log that discards new records against the state before the write.
+    /// `added` has the records and bytes of the earlier appends of the write.
     fn check_capacity(
         &self,
         append: &Append,
@@ -158,20 +172,25 @@ impl Model {
             Body::Records(records) => records.len() as u64,
             Body::Batch { bytes, .. } => BatchHeader::decode(bytes).map_or(0, |h| h.count.into()),
         };
-        let deduplicating = self.logs.get(&append.log).filter(|log| log.policy.dedup_window_ms > 0);
-        if deduplicating
-            .zip(append.dedup_id)
-            .is_some_and(|(log, id)| log.dedup_ids.contains_key(&id))
+
+        let log = self.logs.get(&append.log);
+        if let Some(log) = log
+            && log.policy.dedup_window_ms > 0
+            && append.dedup_id.is_some_and(|id| log.dedup_ids.contains_key(&id))
         {
             return Ok(());
         }
-        let added = added.entry(append.log).or_default();
-        *added = (added.0 + count, added.1 + size_of_body(&append.body));
-        let Some(log) = self.logs.get(&append.log) else { return Ok(()) };
-        let max = log.policy.max_records.unwrap_or(u64::MAX);
-        let rejects = log.policy.discard == DiscardPolicy::New;
-        let is_too_large = log.policy.max_bytes.is_some_and(|max| log.bytes() + added.1 > max);
-        if rejects && (is_too_large || log.visible().count() as u64 + added.0 > max) {
+
+        let (added_records, added_bytes) = added.entry(append.log).or_default();
+        *added_records += count;
+        *added_bytes += size_of_body(&append.body);
+
+        // A log that this write creates had no limits before it.
+        let Some(log) = log else { return Ok(()) };
+        let records = log.visible().count() as u64 + *added_records;
+        let has_too_many = log.policy.max_records.is_some_and(|max| records > max);
+        let is_too_large = log.policy.max_bytes.is_some_and(|max| log.bytes() + *added_bytes > max);
+        if log.policy.discard == DiscardPolicy::New && (is_too_large || has_too_many) {
             return Err(SubmitError::Limit(append.log));
         }
         Ok(())
@@ -183,11 +202,13 @@ impl Model {
             if log.policy.discard == DiscardPolicy::New || log.has_uncounted() {
                 continue;
             }
+
             while log.policy.max_bytes.is_some_and(|max| log.bytes() > max)
                 && let Some(first) = log.after_oldest()
             {
                 log.first = first;
             }
+
             if let Some(max) = log.policy.max_records {
                 let visible: Vec<_> = log.visible().map(|(at, _)| at).collect();
                 let excess = visible.len().saturating_sub(usize::try_from(max).unwrap_or(0));
@@ -198,6 +219,7 @@ impl Model {
         }
     }
 
+    /// Applies one operation, and adds the result of an append to `appended`.
     fn op(&mut self, op: &Op, appended: &mut Vec<Appended>) -> Result<(), SubmitError> {
         match op {
             Op::CreateLog { log, mode, first } => self.create(*log, *mode, *first)?,
@@ -242,6 +264,8 @@ impl Model {
                 }
                 log.policy = policy.clone();
             }
+
+            // Cursor and queue operations are ignored for a missing log.
             Op::Cursor { name, log, state } => {
                 let key = (name.clone(), *log);
                 match state {
@@ -267,6 +291,7 @@ impl Model {
                     }
                 }
             }
+
             Op::Put { table, key, value } => {
                 self.rows.insert((table, key.clone()), value.clone());
             }
@@ -277,6 +302,7 @@ impl Model {
             Op::Remove { table, key } => {
                 self.rows.remove(&(*table, key.clone()));
             }
+
             Op::SetSizes { .. } | Op::CountSubjects { .. } => {
                 return Err(SubmitError::Bound("the model cannot measure a log"));
             }
@@ -284,6 +310,7 @@ impl Model {
                 return Err(SubmitError::Bound("the model has no times of producers"));
             }
             Op::Import { .. } => return Err(SubmitError::Bound("the model copies no logs")),
+            // The model keeps no skipped offsets, but the log must exist.
             Op::NoteSkipped { log, .. } => _ = self.log(*log)?,
             Op::UseReserve | Op::CountRemovals(_) => {}
         }
@@ -293,13 +320,17 @@ impl Model {
     /// Removes the records that are expired and not pinned. An engine need not keep them, even if a
     /// cursor later moves back to their offsets.
     fn release(&mut self) {
-        let referred = |persistent: bool| -> BTreeSet<_> {
-            let queues = self.logs.values();
-            let queues = queues.filter(|queue| !persistent || queue.mode != WriteMode::Memory);
-            queues.flat_map(|queue| queue.refs.values().map(|r| (r.log, r.offset))).collect()
-        };
-        let persistent = referred(true);
-        let referred = referred(false);
+        let mut referenced = BTreeSet::new();
+        let mut durably_referenced = BTreeSet::new();
+        for queue in self.logs.values() {
+            for reference in queue.refs.values() {
+                referenced.insert((reference.log, reference.offset));
+                if queue.mode != WriteMode::Memory {
+                    durably_referenced.insert((reference.log, reference.offset));
+                }
+            }
+        }
+
         for (id, log) in &mut self.logs {
             let cursors = self.cursors.iter().filter(|((_, cursor_log), _)| cursor_log == id);
             let floor = cursors.map(|(_, state)| state.floor).min().unwrap_or(Offset::MAX);
@@ -307,10 +338,11 @@ impl Model {
             let dropped = log.dropped;
             log.records.retain(|offset, record| {
                 let visible = !dropped && *offset >= first && !record.deleted;
-                let awaited = *offset >= floor && !log.unpinned.contains(offset);
-                let pinned = awaited || persistent.contains(&(*id, *offset));
-                record.volatile |= !visible && !pinned;
-                visible || pinned || referred.contains(&(*id, *offset))
+                let pinned_by_cursor = *offset >= floor && !log.unpinned.contains(offset);
+                let survives_restart =
+                    visible || pinned_by_cursor || durably_referenced.contains(&(*id, *offset));
+                record.volatile |= !survives_restart;
+                survives_restart || referenced.contains(&(*id, *offset))
             });
         }
     }
@@ -354,22 +386,21 @@ impl Model {
     fn append(&mut self, append: &Append) -> Result<Appended, SubmitError> {
         let log = self.log(append.log)?;
         let base = log.next;
+        let duplicate =
+            |base, last| Appended { base, last, duplicate: true, ..Appended::default() };
+
+        // Unless it is a duplicate, turn the body into an encoded batch at `base`.
         let mut window = None;
         let (bytes, subject) = match &append.body {
             Body::Record(record) => {
-                let dedup_id = append.dedup_id.filter(|_| log.policy.dedup_window_ms > 0);
-                if let Some(base) = dedup_id.and_then(|id| log.dedup_ids.get(&id)).copied() {
-                    let queue_offsets = Vec::new();
-                    return Ok(Appended {
-                        base,
-                        last: base,
-                        duplicate: true,
-                        has_superseded: false,
-                        previous: None,
-                        queue_offsets,
-                    });
+                if let Some(id) = append.dedup_id
+                    && log.policy.dedup_window_ms > 0
+                {
+                    if let Some(&original) = log.dedup_ids.get(&id) {
+                        return Ok(duplicate(original, original));
+                    }
+                    log.dedup_ids.insert(id, base);
                 }
-                log.dedup_ids.extend(dedup_id.map(|id| (id, base)));
                 let one = [(base, record.timestamp_ms, &record.tail)];
                 (batch::build(one, true), &record.subject)
             }
@@ -392,17 +423,7 @@ impl Model {
                             pushed.push(producer, base, last);
                             window = Some((producer.id, pushed));
                         }
-                        SequenceCheck::Duplicate(base, last) => {
-                            let queue_offsets = Vec::new();
-                            return Ok(Appended {
-                                base,
-                                last,
-                                duplicate: true,
-                                has_superseded: false,
-                                previous: None,
-                                queue_offsets,
-                            });
-                        }
+                        SequenceCheck::Duplicate(base, last) => return Ok(duplicate(base, last)),
                         SequenceCheck::Fenced => return Err(SubmitError::Fenced),
                         SequenceCheck::OutOfOrder => return Err(SubmitError::OutOfOrder),
                     }
@@ -410,6 +431,7 @@ impl Model {
                 (batch::patched(bytes, base), subject)
             }
         };
+
         let records = batch::records(&bytes).map_err(|_| SubmitError::Bound("unreadable"))?;
         for record in records {
             log.next = record.offset + 1;
@@ -422,24 +444,22 @@ impl Model {
             };
             log.records.insert(record.offset, stored);
         }
-        log.windows.extend(window);
+        if let Some((producer_id, state)) = window {
+            log.windows.insert(producer_id, state);
+        }
         let last = log.next - 1;
+
         if log.policy.max_bytes.is_some() {
             let bytes = size_of_body(&append.body);
             let count = log.next - base;
+            // The records share the size equally, and the first ones get the remainder.
             let share = |index| bytes / count + u64::from(index < bytes % count);
             log.sizes.extend((0..count).map(|index| (base + index, (share(index), base))));
         }
+
         log.count(subject, base, last);
         let queue_offsets = self.add_references(append, base);
-        Ok(Appended {
-            base,
-            last,
-            duplicate: false,
-            has_superseded: false,
-            previous: None,
-            queue_offsets,
-        })
+        Ok(Appended { base, last, queue_offsets, ..Appended::default() })
     }
 
     /// Adds the references of an append whose first record has the offset `base`, and returns their
@@ -532,29 +552,30 @@ impl Model {
 
     /// Applies a restart, which empties the memory logs. After an unclean stop a log can resume
     /// after an offset gap, so its end is taken from `engine`.
-    pub fn stop(&mut self, engine: &dyn Engine, clean: bool) {
+    pub fn stop(&mut self, engine: &dyn Engine, shutdown: Shutdown) {
         let volatile: Vec<_> = self
             .logs
             .iter()
             .filter(|(_, log)| log.mode == WriteMode::Memory)
             .map(|(id, _)| *id)
             .collect();
+
         for (id, log) in &mut self.logs {
-            if let Some(bounds) = engine.bounds(*id).filter(|_| !clean) {
+            if let Some(bounds) = engine.bounds(*id)
+                && shutdown == Shutdown::Unclean
+            {
                 log.next = log.next.max(bounds.end);
             }
             if volatile.contains(id) {
                 log.first = log.next;
                 log.records.clear();
                 log.refs.clear();
-            }
-            log.refs.retain(|_, reference| !volatile.contains(&reference.log));
-            log.records.retain(|_, record| !record.volatile);
-            if volatile.contains(id) {
                 log.windows.clear();
                 log.dedup_ids.clear();
                 log.counted.clear();
             }
+            log.refs.retain(|_, reference| !volatile.contains(&reference.log));
+            log.records.retain(|_, record| !record.volatile);
         }
         self.release();
     }
@@ -568,6 +589,7 @@ impl Model {
             result =
                 result.or_else(|| differ("bounds of a log that was never created", &bounds, &None));
         }
+
         for (id, log) in &self.logs {
             result = result.or_else(|| {
                 let result = if log.dropped {
@@ -581,6 +603,7 @@ impl Model {
         result
     }
 
+    /// Compares the table rows, which are scanned in small pages, and the cursors.
     fn rows_difference(&self, engine: &dyn Engine) -> Option<String> {
         for table in TABLES {
             let mut found = Vec::new();
@@ -588,20 +611,24 @@ impl Model {
             loop {
                 let page = engine.scan(table, &from, 3);
                 let Some((last, _)) = page.last() else { break };
+                // This is the lowest key after the last one.
                 from = [&last[..], &[0]].concat();
                 found.extend(page);
             }
+
             let rows = self.rows.iter().filter(|((row_table, _), _)| *row_table == table);
             let rows: Vec<_> = rows.map(|((_, key), value)| (key.clone(), value.clone())).collect();
-            let one =
-                rows.first().map(|(key, value)| (engine.get(table, key), Some(value.clone())));
-            let result = differ("rows", &found, &rows);
-            let result =
-                result.or_else(|| one.and_then(|(got, expected)| differ("row", &got, &expected)));
-            if result.is_some() {
-                return result;
+            if let Some(difference) = differ("rows", &found, &rows) {
+                return Some(difference);
+            }
+            if let Some((key, value)) = rows.first()
+                && let Some(difference) =
+                    differ("row", &engine.get(table, key), &Some(value.clone()))
+            {
+                return Some(difference);
             }
         }
+
         let cursors: Vec<_> = self
             .cursors
             .iter()
@@ -610,23 +637,28 @@ impl Model {
         differ("cursors", &engine.cursors(b"", usize::MAX), &cursors)
     }
 
+    /// Compares the policy, the bounds and the results of all queries of an existing log.
     fn log_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
         let first = log.visible().next().map_or(log.next, |(at, _)| at);
         let records = log.visible().count() as u64;
-        // Without a byte limit the size depends on the engine, but an empty log must report zero.
-        let is_exact = log.policy.max_bytes.is_some() || log.records.is_empty();
-        let bytes = |bounds: &Bounds| if is_exact { bounds.bytes } else { 0 };
+
+        // An engine can report any `contiguous_from` that no expired record follows.
         let bounds = engine.bounds(id);
         let contiguous_from = bounds.map_or(0, |bounds| bounds.contiguous_from);
-        let hidden =
-            log.records.range(contiguous_from..).find(|(at, r)| r.deleted || **at < log.first);
+        let mut contiguous = log.records.range(contiguous_from..);
+        let hidden = contiguous.find(|(offset, record)| record.deleted || **offset < log.first);
+
+        // The values that the model cannot predict are compared as 0. Without a byte limit, they
+        // include the size, unless the log is empty.
+        let is_size_exact = log.policy.max_bytes.is_some() || log.records.is_empty();
         let bounds = bounds.map(|bounds| Bounds {
-            bytes: bytes(&bounds),
+            bytes: if is_size_exact { bounds.bytes } else { 0 },
             uncounted_end: bounds.uncounted_end.and(Some(0)),
             stored_bytes: 0,
             pinned_bytes: 0,
             ..bounds
         });
+
         let expected = Bounds {
             first,
             contiguous_from,
@@ -640,6 +672,7 @@ impl Model {
             stored_bytes: 0,
             pinned_bytes: 0,
         };
+
         differ("policy", &engine.retention(id), &Some(log.policy.clone()))
             .or_else(|| differ("bounds", &bounds, &Some(expected)))
             .or_else(|| differ("expired record after `contiguous_from`", &hidden, &None))
@@ -694,12 +727,13 @@ fn read_all(
     id: LogId,
     from: Offset,
 ) -> Result<Vec<(Offset, Record)>, ReadError> {
-    let mut found = Vec::new();
-    let mut at = from;
+    let mut records = Vec::new();
+    let mut position = from;
     loop {
-        let batches = engine.read(id, at, ALL)?;
-        let Some(last) = batches.last() else { return Ok(found) };
-        at = last.last + 1;
+        let batches = engine.read(id, position, ALL)?;
+        let Some(last_batch) = batches.last() else { return Ok(records) };
+        position = last_batch.last + 1;
+
         for batch in &batches {
             let claims = (batch.base, batch.last);
             let header = BatchHeader::decode(&batch.bytes);
@@ -708,7 +742,7 @@ fn read_all(
                 let result = format!("batch {claims:?} has the header {header:?}");
                 return Err(ReadError::Unreadable(result));
             }
-            found.extend(records_of(batch, from)?);
+            records.extend(records_of(batch, from)?);
         }
     }
 }
@@ -765,18 +799,21 @@ fn filters() -> Vec<Filter> {
     filters
 }
 
+/// Compares the number of subjects, and the searches for each test filter.
 fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
     let subjects: BTreeSet<_> = log.visible().map(|(_, record)| record.subject.bytes()).collect();
     let result = differ("subject count", &engine.subject_count(id), &Ok(subjects.len() as u64));
     if result.is_some() {
         return result;
     }
+
     for filter in filters() {
         let matching: Vec<_> = log
             .visible()
             .filter(|(_, record)| filter.matches(&record.subject))
             .map(|(at, _)| at)
             .collect();
+
         let middle = log.first + (log.next - log.first) / 2;
         for from in [0, log.first, middle, log.next] {
             let result = count_difference(engine, id, &filter, from, &matching);
@@ -784,6 +821,7 @@ fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<Stri
                 return result.map(|result| format!("{filter:?} from {from}: {result}"));
             }
         }
+
         let result = differ("last", &engine.last(id, &filter), &Ok(matching.last().copied()));
         if result.is_some() {
             return result.map(|result| format!("{filter:?} {result}"));
@@ -792,17 +830,19 @@ fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<Stri
         if result.is_some() {
             return result;
         }
+
         if let Some(subject) = filter.as_literal() {
             let got = match engine.subject(id, &subject) {
                 Ok(got) => got,
                 Err(error) => return Some(format!("span of {subject}: {error}")),
             };
             let first = matching.first().copied();
-            let bound = got.is_none_or(|span| Some(span.first) <= first);
+            // The first offset of a span is only a lower bound.
+            let is_lower_bound = got.is_none_or(|span| Some(span.first) <= first);
             let expected = matching
                 .last()
                 .map(|last| SubjectSpan { first: got.map_or(0, |span| span.first), last: *last });
-            if got != expected || !bound {
+            if got != expected || !is_lower_bound {
                 return Some(format!("span of {subject}: got {got:?}, expected {expected:?}"));
             }
         }
@@ -836,6 +876,7 @@ fn values_difference(engine: &dyn Engine, id: LogId, filter: &Filter, log: &Log)
     for (at, record) in log.visible().filter(|(_, record)| filter.matches(&record.subject)) {
         expected.insert(record.subject.bytes().clone(), at);
     }
+
     let mut got = BTreeMap::new();
     let mut after: Option<Subject> = None;
     loop {
@@ -851,6 +892,7 @@ fn values_difference(engine: &dyn Engine, id: LogId, filter: &Filter, log: &Log)
             }
         }
     }
+
     differ(&format!("values of {filter:?}"), &got, &expected)
 }
 

@@ -28,6 +28,7 @@ fn reference(queue_offset: u64, offset: u64) -> Reference {
     Reference { queue_offset, log: LOG, offset, priority: 0, deliveries: 0, expires_ms: 0 }
 }
 
+/// Returns the append of a record that each of these queues references.
 fn to(queues: &[LogId], value: &str) -> Op {
     let mut append = record(LOG, "a", value);
     append.targets =
@@ -134,10 +135,12 @@ fn cursor_pins_records_from_its_floor(engine: &dyn Engine) {
     for value in ["zero", "one", "two", "three"] {
         commit_ok(engine, [Op::Append(record(LOG, "a", value))]);
     }
+
     commit_ok(engine, [cursor("c", LOG, Some(1)), cursor("d", LOG, Some(2))]);
     commit_ok(engine, [Op::Delete { log: LOG, ranges: one(3) }, Op::Trim { log: LOG, first: 3 }]);
     let kept = || (0..4).filter(|at| read_pinned(engine, *at).is_some()).collect::<Vec<_>>();
     assert_eq!(kept(), [1, 2, 3]);
+
     commit_ok(engine, [cursor("c", LOG, Some(3))]);
     assert_eq!(kept(), [2, 3]);
     commit_ok(engine, [cursor("d", LOG, None)]);
@@ -152,12 +155,15 @@ fn cursor_does_not_pin_unpinned_records(engine: &dyn Engine) {
         commit_ok(engine, [to(if value == "two" { &[QUEUE] } else { &[] }, value)]);
     }
     let kept = || (0..6).filter(|at| read_pinned(engine, *at).is_some()).collect::<Vec<_>>();
+
     commit_ok(engine, [Op::Unpin { log: LOG, ranges: vec![0..3, 4..99] }]);
     assert_eq!(kept(), [0, 1, 2, 3, 4], "all records are visible");
+
     commit_ok(engine, [Op::Trim { log: LOG, first: 5 }, Op::Append(record(LOG, "a", "five"))]);
     assert_eq!(kept(), [2, 3, 5], "the queue still pins offset 2");
     commit_ok(engine, [Op::Trim { log: LOG, first: 6 }]);
     assert_eq!(kept(), [2, 3, 5], "the cursor pins records appended later");
+
     commit_ok(
         engine,
         [cursor("c", LOG, Some(4)), Op::Settle { queue: QUEUE, queue_offsets: vec![0] }],
@@ -171,6 +177,7 @@ fn cursors_are_listed_by_name_and_log(engine: &dyn Engine) {
         engine,
         [cursor("b", LOG, Some(5)), cursor("a", QUEUE, Some(6)), cursor("a", LOG, Some(7))],
     );
+
     let listed = |from: &[u8], limit| {
         let cursors = engine.cursors(from, limit);
         cursors.into_iter().map(|(name, log, state)| (name, log, state.floor)).collect::<Vec<_>>()
@@ -180,6 +187,7 @@ fn cursors_are_listed_by_name_and_log(engine: &dyn Engine) {
     assert_eq!(listed(b"", 9), [(a.clone(), LOG, 7), (a, QUEUE, 6), (b.clone(), LOG, 5)]);
     assert_eq!(listed(b"a\0", 9), [(b, LOG, 5)]);
     assert_eq!(listed(b"", 1).len(), 1);
+
     commit_ok(engine, [Op::DropLog(LOG)]);
     assert_eq!(listed(b"", 9).len(), 1, "cursors are deleted with their log");
 }

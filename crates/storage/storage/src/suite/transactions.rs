@@ -71,6 +71,7 @@ fn open_transaction_hides_later_records(engine: &dyn Engine) {
     assert_eq!(bases(engine, READ, Isolation::Uncommitted), [0, 1, 3]);
     let last = || engine.subject(LOG, &subject("k")).map(|span| span.map(|span| span.last));
     assert_eq!(last(), Ok(Some(0)));
+
     commit_ok(engine, [marker(1, 0, BatchKind::Commit)]);
     assert_eq!(bases(engine, READ, Isolation::Committed), [0, 1, 3]);
     assert_eq!(bases(engine, READ, Isolation::CommittedWithMarkers), [0, 1, 3, 4]);
@@ -166,6 +167,7 @@ pub(super) fn survive_restarts(open: impl Fn() -> Arc<dyn Engine>) {
     let producers = engine.producers(LOG);
     engine.close();
     drop(engine);
+
     let engine = open();
     let mut recovered = engine.producers(LOG);
     for (after, before) in recovered.iter_mut().zip(&producers) {
@@ -174,12 +176,15 @@ pub(super) fn survive_restarts(open: impl Fn() -> Arc<dyn Engine>) {
         after.written_ms = before.written_ms;
     }
     assert_eq!(recovered, producers);
+
     let starts: Vec<_> =
         engine.producers(LOG).iter().map(|producer| producer.transaction_start).collect();
     assert_eq!(starts, [None, Some(2)]);
+
     commit_ok(engine.as_ref(), [expire(i64::MAX), marker(2, 0, BatchKind::Commit)]);
     engine.close();
     drop(engine);
+
     let engine = open();
     assert_eq!(producer_ids(engine.as_ref()), [2]);
     assert_only_second_producer(engine.as_ref());

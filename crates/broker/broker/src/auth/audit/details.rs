@@ -33,7 +33,9 @@ impl Differences {
         let added = new.difference(old).map(|item| format!("+{item}"));
         let removed = old.difference(new).map(|item| format!("-{item}"));
         let items: Vec<_> = added.chain(removed).collect();
-        self.0.extend((!items.is_empty()).then(|| format!("{name}: {}", items.join(", "))));
+        if !items.is_empty() {
+            self.0.push(format!("{name}: {}", items.join(", ")));
+        }
     }
 
     fn finish(self) -> String {
@@ -43,9 +45,9 @@ impl Differences {
 
 /// Adds those of the listed fields that differ.
 macro_rules! compare {
-    ($found:ident, $old:expr, $new:expr; $($field:ident)*) => {$(
+    ($changes:ident, $old:expr, $new:expr; $($field:ident)*) => {$(
         if $old.$field != $new.$field {
-            $found.add(stringify!($field), &$old.$field, &$new.$field);
+            $changes.add(stringify!($field), &$old.$field, &$new.$field);
         }
     )*};
 }
@@ -69,33 +71,38 @@ fn dotted(filters: &[Filter]) -> BTreeSet<String> {
     filters.iter().map(|filter| spelled(filter, filter.to_nats().ok())).collect()
 }
 
+/// Compares a stream with its earlier version, or with the defaults if it is new.
 pub(crate) fn of_stream(old: Option<&Stream>, new: &Stream) -> String {
-    let mut found = Differences::default();
+    let mut changes = Differences::default();
     if old.is_none() {
-        found.0.push(format!("partitions: {}; durability: {:?}", new.logs.len(), new.durability));
+        changes.0.push(format!("partitions: {}; durability: {:?}", new.logs.len(), new.durability));
     }
+
     let filters = |stream: &Stream| match new.options.private_exchange {
         Some(_) => dotted(&stream.filters),
         None => texts(&stream.filters),
     };
-    found.add_set("filters", &old.map(filters).unwrap_or_default(), &filters(new));
+    changes.add_set("filters", &old.map(filters).unwrap_or_default(), &filters(new));
+
     let retention = old.map_or_else(Retention::default, |old| old.retention.clone());
-    compare!(found, retention, new.retention;
+    compare!(changes, retention, new.retention;
         max_age_ms max_bytes max_records max_per_subject discard_new keep_unread cleanup compaction
         max_message_bytes max_pinned_bytes max_pinned_age_ms local_max_age_ms local_max_bytes);
+
     let no_rules = RecordRules::default();
-    let [rules, new_rules] =
-        [&retention, &new.retention].map(|it| it.rules.as_deref().unwrap_or(&no_rules));
-    compare!(found, rules, new_rules;
+    let rules = retention.rules.as_deref().unwrap_or(&no_rules);
+    let new_rules = new.retention.rules.as_deref().unwrap_or(&no_rules);
+    compare!(changes, rules, new_rules;
         compression uses_append_time max_past_ms max_future_ms min_in_sync_replicas erase_within_ms
         producer_expiration_ms schema);
+
     let options = old.map(|old| old.options.clone()).unwrap_or_default();
-    found.add_set("sources", &sources_of(&options), &sources_of(&new.options));
-    compare!(found, options, new.options;
+    changes.add_set("sources", &sources_of(&options), &sources_of(&new.options));
+    compare!(changes, options, new.options;
         consumption max_consumers dedup_window_ms discard_new_per_subject allow_rollup allow_schedules
         allow_direct sealed deny_delete deny_purge no_ack message_ttl counter compress first_offset);
-    found.add_set("rules", &rules_of(&options), &rules_of(&new.options));
-    found.finish()
+    changes.add_set("rules", &rules_of(&options), &rules_of(&new.options));
+    changes.finish()
 }
 
 fn sources_of(options: &StreamOptions) -> BTreeSet<String> {
@@ -112,13 +119,15 @@ fn rules_of(options: &StreamOptions) -> BTreeSet<String> {
 }
 
 pub(crate) fn of_queue(new: &QueueOptions) -> String {
-    let mut found = Differences::default();
+    let mut changes = Differences::default();
     let old = QueueOptions::default();
-    compare!(found, old, new;
+    compare!(changes, old, new;
         is_stream message_ttl_ms unused_ms max_messages max_bytes max_age_ms overflow
         max_priority single_active delivery_limit consumer_timeout_ms);
-    found.0.extend(new.dead_letter.as_ref().map(|to| format!("dead_letter: {}", destination(to))));
-    found.finish()
+    if let Some(to) = &new.dead_letter {
+        changes.0.push(format!("dead_letter: {}", destination(to)));
+    }
+    changes.finish()
 }
 
 fn destination(to: &DeadLetter) -> String {
@@ -140,14 +149,14 @@ fn of_exchange(exchange: &Exchange) -> String {
 }
 
 pub(crate) fn of_consumer(old: Option<&ConsumerConfig>, new: &ConsumerConfig) -> String {
-    let mut found = Differences::default();
+    let mut changes = Differences::default();
     let default = ConsumerConfig::default();
     let old = old.unwrap_or(&default);
-    found.add_set("filters", &dotted(&old.filters), &dotted(&new.filters));
-    compare!(found, old, new;
+    changes.add_set("filters", &dotted(&old.filters), &dotted(&new.filters));
+    compare!(changes, old, new;
         start ack_policy ack_wait_ms max_deliveries max_pending max_rate headers_only inactive_ms
         paused_until_ms);
-    found.finish()
+    changes.finish()
 }
 
 /// Names the partition only with offsets, so that the purges of all partitions merge into one event.
@@ -181,24 +190,25 @@ pub(crate) fn binding_name(binding: &Binding) -> String {
 
 /// Compares a user or a role in two policies. Of the credentials, it names only public keys.
 pub(crate) fn of_grantee(old: &AccessPolicy, new: &AccessPolicy, grantee: &Grantee) -> String {
-    let mut found = Differences::default();
+    let mut changes = Differences::default();
     match grantee {
         Grantee::User(name) => {
             let empty = User::new(name);
-            let [old, new] = [old, new].map(|policy| policy.user(name).map_or(&empty, |it| &**it));
-            compare!(found, old, new; enabled tenant);
-            found.add_set("roles", &texts(&old.roles), &texts(&new.roles));
-            found.add_set("keys", &public_keys(old), &public_keys(new));
-            found.add_set("grants", &texts(&old.grants), &texts(&new.grants));
+            let old = old.user(name).map_or(&empty, |user| &**user);
+            let new = new.user(name).map_or(&empty, |user| &**user);
+            compare!(changes, old, new; enabled tenant);
+            changes.add_set("roles", &texts(&old.roles), &texts(&new.roles));
+            changes.add_set("keys", &public_keys(old), &public_keys(new));
+            changes.add_set("grants", &texts(&old.grants), &texts(&new.grants));
         }
         Grantee::Role(name) => {
-            let [old, new] =
-                [old, new].map(|policy| texts(policy.role(name).iter().flat_map(|it| &it.grants)));
-            found.add_set("grants", &old, &new);
+            let old_grants = texts(old.role(name).iter().flat_map(|role| &role.grants));
+            let new_grants = texts(new.role(name).iter().flat_map(|role| &role.grants));
+            changes.add_set("grants", &old_grants, &new_grants);
         }
         Grantee::Tenant(_) => {}
     }
-    found.finish()
+    changes.finish()
 }
 
 fn public_keys(user: &User) -> BTreeSet<String> {

@@ -134,6 +134,7 @@ impl AuthState {
         if !self.policy.is_active(&identity) {
             return Err(RequestError::PermissionDenied);
         }
+
         let known = self.users.get(&identity.user);
         let identity = intern(known.map(|user| &user.identity), identity);
         // The client id must not keep a read buffer alive.
@@ -212,26 +213,34 @@ impl AuthState {
         let counted_user = |conn: ConnId| self.connections.get(&conn)?.counted_user();
 
         // Neither a connection that logs in again nor the one that it replaces counts against it.
-        let own = counted_user(conn);
-        let former = former.filter(|former| *former != conn).and_then(counted_user);
-        let leaving = u64::from(former.as_ref() == Some(&identity.user));
+        let current_user = counted_user(conn);
+        let former_user = former.filter(|former| *former != conn).and_then(counted_user);
+        let replaced = u64::from(former_user.as_ref() == Some(&identity.user));
 
-        let in_tenant = self.authenticated - u64::from(own.is_some()) - leaving;
+        let mut in_tenant = self.authenticated - replaced;
+        if current_user.is_some() {
+            in_tenant -= 1;
+        }
         if is_reached(self.tenant_quota(&self.policy).connections, in_tenant) {
             return Err(RequestError::Limit(Limit::ConnectionsPerTenant));
         }
 
         if let Some(user) = &identity.account_user {
             let kind = usize::from(user.is_leaf_node);
-            let own_kind = self.connections.get(&conn).and_then(ConnectionAuth::account_kind);
-            let in_account = self.account_connections[kind] - u64::from(own_kind == Some(kind));
+            let mut in_account = self.account_connections[kind];
+            if self.connections.get(&conn).and_then(ConnectionAuth::account_kind) == Some(kind) {
+                in_account -= 1;
+            }
             if is_reached(user.max_connections, in_account) {
                 return Err(RequestError::Limit(Limit::ConnectionsPerAccount));
             }
         }
 
         let connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
-        let of_user = connected - u64::from(own.as_ref() == Some(&identity.user)) - leaving;
+        let mut of_user = connected - replaced;
+        if current_user.as_ref() == Some(&identity.user) {
+            of_user -= 1;
+        }
         if is_reached(quota.connections, of_user) {
             return Err(RequestError::Limit(Limit::ConnectionsPerUser));
         }

@@ -10,25 +10,32 @@ impl Authorizer {
     pub(crate) fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
         self.read(|state| {
             let auth = state.connections.get(&conn);
-            let identity = match auth.map(|auth| &auth.principal) {
-                // A client that has yet to log in must not use up the rate of its port's tenant.
-                Some(None) => return Vec::new(),
-                Some(Some(principal)) => Some(&*principal.identity),
-                None => None,
-            };
+            // A client that has yet to log in must not use up the rate of its port's tenant.
+            if auth.is_some_and(|auth| auth.principal.is_none()) {
+                return Vec::new();
+            }
+            let principal = auth.and_then(|auth| auth.principal.as_deref());
+
             let mut limits = Vec::new();
             let quota = auth.map_or(state.anonymous_quota, |auth| *auth.quota);
             if quota.has_rate() {
-                // External users of different tenants can have one name. No tenant has a line break in its name.
-                let user = identity.filter(|it| !it.is_anonymous() && !is_service_name(&it.user));
-                let owner =
-                    user.map(|it| format!("{}\n{}", state.policy.tenant(it), it.user).into());
+                let owner = match principal.map(|principal| &*principal.identity) {
+                    Some(identity)
+                        if !identity.is_anonymous() && !is_service_name(&identity.user) =>
+                    {
+                        // External users of different tenants can have one name. No tenant has a
+                        // line break in its name.
+                        Some(format!("{}\n{}", state.policy.tenant(identity), identity.user).into())
+                    }
+                    Some(_) | None => None,
+                };
                 limits.push(RateLimit { owner, quota });
             }
+
             let quota = state.tenant_quota(&state.policy);
             if quota.has_rate() {
-                limits
-                    .push(RateLimit { owner: Some(state.captures.tenant.as_str().into()), quota });
+                let owner = Some(state.captures.tenant.as_str().into());
+                limits.push(RateLimit { owner, quota });
             }
             limits
         })

@@ -56,21 +56,20 @@ impl Broker {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         let before = self.policy();
         let mut policy = before.clone();
-        let confined = TenantAdministrator::of(&before, &actor.identity);
+        let tenant_administrator = TenantAdministrator::of(&before, &actor.identity);
+        let actor_tenant = before.tenant(&actor.identity);
+
         let mut done = Vec::new();
         let mut results = Vec::with_capacity(changes.len());
         for change in changes {
             let action = change.to_string();
-            let changed = match &confined {
+            let changed = match &tenant_administrator {
                 Some(administrator) => administrator.change(&mut policy, change),
                 None => policy.change(change),
             };
             if let Err(ChangeError::Denied(_)) = changed {
                 let event = AuditEvent::new(AuditKind::Denial, actor, unix_ms, action.clone());
-                self.record_audit(AuditEvent {
-                    tenant: before.tenant(&actor.identity).to_owned(),
-                    ..event
-                });
+                self.record_audit(AuditEvent { tenant: actor_tenant.to_owned(), ..event });
             }
             if let Ok(grantee) = &changed {
                 done.push((action, grantee.clone()));
@@ -80,39 +79,59 @@ impl Broker {
         if done.is_empty() {
             return results;
         }
-        let allowed = confined.map_or(Ok(()), |administrator| {
-            let tenant = before.tenant(&actor.identity);
-            let configured = before.quota_of(&Grantee::Tenant(tenant.to_owned())).memory_bytes;
-            let quota =
-                memory::quota_of(self.shared.resources.budget().limit(), tenant, configured);
-            administrator.check_limits(&policy, quota, self.is_full(tenant))
-        });
-        let stored = allowed.and_then(|()| {
-            policy.check_self_lockout(&actor.identity, &before)?;
 
-            // A row has the whole user or role, so it is written once for all its changes.
-            let changed: BTreeSet<_> = done.iter().map(|(_, grantee)| grantee).collect();
-            let ops = changed.into_iter().flat_map(|it| grantee_rows(&policy, it)).collect();
-            let mut described = BTreeSet::new();
-            let events = done.into_iter().map(|(action, grantee)| {
-                let mut event = AuditEvent::done(actor, unix_ms, action);
-                event.tenant = match before.tenant(&actor.identity) {
-                    "" => tenant_of(&grantee, [&policy, &before]),
-                    own => own.to_owned(),
-                };
-                // The first event of a user or role has the result of all its changes.
-                if described.insert(grantee.id()) {
-                    event.details = details::of_grantee(&before, &policy, &grantee);
-                }
-                event
-            });
-            self.write_audited(ops, combine(events.collect()))
+        let within_limits = match tenant_administrator {
+            Some(administrator) => {
+                let configured = before.quota_of(&Grantee::Tenant(actor_tenant.to_owned()));
+                let memory_limit = self.shared.resources.budget().limit();
+                let quota = memory::quota_of(memory_limit, actor_tenant, configured.memory_bytes);
+                administrator.check_limits(&policy, quota, self.is_full(actor_tenant))
+            }
+            None => Ok(()),
+        };
+        let stored = within_limits.and_then(|()| {
+            policy.check_self_lockout(&actor.identity, &before)?;
+            self.store_changes(done, &before, &policy, actor, unix_ms)
         });
         if let Err(failed) = stored {
+            // The accepted changes fail together. The rejected ones keep their own errors.
             return results.into_iter().map(|result| result.and(Err(failed.clone()))).collect();
         }
+
         self.for_all_tenants(|broker| broker.apply_policy(policy.clone()));
         results
+    }
+
+    /// Writes the changes that lead from one policy to another, with their audit events. Each
+    /// change is given by the text of its action and by its grantee.
+    fn store_changes(
+        &self,
+        changes: Vec<(String, Grantee)>,
+        before: &AccessPolicy,
+        after: &AccessPolicy,
+        actor: &Actor,
+        unix_ms: i64,
+    ) -> Result<(), ChangeError> {
+        // A row has the whole user or role, so it is written once for all its changes.
+        let grantees: BTreeSet<_> = changes.iter().map(|(_, grantee)| grantee).collect();
+        let ops = grantees.into_iter().flat_map(|grantee| grantee_rows(after, grantee)).collect();
+
+        let mut described = BTreeSet::new();
+        let mut events = Vec::with_capacity(changes.len());
+        for (action, grantee) in changes {
+            let mut event = AuditEvent::done(actor, unix_ms, action);
+            event.tenant = match before.tenant(&actor.identity) {
+                "" => tenant_of(&grantee, [after, before]),
+                actor_tenant => actor_tenant.to_owned(),
+            };
+            // The first event of a user or role has the result of all its changes.
+            if described.insert(grantee.id()) {
+                event.details = details::of_grantee(before, after, &grantee);
+            }
+            events.push(event);
+        }
+
+        self.write_audited(ops, combine(events))
     }
 
     /// Runs a closure on this broker and on the brokers of the other tenants, which share its
@@ -120,8 +139,9 @@ impl Broker {
     pub(crate) fn for_all_tenants(&self, act: impl Fn(&Self)) {
         act(self);
         self.tenant_brokers.lock().expect("lock is not poisoned").retain(|tenant| {
-            let tenant = tenant.upgrade();
-            tenant.inspect(|broker| act(broker)).is_some()
+            let Some(broker) = tenant.upgrade() else { return false };
+            act(&broker);
+            true
         });
     }
 
@@ -230,6 +250,7 @@ fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> String {
 fn combine(mut events: Vec<AuditEvent>) -> Vec<AuditEvent> {
     const SEPARATE_EVENTS_MAX: usize = 16;
     const ACTION_BYTES_MAX: usize = 2000;
+
     if events.len() > SEPARATE_EVENTS_MAX {
         events.dedup_by(|next, first| {
             let Some((verb, name)) = next.action.split_once(" user ") else { return false };

@@ -12,12 +12,13 @@ use bytes::Bytes;
 use catalog::Catalog;
 use security::{Action, Permissions, ResourceKind};
 
-use super::lag::POSITIONS_MAX;
+use super::lag::{Committed, POSITIONS_MAX};
 use super::listing::Page;
 use crate::auth::permissions::listing_steps;
 use crate::broker::Broker;
 use crate::broker::handlers::access::authorize::check_describe;
 use crate::broker::state::BrokerState;
+use crate::consumers::progress::Progress;
 use crate::consumers::receivers::ReceiverLookup;
 use crate::lag::{Lag, LagCounter};
 use crate::queues::Queue;
@@ -93,8 +94,15 @@ pub struct Backlog {
 
 impl Backlog {
     fn new(key: ConsumerKey, members: usize) -> Self {
-        let (lag, streams, partitions) = Default::default();
-        Self { key, lag, unacked: None, members, streams, consumed: 0, partitions }
+        Self {
+            key,
+            lag: Lag::default(),
+            unacked: None,
+            members,
+            streams: Vec::new(),
+            consumed: 0,
+            partitions: BTreeMap::new(),
+        }
     }
 
     fn of_queue(queue: &Queue) -> Self {
@@ -116,6 +124,13 @@ impl Backlog {
         let known = self.partitions.entry(partition).or_insert(lag);
         *known = lag.min(*known);
         self.consumed = self.consumed.saturating_add(consumed);
+    }
+
+    fn add_shared_consumer(&mut self, figures: ConsumerFigures) {
+        let records = figures.undelivered + figures.unacked;
+        let lag = Lag { records, is_upper_bound: figures.is_upper_bound };
+        self.add((figures.name.stream, figures.name.partition), lag, figures.settled);
+        *self.unacked.get_or_insert(0) += figures.unacked;
     }
 
     fn with_totals(mut self) -> Self {
@@ -151,6 +166,13 @@ impl BacklogScope {
     }
 }
 
+/// A shared consumer, as its shard has reported it.
+pub(super) struct ReportedConsumer {
+    pub(super) shard: ShardId,
+    pub(super) key: ConsumerKey,
+    pub(super) figures: ConsumerFigures,
+}
+
 /// Returns `true` for the kinds that have positions in streams.
 pub(super) fn has_positions(kind: &str) -> bool {
     ![ConsumerKey::QUEUE, ConsumerKey::SHARED_SUBSCRIPTION, ConsumerKey::SESSION].contains(&kind)
@@ -181,6 +203,7 @@ impl BrokerState {
             return key.kind == ConsumerKey::SESSION
                 || check_describe(permissions, ResourceKind::Queue, &queue_key(&key.name)).is_ok();
         }
+
         let is_allowed = |stream: &Bytes, action| {
             permissions.allows(action, ResourceKind::Group, &key.name)
                 && can_access_stream(&self.catalog, permissions, action, stream)
@@ -213,6 +236,7 @@ impl Broker {
             true => self.group_backlogs(&scope, permissions, &mut counter),
             false => (BTreeMap::new(), true),
         };
+
         let mut visit_all = || {
             groups.values().try_for_each(|group| visit(group.clone().with_totals()))?;
             self.queue_backlogs(&scope, permissions, visit)?;
@@ -221,6 +245,7 @@ impl Broker {
         visit_all().is_continue() && is_complete
     }
 
+    /// Returns the selected groups and shared consumers, and whether none is missing.
     fn group_backlogs(
         &self,
         scope: &BacklogScope,
@@ -234,47 +259,60 @@ impl Broker {
         let mut visible = BTreeMap::new();
         let mut can_see = |stream: &Bytes| {
             *visible.entry(stream.clone()).or_insert_with(|| {
-                permissions.is_none_or(|it| can_see_positions(&self.lock().catalog, it, stream))
+                permissions.is_none_or(|permissions| {
+                    can_see_positions(&self.lock().catalog, permissions, stream)
+                })
             })
         };
+
         let groups: Vec<_> = {
             let state = self.lock();
-            let groups = state.coordinators.groups().filter(|it| scope.selects(it.kind, it.name));
-            groups.map(|it| (ConsumerKey::new(it.kind, it.name), it.members)).collect()
+            let groups = state.coordinators.groups();
+            let selected = groups.filter(|group| scope.selects(group.kind, group.name));
+            selected
+                .map(|group| (ConsumerKey::new(group.kind, group.name), group.members))
+                .collect()
         };
         // The lock is released between the checks, which costly grants make slow.
         let groups = groups.into_iter().filter(|(key, _)| can_describe(&self.lock(), key));
-        let mut all: BTreeMap<_, _> = groups
+        let mut backlogs: BTreeMap<_, _> = groups
             .take(CONSUMERS_MAX)
             .map(|(key, members)| (key.clone(), Backlog::new(key, members)))
             .collect();
 
         let offsets = self.committed_offsets(|kind, name| scope.selects(kind, name));
-        let are_all = all.len() < CONSUMERS_MAX && offsets.len() < POSITIONS_MAX;
-        for committed in offsets.into_iter().filter(|it| can_see(&it.at.stream)) {
-            let key = ConsumerKey { kind: committed.kind, name: committed.group, partition: None };
-            if let (Some(group), at) = (all.get_mut(&key), committed.at) {
-                let lag = counter.partition(&committed.source, at.offset);
-                group.add((at.stream, at.partition), lag, at.offset);
+        let has_all_groups = backlogs.len() < CONSUMERS_MAX && offsets.len() < POSITIONS_MAX;
+        for Committed { kind, group, position, source, .. } in offsets {
+            let key = ConsumerKey { kind, name: group, partition: None };
+            if can_see(&position.stream)
+                && let Some(backlog) = backlogs.get_mut(&key)
+            {
+                let lag = counter.partition(&source, position.offset);
+                backlog.add((position.stream, position.partition), lag, position.offset);
             }
         }
+
         let query = ConsumerQuery { name: scope.name.clone(), ..ConsumerQuery::default() };
-        let (consumers, is_complete) = self.shared_consumers(|_| Some(query.clone()), counter);
-        for (_, key, it) in consumers.into_iter().filter(|(.., it)| can_see(&it.name.stream)) {
-            if key.partition.is_some() && can_describe(&self.lock(), &key) {
-                all.insert(key.clone(), Backlog::new(key.clone(), it.member_count));
+        let (consumers, has_all_consumers) =
+            self.shared_consumers(|_| Some(query.clone()), counter);
+        for ReportedConsumer { key, figures, .. } in consumers {
+            if !can_see(&figures.name.stream) {
+                continue;
             }
-            let Some(owner) = all.get_mut(&key) else { continue };
-            let lag =
-                Lag { records: it.undelivered + it.unacked, is_upper_bound: it.is_upper_bound };
-            owner.add((it.name.stream, it.name.partition), lag, it.settled);
-            *owner.unacked.get_or_insert(0) += it.unacked;
+            let is_standalone = key.partition.is_some();
+            if is_standalone && can_describe(&self.lock(), &key) {
+                backlogs.insert(key.clone(), Backlog::new(key.clone(), figures.member_count));
+            }
+            if let Some(backlog) = backlogs.get_mut(&key) {
+                backlog.add_shared_consumer(figures);
+            }
         }
-        let active = all.values_mut().filter(|it| it.members > 0 && it.key.partition.is_none());
-        for group in active.take(ACTIVE_GROUPS_MAX) {
+
+        let groups = backlogs.values_mut().filter(|backlog| backlog.key.partition.is_none());
+        for group in groups.filter(|group| group.members > 0).take(ACTIVE_GROUPS_MAX) {
             self.add_uncommitted(group, &mut can_see, counter);
         }
-        (all, are_all && is_complete)
+        (backlogs, has_all_groups && has_all_consumers)
     }
 
     /// Adds the assigned partitions in which a group has no position. Only its members know where they
@@ -288,14 +326,16 @@ impl Broker {
         let assigned: Vec<_> = {
             let state = self.lock();
             let members = state.coordinators.members(MemberFilter::Group(&group.key.name));
-            let own = members.into_iter().filter(|(of, _)| of.kind == group.key.kind);
-            own.flat_map(|(_, member)| member.assignment).collect()
+            let of_kind = members.into_iter().filter(|(info, _)| info.kind == group.key.kind);
+            of_kind.flat_map(|(_, member)| member.assignment).collect()
         };
-        for at in assigned {
-            if !group.partitions.contains_key(&at) && can_see(&at.0) {
-                let source = self.source_of(&self.lock().catalog, &at.0, at.1);
+
+        for partition in assigned {
+            let (stream, index) = &partition;
+            if !group.partitions.contains_key(&partition) && can_see(stream) {
+                let source = self.source_of(&self.lock().catalog, stream, *index);
                 let records = source.map_or(0, |source| counter.partition(&source, 0).records);
-                group.add(at, Lag::at_most(records), 0);
+                group.add(partition, Lag::at_most(records), 0);
             }
         }
     }
@@ -307,7 +347,12 @@ impl Broker {
         permissions: Option<&Permissions>,
         visit: &mut dyn FnMut(Backlog) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let backlog = |state: &BrokerState, queue: &Queue| {
+        if !scope.has_kind(ConsumerKey::QUEUE) && !scope.has_kind(ConsumerKey::SHARED_SUBSCRIPTION)
+        {
+            return ControlFlow::Continue(());
+        }
+
+        let selected_backlog = |state: &BrokerState, queue: &Queue| {
             let backlog = Backlog::of_queue(queue);
             // A viewer who asks for one queue knows its name.
             let is_listed = |viewer| {
@@ -316,13 +361,11 @@ impl Broker {
             let is_selected = scope.selects(backlog.key.kind, &backlog.key.name)
                 && scope.viewer.is_none_or(is_listed)
                 && !queue.declaration.options().is_stream
-                && permissions.is_none_or(|it| state.can_describe(it, &backlog.key));
+                && permissions
+                    .is_none_or(|permissions| state.can_describe(permissions, &backlog.key));
             is_selected.then_some(backlog)
         };
-        if !scope.has_kind(ConsumerKey::QUEUE) && !scope.has_kind(ConsumerKey::SHARED_SUBSCRIPTION)
-        {
-            return ControlFlow::Continue(());
-        }
+
         let mut after = Some(Bytes::new());
         while let Some(from) = after.take() {
             let state = self.lock();
@@ -331,6 +374,7 @@ impl Broker {
                     let id = state.queues.id(&queue_key(name));
                     id.and_then(|id| state.queues.get(id)).into_iter().collect()
                 }
+                // The additional queue shows whether another page follows.
                 None => state.queues.after(&from).take(STEP + 1).collect(),
             };
             let page = Page::collect(
@@ -338,7 +382,7 @@ impl Broker {
                 STEP,
                 |queue| permissions.map_or(0, |it| listing_steps(it, &queue.declaration.name, &[])),
                 |queue| queue.declaration.name.clone(),
-                |queue| backlog(&state, queue),
+                |queue| selected_backlog(&state, queue),
             );
             drop(state);
 
@@ -348,6 +392,8 @@ impl Broker {
         ControlFlow::Continue(())
     }
 
+    /// Visits the shared subscriptions that have no queue, and then the sessions. It also returns
+    /// `Break` if there are too many sessions to visit.
     fn session_backlogs(
         &self,
         scope: &BacklogScope,
@@ -357,29 +403,33 @@ impl Broker {
         if scope.has_sessions && scope.has_kind(ConsumerKey::SHARED_SUBSCRIPTION) {
             let shares: Vec<_> = {
                 let state = self.lock();
-                let all = state.groups.live_shares().take(CONSUMERS_MAX);
-                all.map(|(key, all)| Backlog::new(ConsumerKey::of_queue(key), all.len())).collect()
+                let shares = state.groups.live_shares().take(CONSUMERS_MAX);
+                shares
+                    .map(|(key, members)| Backlog::new(ConsumerKey::of_queue(key), members.len()))
+                    .collect()
             };
-            let mut selected =
-                shares.into_iter().filter(|it| scope.selects(it.key.kind, &it.key.name));
-            selected.try_for_each(&mut *visit)?;
+            for share in shares {
+                if scope.selects(share.key.kind, &share.key.name) {
+                    visit(share)?;
+                }
+            }
         }
+
         if !scope.has_sessions || !scope.has_kind(ConsumerKey::SESSION) {
             return ControlFlow::Continue(());
         }
         if let Some(counted) = &scope.sessions {
-            return counted.iter().try_for_each(|(it, lag)| visit(Backlog::of_session(it, *lag)));
+            return counted
+                .iter()
+                .try_for_each(|(session, lag)| visit(Backlog::of_session(session, *lag)));
         }
+
         let ids = match &scope.name {
             Some(name) => self.lock().sessions.id_of(name).into_iter().collect(),
             None => self.lock().sessions.ids(SESSIONS_MAX + 1),
         };
-        for ids in ids.chunks(STEP) {
-            let sessions: Vec<_> = {
-                let state = self.lock();
-                let mut logs = self.log_states(&state.catalog);
-                ids.iter().filter_map(|id| state.sessions.status_of(*id, &mut logs)).collect()
-            };
+        for batch in ids.chunks(STEP) {
+            let sessions = self.session_statuses(batch);
             for session in sessions.iter().filter(|session| session.subscriptions > 0) {
                 visit(Backlog::of_session(session, counter.session(session)))?;
             }
@@ -407,33 +457,41 @@ impl Broker {
         &self,
         query_of: impl Fn(ShardId) -> Option<ConsumerQuery>,
         counter: &mut LagCounter,
-    ) -> (Vec<(ShardId, ConsumerKey, ConsumerFigures)>, bool) {
+    ) -> (Vec<ReportedConsumer>, bool) {
         let shards = &self.shared.shards;
         let query = |host: ShardId| Some((host, Query::Consumers(query_of(host)?)));
         let queries: Vec<_> = self.hosts().into_iter().filter_map(query).collect();
-        let mut is_complete = true;
-        let asked: Vec<_> = queries.iter().map(|(host, _)| *host).chain([shards.own()]).collect();
+        let mut asked: Vec<_> = queries.iter().map(|(host, _)| *host).collect();
         let (sender, receiver) = mpsc::channel();
+        // The receiver is gone if the answers come too late.
         shards.query_all(queries, move |answers| drop(sender.send(answers)));
-        let own = query_of(shards.own()).map(|query| self.own_consumers(&query, counter));
-        let (own, are_all) = own.unwrap_or((Vec::new(), true));
-        let late = |_| asked.iter().skip(1).map(|_| Err(RequestError::ShardUnavailable)).collect();
-        let mut answers = receiver.recv_timeout(HOST_WAIT).unwrap_or_else(late);
-        answers.push(Ok(Answer::Consumers(own, are_all)));
-        let mut all = Vec::new();
+
+        // This shard counts its consumers while the hosts count theirs.
+        let (local, has_all_local) = match query_of(shards.own()) {
+            Some(query) => self.own_consumers(&query, counter),
+            None => (Vec::new(), true),
+        };
+        let mut answers = match receiver.recv_timeout(HOST_WAIT) {
+            Ok(answers) => answers,
+            Err(_) => asked.iter().map(|_| Err(RequestError::ShardUnavailable)).collect(),
+        };
+        asked.push(shards.own());
+        answers.push(Ok(Answer::Consumers(local, has_all_local)));
+
+        let mut reported = Vec::new();
+        let mut is_complete = true;
         for (shard, answer) in asked.into_iter().zip(answers) {
-            let Ok(Answer::Consumers(consumers, are_all)) = answer else {
+            let Ok(Answer::Consumers(consumers, has_all)) = answer else {
                 is_complete = false;
                 continue;
             };
-            is_complete &= are_all;
-            let named = |it: ConsumerFigures| {
-                let key = self.lock().key_of(&it.name, &it.metadata);
-                (shard, key, it)
-            };
-            all.extend(consumers.into_iter().map(named));
+            is_complete &= has_all;
+            for figures in consumers {
+                let key = self.lock().key_of(&figures.name, &figures.metadata);
+                reported.push(ReportedConsumer { shard, key, figures });
+            }
         }
-        (all, is_complete)
+        (reported, is_complete)
     }
 
     /// Returns the selected shared consumers of this shard, except those of mailboxes, and whether none
@@ -443,64 +501,86 @@ impl Broker {
         query: &ConsumerQuery,
         counter: &mut LagCounter,
     ) -> (Vec<ConsumerFigures>, bool) {
-        let mut all = Vec::new();
+        let mut consumers = Vec::new();
         let mut after = Some(ConsumerName::default());
-        while let Some(from) = after.take_if(|_| all.len() < CONSUMERS_MAX) {
-            let (shared, state) = (&self.shared, self.lock());
-            let lookup = ReceiverLookup {
-                router: &shared.router,
-                authorizer: &shared.authorizer,
-                connections: &state.connections,
-                catalog: &state.catalog,
-                protocols: &shared.protocols.0,
-            };
+        while consumers.len() < CONSUMERS_MAX
+            && let Some(from) = after.take()
+        {
+            let state = self.lock();
             let mut page = Vec::new();
             for (name, id) in state.consumers.after(&from).take(STEP) {
                 after = Some(name.clone());
-                let is_named = query.name.as_ref().is_none_or(|own| *own == name.name);
-                let progress = is_named.then(|| state.consumers.progress_of(id)).flatten();
-                let Some(progress) = progress.filter(|it| !it.is_internal) else { continue };
-                let members_of = |counts_unacked| {
-                    let mut members =
-                        state.consumers.members(id, &lookup, &shared.peers, counts_unacked);
-                    members
-                        .retain(|member| query.conn.is_none_or(|conn| member.conn == Some(conn)));
-                    members
-                };
-                let member_count = members_of(false).len();
-                if query.lists_members && member_count == 0 {
+                if query.name.as_ref().is_some_and(|wanted| *wanted != name.name) {
                     continue;
                 }
-                let metadata =
-                    state.consumers.find(name).map_or(&[][..], |(_, it)| &it.metadata[..]);
-                let figures = ConsumerFigures {
-                    name: name.clone(),
-                    metadata: Bytes::copy_from_slice(
-                        &metadata[..metadata.len().min(METADATA_BYTES)],
-                    ),
-                    undelivered: 0,
-                    is_upper_bound: false,
-                    unacked: progress.unacked,
-                    settled: progress.settled,
-                    member_count,
-                    members: if query.lists_members { members_of(true) } else { Vec::new() },
-                };
-                page.push((figures, progress));
-                if query.lists_members {
-                    // Counting the records of the members is enough work for one hold of the lock.
-                    break;
+                if let Some(progress) = state.consumers.progress_of(id)
+                    && !progress.is_internal
+                    && let Some(figures) = self.consumer_figures(&state, query, name, &progress)
+                {
+                    page.push((figures, progress));
+                    if query.lists_members {
+                        // Counting the members' records is enough work for one hold of the lock.
+                        break;
+                    }
                 }
             }
             drop(state);
+
+            // Counting the lag can wait for the disk, so it happens without the lock.
             for (mut figures, progress) in page {
                 if !query.lists_members {
                     let lag = counter.undelivered(&progress);
                     figures.undelivered = lag.records;
                     figures.is_upper_bound = lag.is_upper_bound;
                 }
-                all.push(figures);
+                consumers.push(figures);
             }
         }
-        (all, after.is_none())
+        (consumers, after.is_none())
+    }
+
+    /// Returns the figures of a shared consumer, without its undelivered records. Returns `None` if
+    /// the query lists members and selects none of this consumer.
+    fn consumer_figures(
+        &self,
+        state: &BrokerState,
+        query: &ConsumerQuery,
+        name: &ConsumerName,
+        progress: &Progress,
+    ) -> Option<ConsumerFigures> {
+        let shared = &self.shared;
+        let lookup = ReceiverLookup {
+            router: &shared.router,
+            authorizer: &shared.authorizer,
+            connections: &state.connections,
+            catalog: &state.catalog,
+            protocols: &shared.protocols.0,
+        };
+        let selected_members = |counts_unacked| {
+            let mut members =
+                state.consumers.members(progress.id, &lookup, &shared.peers, counts_unacked);
+            members.retain(|member| query.conn.is_none_or(|conn| member.conn == Some(conn)));
+            members
+        };
+
+        // The unacknowledged records of the members are counted only if these are listed.
+        let member_count = selected_members(false).len();
+        if query.lists_members && member_count == 0 {
+            return None;
+        }
+        let members = if query.lists_members { selected_members(true) } else { Vec::new() };
+
+        let metadata =
+            state.consumers.find(name).map_or(&[][..], |(_, config)| &config.metadata[..]);
+        Some(ConsumerFigures {
+            name: name.clone(),
+            metadata: Bytes::copy_from_slice(&metadata[..metadata.len().min(METADATA_BYTES)]),
+            undelivered: 0,
+            is_upper_bound: false,
+            unacked: progress.unacked,
+            settled: progress.settled,
+            member_count,
+            members,
+        })
     }
 }

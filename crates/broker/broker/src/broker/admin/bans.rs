@@ -33,17 +33,21 @@ impl Broker {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         let mut bans = self.bans();
         let target = Arc::new(ban.who.clone());
+
+        // The same write removes expired bans, except one whose row the new ban replaces.
         let expired = bans.remove_expired(unix_ms, EXPIRED_MAX);
         let mut rows: Vec<Op> =
-            expired.iter().filter(|one| **one != *target).map(remove_ban_op).collect();
+            expired.iter().filter(|expired| **expired != *target).map(remove_ban_op).collect();
         rows.push(Op::Put {
             table: table::BANS,
             key: ban_key(&target),
             value: ban.encode().into(),
         });
+
         let action = format!("ban {target}");
         bans.put(ban)?;
         self.store_bans(bans, rows, AuditEvent::done(&actor.into(), unix_ms, action))?;
+
         self.for_all_tenants(|broker| {
             for worker in 0..broker.shared.handles.load(Ordering::Relaxed) {
                 broker.shared.post(worker, AuthEvent::Banned(target.clone()));

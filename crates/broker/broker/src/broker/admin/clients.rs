@@ -15,7 +15,7 @@ use crate::auth::AuthEvent;
 use crate::auth::authorizer::login::{LoginOrigin, Membership, NewLogin};
 use crate::auth::denies::{check_queue, check_queue_sources};
 use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
-use crate::auth::principal::Principal;
+use crate::auth::principal::{Principal, user_name};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::connections::ActiveSubscription;
@@ -46,15 +46,12 @@ impl Broker {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let client_info = |conn: &ConnId| {
             let principal = self.shared.authorizer.principal(*conn);
-            let named =
-                principal.as_ref().map(|found| &found.client[..]).filter(|name| !name.is_empty());
-            let session = || state.sessions.name_of(state.connections.session_of(*conn)?);
+            let client_id = principal.as_ref().map(|principal| &principal.client[..]);
+            let session_name = || state.sessions.name_of(state.connections.session_of(*conn)?);
+            let client = client_id.filter(|id| !id.is_empty()).or_else(session_name);
             ClientInfo {
-                user: principal
-                    .as_ref()
-                    .map(|found| found.identity.user.to_string())
-                    .unwrap_or_default(),
-                client: named.or_else(session).map(text).unwrap_or_default(),
+                user: user_name(principal.as_deref()).to_owned(),
+                client: client.map(text).unwrap_or_default(),
             }
         };
         conns.iter().map(client_info).collect()
@@ -122,19 +119,25 @@ impl Broker {
                 | RouteTarget::Capture(_) => None,
             },
         };
-        let mut all: Vec<_> = held.iter().map(status).collect();
-        // Durable subscriptions are listed with the session instead.
+        let mut statuses: Vec<_> = held.iter().map(status).collect();
+
+        // A shared subscription can also be the consumer of a queue.
         let session = state.connections.session_of(conn);
-        let consumers = state.queues.consumers_of(conn);
-        all.extend(consumers.filter_map(|(number, queue)| {
-            let queue = &state.queues.get(queue)?.declaration.name;
+        for (number, queue_id) in state.queues.consumers_of(conn) {
+            // Durable subscriptions are listed with the session instead.
             let is_durable = session.is_some_and(|id| state.sessions.has_subscription(id, number));
-            let filter = shared_queue_filter(queue).filter(|_| !is_durable)?.to_string();
-            let group = Some(group_label(queue));
-            Some(SubscriptionStatus { number, exchange: None, filter, group })
-        }));
-        all.sort_unstable_by_key(|one| one.number);
-        all
+            if !is_durable
+                && let Some(queue) = state.queues.get(queue_id)
+                && let Some(filter) = shared_queue_filter(&queue.declaration.name)
+            {
+                let filter = filter.to_string();
+                let group = Some(group_label(&queue.declaration.name));
+                statuses.push(SubscriptionStatus { number, exchange: None, filter, group });
+            }
+        }
+
+        statuses.sort_unstable_by_key(|status| status.number);
+        statuses
     }
 
     /// Returns the durable subscriptions of a session.
@@ -161,6 +164,7 @@ impl Broker {
     ) -> Explanation {
         let permissions = self.shared.authorizer.compile(identity, client);
         let explained = permissions.explain(action, kind, name.as_bytes());
+
         let state = self.lock();
         if explained.decision != Decision::Denied
             && let Some(reason) = indirect_deny(&state.catalog, &permissions, action, kind, name)
@@ -170,6 +174,8 @@ impl Broker {
         if kind != ResourceKind::Stream || explained.decision != Decision::NoMatch {
             return explained;
         }
+
+        // No grant names this action on the stream, but other grants can imply it.
         let can = |action| can_access_stream(&state.catalog, &permissions, action, name.as_bytes());
         if !can(action) {
             let more = match action == Action::Consume {
@@ -178,15 +184,17 @@ impl Broker {
             };
             return Explanation { reason: explained.reason + more, ..explained };
         }
-        let found = match action == Action::Describe {
-            true => STREAM_ACTIONS.into_iter().find(|found| can(*found)).unwrap_or(action),
+
+        // Each of the `STREAM_ACTIONS` implies `describe`.
+        let granted = match action == Action::Describe {
+            true => STREAM_ACTIONS.into_iter().find(|other| can(*other)).unwrap_or(action),
             false => action,
         };
-        let of_stream = permissions.explain(found, kind, name.as_bytes());
+        let of_stream = permissions.explain(granted, kind, name.as_bytes());
         match subject_of_stream(name.as_bytes(), state.catalog.stream(name.as_bytes())) {
             // The grants on the stream's subjects decide, so explain one of those subjects.
             Some(subject) if of_stream.decision != Decision::Allowed => {
-                permissions.explain(found, ResourceKind::Subject, subject.as_bytes())
+                permissions.explain(granted, ResourceKind::Subject, subject.as_bytes())
             }
             Some(_) | None => of_stream,
         }
@@ -210,6 +218,7 @@ fn indirect_deny(
         };
         return checked.err().map(|denied_action| format!("a grant denies {denied_action}"));
     }
+
     if kind != ResourceKind::Stream {
         return None;
     }
@@ -217,6 +226,13 @@ fn indirect_deny(
         return Some(permissions.explain(action, kind, DEFAULT_STREAM).reason);
     }
     contents_deny(permissions, action, &name, catalog.stream(&name))
+}
+
+/// The way in which a client has come to this tenant.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TenantChoice {
+    Assigned,
+    SelectedByClient,
 }
 
 impl BrokerHandle {
@@ -229,13 +245,19 @@ impl BrokerHandle {
         identity: Identity,
         client: Bytes,
     ) -> bool {
-        self.assign_identity(now, conn, identity, client, false)
+        self.assign_identity(now, conn, identity, client, TenantChoice::Assigned)
     }
 
     /// Like [`Self::set_authenticated`], for a user of the default tenant that has selected this one.
     pub(crate) fn set_selected_by(&mut self, now: Now, conn: ConnId, user: &Principal) -> bool {
         let identity = Identity::clone(&user.identity);
-        self.assign_identity(now, conn, identity, user.client.clone(), true)
+        self.assign_identity(
+            now,
+            conn,
+            identity,
+            user.client.clone(),
+            TenantChoice::SelectedByClient,
+        )
     }
 
     fn assign_identity(
@@ -244,10 +266,11 @@ impl BrokerHandle {
         conn: ConnId,
         identity: Identity,
         client: Bytes,
-        has_selected_tenant: bool,
+        choice: TenantChoice,
     ) -> bool {
         let shared = &self.broker.shared;
         let is_counted = !shared.is_in_process(conn);
+        let has_selected_tenant = choice == TenantChoice::SelectedByClient;
         let origin = LoginOrigin::Assigned(Membership { is_counted, has_selected_tenant });
         let login = NewLogin { identity, client, address: shared.peers.address(conn), origin };
 

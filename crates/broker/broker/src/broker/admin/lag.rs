@@ -79,7 +79,7 @@ impl ConsumerLag {
 pub(super) struct Committed {
     pub(super) kind: &'static str,
     pub(super) group: Bytes,
-    pub(super) at: GroupPosition,
+    pub(super) position: GroupPosition,
     pub(super) source: PartitionSource,
     /// See [`broker_api::GroupOffset::has_consumers`].
     has_consumers: bool,
@@ -113,6 +113,7 @@ impl Broker {
                 filled.offer((Reverse(ready + queue.unacked()), &queue.declaration.name), queue);
             }
         }
+
         depths.pending = (state.queues.entries() as u64).saturating_sub(depths.ready);
         let deepest = filled.into_items().into_iter();
         depths.deepest = deepest.map(|queue| self.queue_summary(&state.catalog, queue)).collect();
@@ -145,34 +146,45 @@ impl Broker {
     pub fn consumer_lags(&self, limit: usize) -> ConsumerLags {
         let _scope = NonBlocking::enter();
         let mut counter = self.lag_counter();
+
         let mut total = Lag::default();
         let mut lagging = Ranking::new(limit);
         for committed in self.committed_offsets(|_, _| true) {
-            let lag = counter.partition(&committed.source, committed.at.offset);
+            let lag = counter.partition(&committed.source, committed.position.offset);
+            // The lag of a group's shared consumers is added below, and must not count twice.
             if !committed.has_consumers {
                 total = total + lag;
             }
             if lag.records > 0 {
-                let Committed { kind, group, at, .. } = &committed;
-                let name = (group.clone(), at.stream.clone(), at.partition, *kind);
+                let Committed { kind, group, position, .. } = &committed;
+                let name = (group.clone(), position.stream.clone(), position.partition, *kind);
                 lagging.offer((Reverse(lag.records), name), (lag.records, committed));
             }
         }
+
         let consumers: Vec<_> = self.lock().consumers.progress().collect();
         for consumer in consumers.iter().filter(|consumer| !consumer.is_internal) {
             total = total + counter.undelivered(consumer) + Lag::exact(consumer.unacked);
         }
-        let named = |(records, Committed { group, at, source, .. }): (u64, Committed)| {
-            // A group that has read all of a predecessor log continues at the start of the new one.
-            let log = source.whole_log(u64::MAX);
-            let bounds = log.and_then(|log| self.shared.shards.bounds(&*self.shared.engine, log));
-            let next = bounds.filter(|it| records <= it.records).map(|it| it.first.max(at.offset));
-            let since_ms = log.zip(next).and_then(|(log, next)| self.time_at(log, next));
-            let GroupPosition { stream, partition, offset: position } = at;
-            ConsumerLag { group, stream, partition, position, records, since_ms }
+
+        let named = |(records, Committed { group, position, source, .. }): (u64, Committed)| {
+            let GroupPosition { stream, partition, offset } = position;
+            let since_ms = self.next_unread_time(&source, offset, records);
+            ConsumerLag { group, stream, partition, position: offset, records, since_ms }
         };
         let largest = lagging.into_items().into_iter().map(named).collect();
         ConsumerLags { records: total.records, is_upper_bound: total.is_upper_bound, largest }
+    }
+
+    /// Returns the timestamp of the first of the `unread` records from `offset` on, if it is known.
+    fn next_unread_time(&self, source: &PartitionSource, offset: u64, unread: u64) -> Option<i64> {
+        let log = source.whole_log(u64::MAX)?;
+        let bounds = self.shared.shards.bounds(&*self.shared.engine, log)?;
+        if unread > bounds.records {
+            return None;
+        }
+        // A group that has read all of a predecessor log continues at the start of the new one.
+        self.time_at(log, bounds.first.max(offset))
     }
 
     /// Returns the total lag of the sessions. If one call cannot examine them all, the total is that
@@ -184,14 +196,16 @@ impl Broker {
         if scan.left.is_empty() {
             scan.left = self.lock().sessions.ids(usize::MAX);
         }
-        let later = scan.left.len().saturating_sub(SESSIONS_MAX);
-        let ids = scan.left.split_off(later);
+
+        let postponed = scan.left.len().saturating_sub(SESSIONS_MAX);
+        let ids = scan.left.split_off(postponed);
         for batch in ids.chunks(SESSION_BATCH) {
             for session in self.session_statuses(batch) {
                 scan.partial = scan.partial + counter.session(&session);
             }
         }
-        if later == 0 {
+
+        if postponed == 0 {
             *scan = SessionLagScan { total: scan.partial, ..SessionLagScan::default() };
         }
         scan.total
@@ -212,21 +226,23 @@ impl Broker {
         selects: impl Fn(&str, &[u8]) -> bool,
     ) -> Vec<Committed> {
         let state = self.lock();
-        let selected = state.coordinators.group_offsets().filter(|it| selects(it.kind, it.group));
-        let resolved = selected.take(POSITIONS_MAX).filter_map(|it| {
-            let stream = Bytes::copy_from_slice(it.stream);
-            let partition = it.partition;
+        let offsets = state.coordinators.group_offsets();
+        let selected = offsets.filter(|entry| selects(entry.kind, entry.group));
+        let resolved = selected.take(POSITIONS_MAX).filter_map(|entry| {
+            let stream = Bytes::copy_from_slice(entry.stream);
+            let partition = entry.partition;
             Some(Committed {
-                kind: it.kind,
-                group: Bytes::copy_from_slice(it.group),
+                kind: entry.kind,
+                group: Bytes::copy_from_slice(entry.group),
                 source: self.source_of(&state.catalog, &stream, partition)?,
-                at: GroupPosition { stream, partition, offset: it.offset },
-                has_consumers: it.has_consumers,
+                position: GroupPosition { stream, partition, offset: entry.offset },
+                has_consumers: entry.has_consumers,
             })
         });
         resolved.collect()
     }
 
+    /// Resolves a partition of a stream or view, without authorization.
     pub(super) fn source_of(
         &self,
         catalog: &Catalog,
@@ -251,6 +267,7 @@ impl Broker {
         let partitions = streams.flat_map(|stream| {
             (0_u32..).zip(&stream.logs).map(|(partition, log)| (&stream.name, partition, *log))
         });
+
         partitions
             .take(limit)
             .filter_map(|(stream, partition, log)| {

@@ -49,8 +49,8 @@ pub struct Page<T, K = Bytes> {
 }
 
 impl<T, K> Page<T, K> {
-    /// Builds a page by examining at most the given number of objects. The last closure returns
-    /// `None` for objects that the caller cannot see.
+    /// Builds a page by examining at most `scan_limit` objects. `steps_of` estimates the cost of an
+    /// object's permission checks, and `select` returns `None` if the caller cannot see it.
     pub(super) fn collect<O>(
         objects: impl Iterator<Item = O>,
         scan_limit: usize,
@@ -62,13 +62,17 @@ impl<T, K> Page<T, K> {
         let mut items = Vec::new();
         let mut next = None;
         let mut steps = TurnSteps::default();
-        for left in (0..scan_limit.max(1)).rev() {
+        for remaining in (0..scan_limit.max(1)).rev() {
             let Some(object) = objects.next() else { break };
             steps.add(steps_of(&object));
-            let is_last = left == 0 || steps.is_spent();
+            let is_last = remaining == 0 || steps.is_spent();
 
-            next = (is_last && objects.peek().is_some()).then(|| key(&object));
-            items.extend(select(object));
+            if is_last && objects.peek().is_some() {
+                next = Some(key(&object));
+            }
+            if let Some(item) = select(object) {
+                items.push(item);
+            }
             if is_last {
                 break;
             }
@@ -124,14 +128,8 @@ impl BrokerHandle {
         let permissions = self.permissions.get(&self.broker.shared.authorizer, conn);
         let page = {
             let state = self.broker.lock();
-            let streams = state.catalog.streams_after(Some(after)).filter(|s| s.name != SPOOL);
-            let filter_views = state.catalog.filter_views().filter(|view| view.name[..] > *after);
-            let streams = streams.take(scan_limit + 1).chain(filter_views.take(scan_limit + 1));
-            let streams = streams.map(|stream| StreamOrView::Stream(stream.clone()));
-            let views = state.catalog.views_after(after).take(scan_limit + 1);
-            let mut all: Vec<StreamOrView> =
-                streams.chain(views.map(|view| StreamOrView::View(view.clone()))).collect();
-            all.sort_unstable_by(|one, other| one.name().cmp(other.name()));
+            // The additional candidate shows whether another page follows.
+            let candidates = streams_and_views_after(&state.catalog, after, scan_limit + 1);
             let allowed = |found: &StreamOrView| {
                 can_access_stream(&state.catalog, &permissions, Action::Describe, found.name())
             };
@@ -142,13 +140,14 @@ impl BrokerHandle {
                 StreamOrView::View(view) => listing_steps(&permissions, &view.name, &[]),
             };
             Page::collect(
-                all.into_iter(),
+                candidates.into_iter(),
                 scan_limit,
                 steps_of,
                 |found| found.name().clone(),
                 |found| allowed(&found).then_some(found),
             )
         };
+
         // Query the engine without the broker lock, because it has locks of its own.
         let items =
             page.items.into_iter().map(|found| self.stream_summary(&permissions, found)).collect();
@@ -184,24 +183,26 @@ impl BrokerHandle {
         let shards = &self.broker.shared.shards;
         match found {
             StreamOrView::Stream(stream) => {
-                let (is_view, is_hidden) = {
-                    let (catalog, name) = (&self.broker.lock().catalog, &stream.name);
-                    let is_view = catalog.filter_view(name).is_some();
-                    // The figures of a named view are those of the streams that store its records.
-                    (
-                        is_view,
-                        is_view && !can_access_stream(catalog, permissions, Action::Consume, name),
-                    )
+                let state = self.broker.lock();
+                let is_view = state.catalog.filter_view(&stream.name).is_some();
+                // The figures of a named view are those of the streams that store its records.
+                let is_hidden = is_view
+                    && !can_access_stream(
+                        &state.catalog,
+                        permissions,
+                        Action::Consume,
+                        &stream.name,
+                    );
+                drop(state);
+
+                let visible_bounds = |log: &u64| match shards.bounds(engine, LogId(*log)) {
+                    Some(bounds) if !is_hidden => bounds,
+                    Some(_) | None => Bounds::default(),
                 };
-                let bounds = |log: &u64| shards.bounds(engine, LogId(*log)).filter(|_| !is_hidden);
                 StreamSummary {
                     shards: stream.logs.iter().map(|log| shards.shard_of(LogId(*log))).collect(),
-                    partitions: stream
-                        .logs
-                        .iter()
-                        .map(|log| bounds(log).unwrap_or_default())
-                        .collect(),
-                    durability: Some(stream.durability).filter(|_| !is_view),
+                    partitions: stream.logs.iter().map(visible_bounds).collect(),
+                    durability: if is_view { None } else { Some(stream.durability) },
                     options: stream.options,
                     name: stream.name,
                     internal: stream.internal,
@@ -272,9 +273,8 @@ impl BrokerHandle {
             |exchange| listing_steps(&permissions, &exchange.name, &[]),
             |exchange| exchange.name.clone(),
             |exchange| {
-                check_describe(&permissions, ResourceKind::Exchange, &exchange.name)
-                    .ok()
-                    .map(|()| exchange.clone())
+                check_describe(&permissions, ResourceKind::Exchange, &exchange.name).ok()?;
+                Some(exchange.clone())
             },
         )
     }
@@ -289,9 +289,11 @@ impl BrokerHandle {
     ) -> Page<Binding, Binding> {
         let permissions = self.permissions.get(&self.broker.shared.authorizer, conn);
         let state = self.broker.lock();
-        let first = queue.map(|queue| BindTarget::Queue(queue.clone()));
-        let bindings = state.catalog.bindings_after(after, first.as_ref());
-        let bindings = bindings.take_while(|b| first.as_ref().is_none_or(|to| b.target == *to));
+        let target = queue.map(|queue| BindTarget::Queue(queue.clone()));
+        let bindings = state.catalog.bindings_after(after, target.as_ref());
+        let bindings = bindings
+            .take_while(|binding| target.as_ref().is_none_or(|target| binding.target == *target));
+
         let is_listed = |binding: &Binding| match &binding.target {
             // A caller who asks for one queue knows its name.
             BindTarget::Queue(name) => {
@@ -355,15 +357,16 @@ impl BrokerHandle {
     pub fn logs_of(&self, conn: ConnId, filter: &Filter) -> Result<PartitionLogs, RequestError> {
         let permissions = self.broker.shared.authorizer.permissions(conn);
         let state = self.broker.lock();
+
         let mut logs = Vec::new();
         let is_listed =
             |stream: &&catalog::Stream| !stream.internal || stream.name == DEFAULT_STREAM;
         for stream in state.catalog.streams().filter(is_listed) {
             // The default stream has no filters and can contain any subject.
-            let holds =
-                stream.filters.is_empty() || stream.filters.iter().any(|own| own.overlaps(filter));
+            let can_match = stream.filters.is_empty()
+                || stream.filters.iter().any(|captured| captured.overlaps(filter));
             let name = broker_api::StreamRef::Name(stream.name.clone());
-            if holds
+            if can_match
                 && let Ok(permit) =
                     gate::authorize(&state.catalog, &permissions, &name, Access::Browse)
             {
@@ -374,15 +377,11 @@ impl BrokerHandle {
             }
         }
         logs.sort_unstable();
+
         let shared = &self.broker.shared;
-        Ok((
-            SubjectIndex {
-                engine: shared.engine.clone(),
-                shards: shared.shards.clone(),
-                permissions,
-            },
-            logs,
-        ))
+        let engine = shared.engine.clone();
+        let index = SubjectIndex { engine, shards: shared.shards.clone(), permissions };
+        Ok((index, logs))
     }
 
     /// Returns `true` if the caller can receive messages with this subject.
@@ -409,15 +408,14 @@ impl Broker {
             || state.owners.owner(OwnedKind::Queue, name) == authorizer.user(viewer).as_ref()
     }
 
-    /// The ready messages of a stream queue include the records of its stream.
+    /// Summarizes a queue. The ready messages of a stream queue include the records of its stream.
     pub(super) fn queue_summary(&self, catalog: &catalog::Catalog, queue: &Queue) -> QueueSummary {
         let mut status = queue.status();
         let mut ready_bytes = queue.estimated_bytes();
-        if status.declaration.options().is_stream {
-            let logs = catalog
-                .stream(&status.declaration.name)
-                .into_iter()
-                .flat_map(|stream| &stream.logs);
+        if status.declaration.options().is_stream
+            && let Some(stream) = catalog.stream(&status.declaration.name)
+        {
+            let logs = stream.logs.iter();
             let shared = &self.shared;
             let bounds = logs.filter_map(|log| shared.shards.bounds(&*shared.engine, LogId(*log)));
             for bounds in bounds.filter(|bounds| bounds.records > 0) {
@@ -425,6 +423,7 @@ impl Broker {
                 ready_bytes += bounds.bytes;
             }
         }
+
         QueueSummary {
             status,
             ready_bytes,
@@ -433,6 +432,23 @@ impl Broker {
             meter: queue.meter.clone(),
         }
     }
+}
+
+/// Returns up to `limit` each of the streams, the named views and the other views, ordered by name.
+fn streams_and_views_after(
+    catalog: &catalog::Catalog,
+    after: &[u8],
+    limit: usize,
+) -> Vec<StreamOrView> {
+    let streams = catalog.streams_after(Some(after)).filter(|stream| stream.name != SPOOL);
+    let filter_views = catalog.filter_views().filter(|view| view.name[..] > *after);
+    let streams = streams.take(limit).chain(filter_views.take(limit));
+    let views = catalog.views_after(after).take(limit);
+
+    let mut merged: Vec<_> = streams.map(|stream| StreamOrView::Stream(stream.clone())).collect();
+    merged.extend(views.map(|view| StreamOrView::View(view.clone())));
+    merged.sort_unstable_by(|one, other| one.name().cmp(other.name()));
+    merged
 }
 
 fn can_describe_target(permissions: &Permissions, binding: &Binding) -> bool {

@@ -7,7 +7,9 @@ use std::ops::ControlFlow;
 use broker_api::{ConnId, Member, MemberFilter, ShardId};
 use bytes::Bytes;
 
-use super::backlogs::{Backlog, BacklogScope, ConsumerKey, can_see_positions, has_positions};
+use super::backlogs::{
+    Backlog, BacklogScope, ConsumerKey, ReportedConsumer, can_see_positions, has_positions,
+};
 use crate::broker::Broker;
 use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
@@ -28,6 +30,20 @@ pub enum MemberScope {
     Of(ConsumerKey),
     /// The memberships of a connection, which has another id on each shard.
     On(BTreeMap<ShardId, ConnId>),
+}
+
+impl MemberScope {
+    /// Returns the query for the shared consumers of a shard, or `None` if it can have no selected
+    /// members.
+    fn query_for(&self, shard: ShardId) -> Option<ConsumerQuery> {
+        let mut query = ConsumerQuery { name: None, conn: None, lists_members: true };
+        match self {
+            Self::Of(key) if has_positions(key.kind) => query.name = Some(key.name.clone()),
+            Self::Of(_) => return None,
+            Self::On(conns) => query.conn = Some(*conns.get(&shard)?),
+        }
+        Some(query)
+    }
 }
 
 /// A member and its consumer.
@@ -61,6 +77,7 @@ impl BrokerState {
         members.map(|(group, member)| (ConsumerKey::new(group.kind, group.name), member)).collect()
     }
 
+    /// Returns the members of a queue, or only those on one connection.
     fn queue_members(
         &self,
         id: QueueId,
@@ -94,54 +111,47 @@ impl Broker {
     /// Returns the selected members of the consumers that `viewer` can describe. It can wait for the
     /// disk and for other shards.
     pub fn members(&self, viewer: ConnId, scope: &MemberScope) -> Memberships {
-        let own = self.shared.shards.own();
+        let shard = self.shared.shards.own();
         let membership =
-            |(key, member)| Membership { key, member, shard: own, is_receiver: false, lag: None };
-        let mut all: Vec<_> = self.home_members(scope).into_iter().map(membership).collect();
-        let query_of = |shard: ShardId| {
-            let (name, conn) = match scope {
-                MemberScope::Of(key) => {
-                    (Some(has_positions(key.kind).then(|| key.name.clone())?), None)
-                }
-                MemberScope::On(conns) => (None, Some(*conns.get(&shard)?)),
-            };
-            Some(ConsumerQuery { name, conn, lists_members: true })
-        };
-        let (consumers, is_complete) = self.shared_consumers(query_of, &mut self.lag_counter());
+            |(key, member)| Membership { key, member, shard, is_receiver: false, lag: None };
+        let mut members: Vec<_> = self.home_members(scope).into_iter().map(membership).collect();
+
+        let (mut consumers, has_all_consumers) =
+            self.shared_consumers(|shard| scope.query_for(shard), &mut self.lag_counter());
         let permissions = self.shared.authorizer.permissions(viewer);
         let can_see = |stream: &[u8]| can_see_positions(&self.lock().catalog, &permissions, stream);
-        let mut receivers = BTreeMap::<_, Member>::new();
-        for (shard, key, it) in consumers.into_iter().filter(|(.., it)| can_see(&it.name.stream)) {
-            for member in it.members {
-                let known = receivers.entry((key.clone(), shard, member.conn, member.token));
-                let add = |known: &mut Member| {
-                    known.unacked = known.unacked.zip(member.unacked).map(|(a, b)| a + b);
-                    known.prefetch = known.prefetch.max(member.prefetch);
-                };
-                known.and_modify(add).or_insert(member);
-            }
+        consumers.retain(|consumer| can_see(&consumer.figures.name.stream));
+        members.extend(merge_receivers(consumers));
+
+        // The lookups above go by name, which different consumers can share.
+        if let MemberScope::Of(key) = scope {
+            members.retain(|membership| membership.key == *key);
         }
-        all.extend(receivers.into_iter().map(|((key, shard, ..), member)| {
-            let is_receiver = key.partition.is_none();
-            Membership { key, member, shard, is_receiver, lag: None }
-        }));
-        all.retain(|one| {
-            !matches!(scope, MemberScope::Of(key) if *key != one.key)
-                && self.lock().can_describe(&permissions, &one.key)
-        });
-        all.sort_by_key(|one| Reverse(one.member.unacked));
-        let is_complete = is_complete && all.len() <= MEMBERS_MAX;
-        all.truncate(MEMBERS_MAX);
+        members.retain(|membership| self.lock().can_describe(&permissions, &membership.key));
+        members.sort_by_key(|membership| Reverse(membership.member.unacked));
+        let is_complete = has_all_consumers && members.len() <= MEMBERS_MAX;
+        members.truncate(MEMBERS_MAX);
+
+        let backlogs = self.backlogs_of_members(viewer, &members);
         let mut visible = BTreeMap::new();
-        let keys: BTreeSet<_> = all.iter().map(|one| one.key.clone()).collect();
-        let backlogs = keys.into_iter().take(LAGS_MAX).filter_map(|key| self.backlog(viewer, &key));
-        let backlogs: BTreeMap<_, _> = backlogs.map(|it| (it.key.clone(), it)).collect();
-        for one in &mut all {
-            let assignment = &mut one.member.assignment;
-            assignment.retain(|(it, _)| *visible.entry(it.clone()).or_insert_with(|| can_see(it)));
-            one.lag = backlogs.get(&one.key).and_then(|backlog| share_of(backlog, assignment));
+        for Membership { key, member, lag, .. } in &mut members {
+            member.assignment.retain(|(stream, _)| {
+                *visible.entry(stream.clone()).or_insert_with(|| can_see(stream))
+            });
+            *lag = backlogs.get(&*key).and_then(|backlog| share_of(backlog, &member.assignment));
         }
-        Memberships { all, is_complete }
+        Memberships { all: members, is_complete }
+    }
+
+    /// Returns the backlogs of the first [`LAGS_MAX`] consumers to which these members belong.
+    fn backlogs_of_members(
+        &self,
+        viewer: ConnId,
+        members: &[Membership],
+    ) -> BTreeMap<ConsumerKey, Backlog> {
+        let keys: BTreeSet<_> = members.iter().map(|membership| &membership.key).collect();
+        let backlogs = keys.into_iter().take(LAGS_MAX).filter_map(|key| self.backlog(viewer, key));
+        backlogs.map(|backlog| (backlog.key.clone(), backlog)).collect()
     }
 
     /// Returns the backlog of one consumer, if it exists and `viewer` can describe it.
@@ -152,7 +162,9 @@ impl Broker {
         let scope =
             BacklogScope { viewer: Some(viewer), has_sessions: true, kind, name, sessions: None };
         self.backlogs(scope, &mut |backlog| {
-            found = found.take().or((backlog.key == *key).then_some(backlog));
+            if found.is_none() && backlog.key == *key {
+                found = Some(backlog);
+            }
             ControlFlow::Continue(())
         });
         found
@@ -160,49 +172,82 @@ impl Broker {
 
     /// Returns the members that only the home knows: all but the receivers of shared consumers.
     fn home_members(&self, scope: &MemberScope) -> Vec<(ConsumerKey, Member)> {
-        let (state, mut budget) = (self.lock(), EXAMINED_MAX);
-        let (mut all, session) = match scope {
+        match scope {
             MemberScope::Of(key) if has_positions(key.kind) => {
-                (state.group_members(MemberFilter::Group(&key.name)), None)
+                self.lock().group_members(MemberFilter::Group(&key.name))
             }
             MemberScope::Of(key) if key.kind == ConsumerKey::SESSION => {
-                (Vec::new(), Some(key.clone()))
+                Vec::from_iter(self.session_member(key.clone()))
             }
             MemberScope::Of(key) => {
+                let state = self.lock();
                 let name = queue_key(&key.name);
-                let members = match state.queues.id(&name) {
+                let mut budget = EXAMINED_MAX;
+                match state.queues.id(&name) {
                     Some(id) => state.queue_members(id, None, &mut budget),
                     None => state.live_members(|key, _| *key == name[..]),
-                };
-                (members, None)
-            }
-            MemberScope::On(conns) => {
-                let Some(&conn) = conns.get(&self.shared.shards.own()) else { return Vec::new() };
-                let mut all = state.group_members(MemberFilter::Connection(conn));
-                for id in state.queues.used_by(conn).into_iter().take(MEMBERS_MAX + 1) {
-                    all.extend(state.queue_members(id, Some(conn), &mut budget));
                 }
-                all.extend(state.live_members(|_, own| own == conn));
-                let name =
-                    state.connections.session_of(conn).and_then(|id| state.sessions.name_of(id));
-                (all, name.map(|name| ConsumerKey::new(ConsumerKey::SESSION, name)))
             }
-        };
-        drop(state);
-        if let Some(key) = session
-            && let Some(session) = self.session_named(&key.name).filter(|it| it.subscriptions > 0)
-        {
-            let member = Member {
-                conn: session.owner,
-                client: String::from_utf8_lossy(&session.name).into_owned(),
-                prefetch: session.owner.map(|_| session.window.into()),
-                unacked: Some(session.unacked.into()),
-                ..Member::default()
-            };
-            all.push((key, member));
+            MemberScope::On(conns) => match conns.get(&self.shared.shards.own()) {
+                Some(conn) => self.home_members_on(*conn),
+                None => Vec::new(),
+            },
         }
-        all
     }
+
+    /// Like [`Self::home_members`], for one connection.
+    fn home_members_on(&self, conn: ConnId) -> Vec<(ConsumerKey, Member)> {
+        let state = self.lock();
+        let mut members = state.group_members(MemberFilter::Connection(conn));
+        let mut budget = EXAMINED_MAX;
+        for id in state.queues.used_by(conn).into_iter().take(MEMBERS_MAX + 1) {
+            members.extend(state.queue_members(id, Some(conn), &mut budget));
+        }
+        members.extend(state.live_members(|_, member| member == conn));
+
+        let name = state.connections.session_of(conn).and_then(|id| state.sessions.name_of(id));
+        let session_key = name.map(|name| ConsumerKey::new(ConsumerKey::SESSION, name));
+        drop(state);
+        if let Some(member) = session_key.and_then(|key| self.session_member(key)) {
+            members.push(member);
+        }
+        members
+    }
+
+    /// Returns the only member of a session that has subscriptions. It takes the broker's lock.
+    fn session_member(&self, key: ConsumerKey) -> Option<(ConsumerKey, Member)> {
+        let session = self.session_named(&key.name).filter(|session| session.subscriptions > 0)?;
+        let member = Member {
+            conn: session.owner,
+            client: String::from_utf8_lossy(&session.name).into_owned(),
+            prefetch: session.owner.map(|_| session.window.into()),
+            unacked: Some(session.unacked.into()),
+            ..Member::default()
+        };
+        Some((key, member))
+    }
+}
+
+/// Returns the members of shared consumers. A client that reads several partitions of a group on
+/// one shard is listed once.
+fn merge_receivers(consumers: Vec<ReportedConsumer>) -> impl Iterator<Item = Membership> {
+    let mut receivers = BTreeMap::<_, Member>::new();
+    for ReportedConsumer { shard, key, figures } in consumers {
+        for member in figures.members {
+            receivers
+                .entry((key.clone(), shard, member.conn, member.token))
+                .and_modify(|known| {
+                    known.unacked = known.unacked.zip(member.unacked).map(|(a, b)| a + b);
+                    known.prefetch = known.prefetch.max(member.prefetch);
+                })
+                .or_insert(member);
+        }
+    }
+
+    receivers.into_iter().map(|((key, shard, ..), member)| {
+        let is_receiver = key.partition.is_none();
+        Membership { key, member, shard, is_receiver, lag: None }
+    })
 }
 
 /// Returns the part of a consumer's lag that a member has to consume. In a group that commits offsets,

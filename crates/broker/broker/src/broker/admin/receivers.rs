@@ -59,9 +59,12 @@ impl Broker {
         limit: usize,
     ) -> MessageReceivers {
         let route = self.shared.fresh_route(exchange, subject);
+        // A large route has its subscriptions and sessions in slices, of which only the first is
+        // read.
         let slice = route.large.as_ref().map(|large| large.slice(None, limit));
         let has_further_slices = slice.as_ref().is_some_and(|(_, last)| last.is_some());
         let subscribers = slice.as_ref().map_or(&route, |(first, _)| first);
+
         let state = self.lock();
         let subscription = |conn: ConnId, number: u32| {
             state.connections.get(conn)?.subscriptions().iter().find(|held| held.number == number)
@@ -74,6 +77,7 @@ impl Broker {
             let no_local = matches!(held.target, RouteTarget::Live { no_local: true, .. });
             Some(MessageReceiver::Subscription { conn, filter: held.filter.clone(), no_local })
         });
+
         let groups = route.groups.iter().filter_map(|target| {
             let first = target.members.first()?;
             let held = subscription(first.conn, first.number)?;
@@ -84,6 +88,7 @@ impl Broker {
                 only_member: (target.members.len() == 1).then_some(first.conn),
             })
         });
+
         let sessions = subscribers.sessions.iter().filter_map(|(id, _)| {
             Some(MessageReceiver::Session(Bytes::copy_from_slice(state.sessions.name_of(*id)?)))
         });
@@ -95,6 +100,7 @@ impl Broker {
                 false => name.clone(),
             }))
         });
+
         let mut all = groups.chain(queues).chain(live).chain(sessions);
         let receivers = all.by_ref().take(limit).collect();
         MessageReceivers {

@@ -84,8 +84,10 @@ struct RecordSearch<'a> {
     query: &'a RecordQuery,
     log: LogId,
     message: &'a Message,
-    /// The subject under which the record is stored, and the one to which it was published.
-    subjects: [&'a Subject; 2],
+    /// The subject under which the record is stored.
+    stored_subject: &'a Subject,
+    /// The subject to which it was published.
+    published_subject: &'a Subject,
     found: BTreeMap<ConsumerKey, RecordStatus>,
     is_truncated: bool,
 }
@@ -106,42 +108,27 @@ impl Broker {
         let (log, message) = self.read_record(conn, &permissions, query)?;
         let stored = message.subject().cloned().unwrap_or(Subject::NONE);
         let properties = message.record.properties.as_ref();
-        let published = properties.and_then(|all| all.published_subject.as_ref());
-        let mut lookup = RecordSearch {
+        let published = properties.and_then(|properties| properties.published_subject.as_ref());
+        let mut search = RecordSearch {
             broker: self,
             query,
             log,
             message: &message,
-            subjects: [&stored, published.unwrap_or(&stored)],
+            stored_subject: &stored,
+            published_subject: published.unwrap_or(&stored),
             found: BTreeMap::new(),
             is_truncated: false,
         };
-        lookup.add_groups(&permissions);
-        let owner = self.inspect(|state| {
-            let (stream, partition) = partitions_with(state.catalog.streams(), log).next()?;
-            Some((stream.name.clone(), partition, stream.options.no_capture))
-        });
-        let (stream, partition, no_capture) = owner.ok_or(RequestError::NotFound)?;
-        let name = query.name.clone().unwrap_or_default();
-        let awaits_relay = lookup.add_shared_consumers(ConsumerName { stream, partition, name })?;
-        // A stream that captures nothing has only copies, and copies are not routed.
-        if !no_capture {
-            let place = match awaits_relay {
-                true => HomeOffset::Nowhere(RecordState::Pending),
-                false => lookup.place(),
-            };
-            lookup.add_queues(place);
-            if query.has_sessions {
-                lookup.add_sessions(place);
-            }
-        }
-        let RecordSearch { found, is_truncated, .. } = lookup;
-        let mut all = Vec::from_iter(found);
-        all.sort_by_key(|(_, status)| status.state);
+        search.add_all(&permissions)?;
+
+        let RecordSearch { found, is_truncated, .. } = search;
+        let mut statuses = Vec::from_iter(found);
+        statuses.sort_by_key(|(_, status)| status.state);
+
         let is_listed = |key: &ConsumerKey| {
             key.kind != ConsumerKey::QUEUE || self.can_list_queue(&self.lock(), conn, &key.name)
         };
-        let mut visible = all
+        let mut visible = statuses
             .into_iter()
             .filter(|(key, _)| self.can_describe_consumer(conn, key) && is_listed(key));
         let consumers = visible.by_ref().take(LISTED_MAX).collect();
@@ -160,19 +147,24 @@ impl Broker {
             gate::authorize(&self.lock().catalog, permissions, stream, access).is_ok()
         };
         // A caller who can read only some subjects does not learn which other records exist.
-        let (access, missing) = match Access::Read(&[]) {
-            whole if allows(whole) => (whole, RequestError::NotFound),
-            _ => (Access::Browse, RequestError::PermissionDenied),
+        let whole_stream = Access::Read(&[]);
+        let (access, missing) = if allows(whole_stream) {
+            (whole_stream, RequestError::NotFound)
+        } else {
+            (Access::Browse, RequestError::PermissionDenied)
         };
+
         let Some(reader) = self.reader_for(conn, stream, partition, access) else {
             return Err(missing);
         };
         let (mut records, _) = reader.read(offset, 1)?;
         let (_, message) = records.pop().filter(|(at, _)| *at == offset).ok_or(missing)?;
-        match allows(Access::Read(message.subject().map(Filter::literal).as_slice())) {
-            true => Ok((reader.source().log_at(offset), message)),
-            false => Err(RequestError::PermissionDenied),
+
+        let subject_filter = message.subject().map(Filter::literal);
+        if !allows(Access::Read(subject_filter.as_slice())) {
+            return Err(RequestError::PermissionDenied);
         }
+        Ok((reader.source().log_at(offset), message))
     }
 }
 
@@ -188,6 +180,32 @@ fn partitions_with<'a>(
 }
 
 impl RecordSearch<'_> {
+    /// Adds the consumers of all kinds.
+    fn add_all(&mut self, permissions: &Permissions) -> Result<(), RequestError> {
+        self.add_groups(permissions);
+
+        let state = self.broker.lock();
+        let owner = partitions_with(state.catalog.streams(), self.log).next();
+        let (stream, partition) = owner.ok_or(RequestError::NotFound)?;
+        let no_capture = stream.options.no_capture;
+        let name = self.query.name.clone().unwrap_or_default();
+        let consumer = ConsumerName { stream: stream.name.clone(), partition, name };
+        drop(state);
+        let awaits_relay = self.add_shared_consumers(consumer)?;
+
+        // A stream that captures nothing has only copies, and copies are not routed.
+        if no_capture {
+            return Ok(());
+        }
+        let place =
+            if awaits_relay { HomeOffset::Nowhere(RecordState::Pending) } else { self.place() };
+        self.add_queues(place);
+        if self.query.has_sessions {
+            self.add_sessions(place);
+        }
+        Ok(())
+    }
+
     fn is_wanted(&self, name: &[u8]) -> bool {
         self.query.name.as_ref().is_none_or(|wanted| wanted == name)
     }
@@ -202,12 +220,13 @@ impl RecordSearch<'_> {
 
     /// Returns the names under which a group can read the record, each with its partition.
     fn names(&self, catalog: &Catalog) -> BTreeMap<Bytes, u32> {
-        let subject = self.subjects[0];
+        let subject = self.stored_subject;
         let is_in = |view: &&Stream| view.filters.iter().any(|filter| filter.matches(subject));
         let streams = catalog.streams().chain(catalog.filter_views().filter(is_in));
         let partitions = partitions_with(streams, self.log);
         let mut names: BTreeMap<_, _> =
             partitions.map(|(stream, partition)| (stream.name.clone(), partition)).collect();
+
         // This is the view of the subject, or the stream that it has become.
         if let Ok(name) = render::stream_name::to_bytes(subject) {
             let view = StreamRef::Name(name.clone());
@@ -225,6 +244,7 @@ impl RecordSearch<'_> {
         let state = self.broker.lock();
         let mut names = self.names(&state.catalog);
         names.retain(|name, _| can_see_positions(&state.catalog, permissions, name));
+
         for (examined, committed) in state.coordinators.group_offsets().enumerate() {
             if examined == OFFSETS_MAX || self.found.len() == EXAMINED_MAX {
                 self.is_truncated = true;
@@ -239,22 +259,21 @@ impl RecordSearch<'_> {
                 self.add(ConsumerKey::new(committed.kind, committed.group), found.into());
             }
         }
+
         // A group that is stuck at its first record has no offset yet.
         let active = state.coordinators.groups().filter(|group| group.members > 0);
         for group in active.take(ACTIVE_GROUPS_MAX) {
             let key = ConsumerKey::new(group.kind, group.name);
-            let is_assigned = |(own, member): &(GroupInfo<'_>, Member)| {
+            if !self.is_wanted(group.name) || self.found.contains_key(&key) {
+                continue;
+            }
+            let is_assigned = |(info, member): &(GroupInfo<'_>, Member)| {
                 let mut partitions = member.assignment.iter();
-                own.kind == group.kind && partitions.any(|(name, at)| names.get(name) == Some(at))
+                info.kind == group.kind
+                    && partitions.any(|(name, index)| names.get(name) == Some(index))
             };
-            if self.is_wanted(group.name)
-                && !self.found.contains_key(&key)
-                && state
-                    .coordinators
-                    .members(MemberFilter::Group(group.name))
-                    .iter()
-                    .any(is_assigned)
-            {
+            let members = state.coordinators.members(MemberFilter::Group(group.name));
+            if members.iter().any(is_assigned) {
                 self.add(key, RecordState::Pending.into());
             }
         }
@@ -269,7 +288,7 @@ impl RecordSearch<'_> {
             consumer: consumer.clone(),
             log: self.log.0,
             offset: self.query.offset,
-            subject: self.subjects[0].clone(),
+            subject: self.stored_subject.clone(),
             timestamp_ms: self.message.record.timestamp_ms,
         };
         let answer = if shards.is_local(self.log) {
@@ -281,6 +300,7 @@ impl RecordSearch<'_> {
         else {
             return Err(RequestError::ShardUnavailable);
         };
+
         self.is_truncated |= is_truncated;
         for (name, metadata, status) in consumers {
             let name = ConsumerName { name, ..consumer.clone() };
@@ -297,7 +317,9 @@ impl RecordSearch<'_> {
         own.timestamp_ms == record.timestamp_ms
             && own.key == record.key
             && own.value == record.value
-            && other.subject().is_none_or(|subject| self.subjects.contains(&subject))
+            && other.subject().is_none_or(|subject| {
+                subject == self.stored_subject || subject == self.published_subject
+            })
     }
 
     fn place(&self) -> HomeOffset {
@@ -326,12 +348,14 @@ impl RecordSearch<'_> {
                     view.timestamp_ms == timestamp_ms
                         && message_of(stored, view, trusted).is_some_and(|it| self.is_same(&it))
                 });
+                // Two matches are enough to show that the offset is ambiguous.
                 offsets.extend(equal.map(|(_, view)| view.offset).take(2));
             }
+
             // Equal messages are close to each other, so one further read finds a second one.
-            match batches.last().filter(|_| found_before == 0) {
-                Some(last) => from = last.last + 1,
-                None => return Some(offsets),
+            match batches.last() {
+                Some(last_batch) if found_before == 0 => from = last_batch.last + 1,
+                Some(_) | None => return Some(offsets),
             }
         }
         None
@@ -345,20 +369,25 @@ impl RecordSearch<'_> {
             Address::Subject(exchange, _) => exchange,
             Address::Queue(name) => return Vec::from_iter(self.broker.lock().queues.id(name)),
         };
+
         let protocols = &shared.protocols.0;
-        let extra: Vec<_> = protocols.iter().flat_map(|it| it.extra_addresses(message)).collect();
-        let extra = extra.iter().filter_map(|address| match address {
+        let extra_addresses: Vec<_> =
+            protocols.iter().flat_map(|protocol| protocol.extra_addresses(message)).collect();
+        let extra_subjects = extra_addresses.iter().filter_map(|address| match address {
             Address::Subject(_, subject) => Some(subject),
             Address::Queue(_) => None,
         });
+
+        let extra_subjects = Vec::from_iter(extra_subjects);
         let route =
-            shared.router.read().route_with(exchange, self.subjects[1], &Vec::from_iter(extra));
+            shared.router.read().route_with(exchange, self.published_subject, &extra_subjects);
         let headers = protocols.iter().find_map(|protocol| protocol.routing_headers(message));
         let (queues, _) =
             resolve_header_bindings(&route, &headers.unwrap_or_default(), Some(&message.record));
         queues.into_owned()
     }
 
+    /// Adds the queues to which the record is routed.
     fn add_queues(&mut self, place: HomeOffset) {
         let broker = self.broker;
         let log = self.log;
@@ -371,16 +400,23 @@ impl RecordSearch<'_> {
         }
         self.is_truncated |= ids.len() > EXAMINED_MAX;
         ids.truncate(EXAMINED_MAX);
+
         let offset = if let HomeOffset::At(offset) = place { Some(offset) } else { None };
         let spools = &broker.shared.spools[..];
-        let is_same = |other: &Message| match other.position.get().zip(offset) {
-            Some((at, offset)) if !spools.contains(&LogId(at.source)) => {
-                (at.source, at.offset) == (log.0, offset)
+        // A copy in a spool has its own position, so only its content identifies it.
+        let is_same = |other: &Message| {
+            if let Some(position) = other.position.get()
+                && let Some(offset) = offset
+                && !spools.contains(&LogId(position.source))
+            {
+                return position.source == log.0 && position.offset == offset;
             }
-            Some(_) | None => self.is_same(other),
+            self.is_same(other)
         };
         let wanted = WantedMessage { log, offset, spools, is_same: &is_same };
+
         for (id, status) in state.queues.record_statuses(&*broker.shared.engine, &ids, &wanted) {
+            // If the home has no offset for the record, `place` tells why a queue lacks it.
             let status = match (status.state, place) {
                 (RecordState::NotQueued, HomeOffset::Nowhere(state))
                 | (RecordState::Skipped, HomeOffset::Nowhere(state @ RecordState::Pending)) => {
@@ -388,18 +424,23 @@ impl RecordSearch<'_> {
                 }
                 (_, HomeOffset::At(_) | HomeOffset::Nowhere(_)) => status,
             };
-            self.found.extend(key_of(id).map(|key| (key, status)));
+            if let Some(key) = key_of(id) {
+                self.found.insert(key, status);
+            }
         }
     }
 
+    /// Adds the sessions with a subscription that matches either subject of the record.
     fn add_sessions(&mut self, place: HomeOffset) {
         let broker = self.broker;
         let log = self.log;
-        let subjects = self.subjects;
+        let subjects = [self.stored_subject, self.published_subject];
+        // No subscription matches a message that is addressed to a queue.
         let Some((exchange, _)) = matched_in(self.message) else { return };
-        let mut ids = broker.shared.router.read().sessions_of(&exchange, subjects[0]);
-        if subjects[0] != subjects[1] {
-            ids.extend(broker.shared.router.read().sessions_of(&exchange, subjects[1]));
+
+        let mut ids = broker.shared.router.read().sessions_of(&exchange, self.stored_subject);
+        if self.stored_subject != self.published_subject {
+            ids.extend(broker.shared.router.read().sessions_of(&exchange, self.published_subject));
         }
         if let Some(name) = &self.query.name {
             let named = broker.lock().sessions.id_of(name);
@@ -407,6 +448,7 @@ impl RecordSearch<'_> {
         }
         self.is_truncated |= ids.len() > EXAMINED_MAX;
         ids.truncate(EXAMINED_MAX);
+
         let expiry = self.message.record.properties.as_ref().and_then(|all| all.expires_at_ms);
         let has_expired = expiry.is_some_and(|at_ms| at_ms <= self.query.unix_ms);
         for step in ids.chunks(SESSIONS_PER_STEP) {
@@ -414,7 +456,7 @@ impl RecordSearch<'_> {
             let sessions = &state.sessions;
             let processed = state.commits.get(log);
             for id in step {
-                let found = match place {
+                let mut record_state = match place {
                     // Only connected sessions get such a message, and they do not acknowledge it.
                     _ if !self.message.record.is_persistent() => Some(RecordState::Unknown),
                     HomeOffset::At(offset) => {
@@ -423,10 +465,15 @@ impl RecordSearch<'_> {
                     HomeOffset::Nowhere(state) => Some(state),
                 };
                 // A session also passes an expired message, without a delivery.
-                let is_unknown = has_expired && found == Some(RecordState::Consumed);
-                let found = if is_unknown { Some(RecordState::Unknown) } else { found };
-                if let Some((found, name)) = found.zip(sessions.name_of(*id)) {
-                    self.found.insert(ConsumerKey::new(ConsumerKey::SESSION, name), found.into());
+                if has_expired && record_state == Some(RecordState::Consumed) {
+                    record_state = Some(RecordState::Unknown);
+                }
+
+                if let Some(record_state) = record_state
+                    && let Some(name) = sessions.name_of(*id)
+                {
+                    let key = ConsumerKey::new(ConsumerKey::SESSION, name);
+                    self.found.insert(key, record_state.into());
                 }
             }
         }

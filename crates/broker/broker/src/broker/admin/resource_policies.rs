@@ -6,7 +6,7 @@ use broker_api::{AppliedPolicies, ConnId, Declare, Now, PolicyValue, ResourcePol
 use bytes::Bytes;
 use model::reached_limits::exceeds;
 use security::{Action, ChangeError, FilterCoverage, ResourceKind, Symbol, UserError};
-use storage::{SubmitError, WriteBatch, WriteMode};
+use storage::{Op, SubmitError, WriteBatch, WriteMode};
 
 use crate::auth::caller::CallerInfo;
 use crate::auth::creators::{Creators, RouteKey};
@@ -53,42 +53,32 @@ impl Broker {
         now: Now,
     ) -> Result<(), ChangeError> {
         let _guard = self.policies_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (before, is_removal) = (self.lock().policies.clone(), policy.is_none());
+        let (name, is_operator) = id;
+        let is_removal = policy.is_none();
+        let before = self.lock().policies.clone();
         let (after, op) = before.with(id, policy);
         if is_removal && after.all().len() == before.all().len() {
-            return Err(ChangeError::NotFound(format!("policy {:?}", id.0)));
+            return Err(ChangeError::NotFound(format!("policy {name:?}")));
         }
-        let max = self.shared.node.get().limits.max_policies;
-        if after.all().len() > before.all().len()
-            && exceeds("policies per tenant", after.all().len(), max)
-        {
-            return Err(UserError::TooMany("policies (limits.max_policies)", max).into());
-        }
-        if !is_removal && after.match_cost() > MATCH_COST_KIB_MAX << 10 {
-            let what = "KiB of compiled policy patterns, not counting plain prefixes such as ^jobs";
-            return Err(UserError::TooMany(what, MATCH_COST_KIB_MAX).into());
-        }
-        let memory_mib_max = MEMORY_MIB_MAX * max.div_ceil(1024).max(1);
-        if after.memory() > before.memory() && after.memory().div_ceil(1 << 20) > memory_mib_max {
-            let what = "MiB of memory for policy patterns";
-            return Err(UserError::TooMany(what, memory_mib_max).into());
-        }
-        // An operator policy defines no routes.
-        let record_author = |creators: &mut Creators, ops: &mut Vec<_>| match (id, is_removal) {
-            ((_, true), _) => {}
-            ((name, false), true) => creators.remove(RouteKey::policy(name), ops),
-            ((name, false), false) => {
-                let principal = Some(author.principal().into());
-                let key = RouteKey::policy(name);
-                creators.record_principal(&self.shared.authorizer, principal, key, true, ops);
-            }
-        };
+        self.check_policy_limits(&before, &after, is_removal)?;
+
+        let engine = &*self.shared.engine;
         let mut ops = vec![op];
-        // The entry in memory changes only after the write has succeeded.
-        record_author(&mut Creators::default(), &mut ops);
-        ops.extend((is_removal && !id.1).then(|| RouteKey::policy(id.0).remove_op()));
-        write_blocking(&*self.shared.engine, ops).map_err(change_error)?;
-        record_author(&mut self.lock().creators, &mut Vec::new());
+        // The author's entry in memory changes only after the write has succeeded.
+        if is_operator {
+            // An operator policy defines no routes, so its author is not recorded.
+            write_blocking(engine, ops).map_err(change_error)?;
+        } else if is_removal {
+            ops.push(RouteKey::policy(name).remove_op());
+            write_blocking(engine, ops).map_err(change_error)?;
+            self.lock().creators.remove(RouteKey::policy(name), &mut Vec::new());
+        } else {
+            // The temporary table only produces the row.
+            self.record_policy_author(&mut Creators::default(), name, author, &mut ops);
+            write_blocking(engine, ops).map_err(change_error)?;
+            self.record_policy_author(&mut self.lock().creators, name, author, &mut Vec::new());
+        }
+
         // From here on, new queues and exchanges get the new options when they are declared.
         self.lock().policies = after.clone();
         let mut sink = NullSink;
@@ -99,7 +89,50 @@ impl Broker {
         stored.map_err(change_error)
     }
 
-    /// Matches the names without the lock, because that can take long.
+    /// Checks the number of policies, and the matching cost and the memory of their patterns.
+    fn check_policy_limits(
+        &self,
+        before: &ResourcePolicies,
+        after: &ResourcePolicies,
+        is_removal: bool,
+    ) -> Result<(), ChangeError> {
+        /// Each started block of this many permitted policies can use `MEMORY_MIB_MAX`.
+        const POLICIES_PER_BLOCK: usize = 1024;
+
+        let max = self.shared.node.get().limits.max_policies;
+        if after.all().len() > before.all().len()
+            && exceeds("policies per tenant", after.all().len(), max)
+        {
+            return Err(UserError::TooMany("policies (limits.max_policies)", max).into());
+        }
+
+        if !is_removal && after.match_cost() > MATCH_COST_KIB_MAX << 10 {
+            let what = "KiB of compiled policy patterns, not counting plain prefixes such as ^jobs";
+            return Err(UserError::TooMany(what, MATCH_COST_KIB_MAX).into());
+        }
+
+        let memory_mib_max = MEMORY_MIB_MAX * max.div_ceil(POLICIES_PER_BLOCK).max(1);
+        if after.memory() > before.memory() && after.memory().div_ceil(1 << 20) > memory_mib_max {
+            let what = "MiB of memory for policy patterns";
+            return Err(UserError::TooMany(what, memory_mib_max).into());
+        }
+        Ok(())
+    }
+
+    fn record_policy_author(
+        &self,
+        creators: &mut Creators,
+        policy: &str,
+        author: &CallerInfo,
+        ops: &mut Vec<Op>,
+    ) {
+        let principal = Some(author.principal().into());
+        let key = RouteKey::policy(policy);
+        let is_durable = true;
+        creators.record_principal(&self.shared.authorizer, principal, key, is_durable, ops);
+    }
+
+    /// Gives all queues the options that follow from the policies, and waits for the writes.
     fn apply_to_queues(
         &self,
         cx: &RequestContext<'_>,
@@ -112,19 +145,26 @@ impl Broker {
                 let queues = &self.lock().queues;
                 let slice = queues.after(&after).take(SLICE);
                 slice
-                    .filter_map(|it| Some((queues.id(&it.declaration.name)?, it.declared())))
+                    .filter_map(|queue| {
+                        Some((queues.id(&queue.declaration.name)?, queue.declared()))
+                    })
                     .collect()
             };
             let Some((_, last)) = slice.last() else { break };
             after = last.name.clone();
+
+            // The names are matched without the lock, because that can take long.
             let effective = |(id, queue)| (id, policies.queue(&self.shared.protocols.0, &queue));
             let slice: Vec<_> = slice.into_iter().map(effective).collect();
             for (id, queue) in &slice {
+                // A limit on bytes needs the sizes of the messages, which a restored queue can
+                // lack.
                 if queue.options().max_bytes.is_some() && self.lock().queues.lacks_sizes(*id) {
                     let sizes = read_sizes(&*self.shared.engine, *id);
                     self.lock().queues.set_sizes(*id, &sizes);
                 }
             }
+
             let mut state = self.lock();
             let changes = slice.iter().flat_map(|(id, queue)| {
                 state.topology_handler().set_effective_queue(cx, *id, queue)
@@ -137,10 +177,13 @@ impl Broker {
                 self.shared.engine.submit(batch, Box::new(move |result| drop(sender.send(result))));
             }
         }
+
+        // The iteration ends when every write has completed and dropped its sender.
         drop(sender);
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
+    /// Gives all exchanges the options that follow from the new policies.
     fn apply_to_exchanges(
         &self,
         cx: &RequestContext<'_>,
@@ -152,13 +195,15 @@ impl Broker {
         loop {
             let slice: Vec<_> =
                 self.lock().catalog.exchanges_after(&after).take(SLICE).cloned().collect();
-            let Some(last) = slice.last() else { return };
+            let Some(last) = slice.last() else { break };
             after = last.name.clone();
+
             for declared in &slice {
                 let effective = new.exchange(protocols, declared);
                 // An unchanged policy can have a new author.
                 if effective != *declared || effective != old.exchange(protocols, declared) {
                     let mut state = self.lock();
+                    // The exchange can have been deleted or replaced while the lock was released.
                     if state.catalog.exchange(&declared.name) == Some(declared) {
                         state.queue_handler().set_effective_exchange(cx, declared);
                     }
@@ -181,13 +226,8 @@ impl Broker {
     ///
     /// Returns the missing permission, in the syntax of grants.
     pub fn check_policy_routes(author: &CallerInfo, policy: &ResourcePolicy) -> Result<(), String> {
-        let is_plain = |prefix: &&str| {
-            let mut bytes = prefix.split("\\.").flat_map(str::bytes);
-            bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        };
-        let pattern = policy.pattern.as_str().trim_end_matches(".*");
-        let prefix = pattern.strip_prefix('^').filter(is_plain).unwrap_or_default();
-        let prefix = &prefix.replace("\\.", ".");
+        let prefix = literal_prefix(policy.pattern.as_str());
+
         let check_all = |action, kind, prefix: &str| {
             let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
             match author.permissions.coverage(action, kind, &names) {
@@ -197,31 +237,45 @@ impl Broker {
                 }
             }
         };
+
         for (key, value) in &policy.definition {
             let source = match key.as_str() {
                 "dead-letter-exchange" | "dead-letter-routing-key" => ResourceKind::Queue,
                 "alternate-exchange" => ResourceKind::Exchange,
                 _ => continue,
             };
-            check_all(Action::Consume, source, prefix)?;
-            let (true, PolicyValue::Text(exchange)) = (key.ends_with("exchange"), value) else {
+            check_all(Action::Consume, source, &prefix)?;
+
+            if key.ends_with("exchange")
+                && let PolicyValue::Text(exchange) = value
+            {
+                // The default exchange leads to all queues, and `amq.topic` to all subjects.
+                match exchange.as_str() {
+                    "" => check_all(Action::Publish, ResourceKind::Queue, "")?,
+                    "amq.topic" => check_all(Action::Publish, ResourceKind::Subject, "")?,
+                    name => check_permission(
+                        &author.permissions,
+                        (Action::Publish, ResourceKind::Exchange, name.as_bytes()),
+                    )?,
+                }
+            } else {
                 // A queue's own exchange overrides that of the policy, so the key can lead anywhere.
                 for kind in [ResourceKind::Exchange, ResourceKind::Queue, ResourceKind::Subject] {
                     check_all(Action::Publish, kind, "")?;
                 }
-                continue;
-            };
-            match exchange.as_str() {
-                "" => check_all(Action::Publish, ResourceKind::Queue, "")?,
-                "amq.topic" => check_all(Action::Publish, ResourceKind::Subject, "")?,
-                name => check_permission(
-                    &author.permissions,
-                    (Action::Publish, ResourceKind::Exchange, name.as_bytes()),
-                )?,
             }
         }
         Ok(())
     }
+}
+
+/// Returns the prefix of all names that a pattern such as `^jobs\..*` matches. It is empty if the
+/// pattern has another form.
+fn literal_prefix(pattern: &str) -> String {
+    let prefix = pattern.trim_end_matches(".*").strip_prefix('^').unwrap_or_default();
+    let mut bytes = prefix.split("\\.").flat_map(str::bytes);
+    let is_literal = bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_literal { prefix.replace("\\.", ".") } else { String::new() }
 }
 
 impl BrokerHandle {

@@ -55,10 +55,14 @@ impl Broker {
             let streams = state.catalog.streams_after(Some(after)).filter(|it| it.name != SPOOL);
             streams.take(limit).map(|it| (it.name.clone(), it.id, it.logs.clone())).collect()
         };
+
         // The engine has locks of its own, so it is queried without the broker lock.
         let engine = &*self.shared.engine;
         let shards = &self.shared.shards;
-        let bounds = |log| shards.bounds(engine, LogId(log)).filter(|_| shards.knows(LogId(log)));
+        let bounds = |log| {
+            let bounds = shards.bounds(engine, LogId(log))?;
+            shards.knows(LogId(log)).then_some(bounds)
+        };
         let sample = |(name, id, logs): (Bytes, [u8; 16], Vec<u64>)| StreamSample {
             name,
             id: u128::from_le_bytes(id) as u64,

@@ -39,6 +39,7 @@ impl BrokerHandle {
             let view = find_filter_view(catalog, stream).cloned();
             view.map(StreamOrView::Stream).or_else(|| find_stream(catalog, stream))
         };
+
         let size =
             |bounds: Option<(u64, u64)>| bounds.map_or(0, |(first, end)| end.saturating_sub(first));
         let of_log = |log: &u64| {
@@ -95,12 +96,14 @@ impl BrokerHandle {
         request: SearchRequest,
     ) -> Result<impl FnOnce() -> Result<QueuePage, RequestError> + Send + use<>, RequestError> {
         self.check_queue_search(conn, queue)?;
-        let (state, shared) = (self.broker.lock(), self.broker.shared.clone());
+        let state = self.broker.lock();
+        let shared = self.broker.shared.clone();
         let scan = state.queues.scan(state.queues.usable(conn, queue)?, request.offsets);
         let scan = scan.ok_or(RequestError::Reserved)?;
+
         Ok(move || {
-            let can_receive = |it: &Message| {
-                shared.authorizer.check_queued(conn, it, &mut TurnSteps::default()).is_ok()
+            let can_receive = |message: &Message| {
+                shared.authorizer.check_queued(conn, message, &mut TurnSteps::default()).is_ok()
             };
             let run = || scan.run(&*shared.engine, &shared.batches, &request, &can_receive);
             storage::limit_remote_wait(STORE_WAIT, run)

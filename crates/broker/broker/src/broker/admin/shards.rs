@@ -47,9 +47,12 @@ impl Broker {
     /// otherwise up to a second old. `then` runs on any thread, after at most ten seconds.
     pub fn refresh_reports(&self, then: impl FnOnce() + Send + 'static) {
         let shards = &self.shared.shards;
-        let channels = shards.channels().into_iter().filter(|_| shards.is_home());
-        shards
-            .query_all(channels.map(|channel| (channel.peer, Query::Report)).collect(), |_| then());
+        let mut queries = Vec::new();
+        if shards.is_home() {
+            queries
+                .extend(shards.channels().into_iter().map(|channel| (channel.peer, Query::Report)));
+        }
+        shards.query_all(queries, |_| then());
     }
 
     /// Returns the number of partitions of client streams whose records this kernel stores.
@@ -81,20 +84,32 @@ impl Broker {
         let keys_in = |table| {
             keys.iter().filter(move |(key_table, _)| *key_table == table).map(|(_, key)| key)
         };
+
         if keys_in(CopiedTable::Security).next().is_some() {
             let refreshed = refresh_policy(engine, self.policy(), keys_in(CopiedTable::Security));
-            let policy = refreshed.map_or_else(|| restore_policy(engine), Ok)?;
+            let policy = match refreshed {
+                Some(policy) => policy,
+                None => restore_policy(engine)?,
+            };
             self.for_all_tenants(|broker| broker.apply_policy(policy.clone()));
         }
+
         let stored = |key: &Bytes| Ban::decode(&engine.get(table::BANS, key)?).ok();
         let changed: Vec<Option<Ban>> = keys_in(CopiedTable::Bans).map(stored).collect();
         if changed.is_empty() {
             return Ok(());
         }
-        let put = |mut bans: Bans, ban: &Option<Ban>| bans.put(ban.clone()?).ok().map(|()| bans);
-        let bans =
-            changed.iter().try_fold(self.bans(), put).map_or_else(|| restore_bans(engine), Ok)?;
+        // New bans are added one by one. After a removal or a failure, the table is loaded again.
+        let add = |mut bans: Bans, ban: &Option<Ban>| {
+            bans.put(ban.clone()?).ok()?;
+            Some(bans)
+        };
+        let bans = match changed.iter().try_fold(self.bans(), add) {
+            Some(bans) => bans,
+            None => restore_bans(engine)?,
+        };
         self.for_all_tenants(|broker| broker.shared.authorizer.set_bans(bans.clone()));
+
         for target in changed.into_iter().flatten().map(|ban| Arc::new(ban.who)) {
             self.for_all_tenants(|broker| {
                 for worker in 0..broker.shared.handles.load(Ordering::Relaxed) {
@@ -121,10 +136,12 @@ impl BrokerHandle {
             if login.must_authenticate {
                 shared.authorizer.require_authentication(conn, Quota::default());
             } else {
+                // A connection without an entry is anonymous.
                 shared.authorizer.on_disconnect(conn);
             }
             return Ok(());
         };
+
         if shared.login_status(&identity) == LoginStatus::Revoked {
             return Err(RequestError::PermissionDenied);
         }

@@ -51,7 +51,8 @@ impl Broker {
 
     /// Returns the number of records in the streams of all stream queues.
     pub fn stream_queue_records(&self) -> u64 {
-        let (state, shared) = (self.lock(), &self.shared);
+        let state = self.lock();
+        let shared = &self.shared;
         let queues = state.queues.iter().filter(|queue| queue.declaration.options().is_stream);
         let streams = queues.filter_map(|queue| state.catalog.stream(&queue.declaration.name));
         let logs = streams.flat_map(|stream| &stream.logs);

@@ -54,33 +54,37 @@ impl Broker {
         let _scope = NonBlocking::enter();
         let mut counter = self.lag_counter();
         let progress: Vec<_> = self.lock().consumers.progress().collect();
-        let mut all = ConsumerLoads { consumers: progress.len() as u64, ..Default::default() };
+        let mut summary = ConsumerLoads { consumers: progress.len() as u64, ..Default::default() };
+
         let mut loads = Vec::with_capacity(progress.len());
         // The engine has locks of its own, so it is queried without the broker lock.
-        for one in progress {
-            let pending = counter.undelivered(&one).records;
-            all.total.pending += pending;
-            all.total.unacked += one.unacked;
-            loads.push((one.id, ConsumerLoad { pending, unacked: one.unacked }));
+        for consumer in progress {
+            let pending = counter.undelivered(&consumer).records;
+            summary.total.pending += pending;
+            summary.total.unacked += consumer.unacked;
+            loads.push((consumer.id, ConsumerLoad { pending, unacked: consumer.unacked }));
         }
         loads.sort_unstable_by_key(|(id, load)| (Reverse(load.outstanding()), *id));
         loads.truncate(limit);
+
         let state = self.lock();
         let named = |(id, load)| Some((state.consumers.name(id)?.clone(), load));
-        all.largest = loads.into_iter().filter_map(named).collect();
+        summary.largest = loads.into_iter().filter_map(named).collect();
         drop(state);
+
+        // The home adds the consumers that the other shards have reported.
         if self.shared.shards.has_spread_streams() && self.is_home() {
             for host in self.shared.shards.reports().consumers() {
-                all.consumers += host.count;
-                all.total.pending += host.pending;
-                all.total.unacked += host.unacked;
+                summary.consumers += host.count;
+                summary.total.pending += host.pending;
+                summary.total.unacked += host.unacked;
                 let named = |(name, pending, unacked)| (name, ConsumerLoad { pending, unacked });
-                all.largest.extend(host.largest.iter().cloned().map(named));
+                summary.largest.extend(host.largest.iter().cloned().map(named));
             }
-            all.largest.sort_by_key(|(_, load)| Reverse(load.outstanding()));
-            all.largest.truncate(limit);
+            summary.largest.sort_by_key(|(_, load)| Reverse(load.outstanding()));
+            summary.largest.truncate(limit);
         }
-        all
+        summary
     }
 
     /// Divides the tenant's bytes on the local disk. Evicted records are deducted from the streams.
@@ -90,18 +94,24 @@ impl Broker {
             let stored = state.catalog.streams().filter(|it| it.durability != Durability::Memory);
             stored.map(|stream| (stream.name == SPOOL, stream.logs.clone())).collect()
         };
+
         let mut sum = RecordBytes::default();
         for (is_spool, logs) in streams {
             for log in logs.into_iter().map(LogId) {
+                // The log can be on another shard, or deleted by now.
                 let Some(bounds) = self.shared.engine.bounds(log) else { continue };
                 // A relay log has copies that wait for their shard or for consumers.
                 let is_relay = self.shared.shards.is_relay_log(log);
                 let held = if is_relay { bounds.stored_bytes } else { bounds.pinned_bytes };
-                let part = if is_spool { &mut sum.queues } else { &mut sum.pinned };
-                *part += held;
+                if is_spool {
+                    sum.queues += held;
+                } else {
+                    sum.pinned += held;
+                }
                 sum.streams += bounds.stored_bytes.saturating_sub(held);
             }
         }
+
         sum.streams = sum.streams.min(local_bytes.saturating_sub(sum.queues + sum.pinned));
         sum
     }
@@ -119,15 +129,19 @@ impl Broker {
             let matching = after.take_while(|stream| stream.name.starts_with(prefix));
             matching.map(|stream| (stream.name.clone(), stream.logs.to_vec())).collect()
         };
-        let add = |mut sum: Bounds, log: &u64| {
-            let one =
-                self.shared.shards.bounds(&*self.shared.engine, LogId(*log)).unwrap_or_default();
-            sum.records += one.records;
-            sum.bytes += if one.records > 0 { one.bytes } else { 0 };
-            sum.pinned_bytes += one.pinned_bytes;
-            sum
-        };
-        let size = |logs: Vec<u64>| logs.iter().fold(Bounds::default(), add);
-        streams.into_iter().map(|(name, logs)| (name, size(logs))).collect()
+
+        let mut sizes = Vec::with_capacity(streams.len());
+        for (name, logs) in streams {
+            let mut sum = Bounds::default();
+            for log in logs.into_iter().map(LogId) {
+                let bounds =
+                    self.shared.shards.bounds(&*self.shared.engine, log).unwrap_or_default();
+                sum.records += bounds.records;
+                sum.bytes += if bounds.records > 0 { bounds.bytes } else { 0 };
+                sum.pinned_bytes += bounds.pinned_bytes;
+            }
+            sizes.push((name, sum));
+        }
+        sizes
     }
 }

@@ -41,10 +41,12 @@ impl BrokerState {
             && let Some(task) = self.cleanup.pop()
         {
             match task {
-                CleanupTask::Unroute(all) => self.session_handler().unroute_in_steps(cx, all),
-                CleanupTask::EndSubscriptions(id, all) => {
+                CleanupTask::Unroute(subscriptions) => {
+                    self.session_handler().unroute_in_steps(cx, subscriptions)
+                }
+                CleanupTask::EndSubscriptions(id, subscriptions) => {
                     let mut ops = Vec::new();
-                    self.session_handler().end_subscriptions(cx, id, all, &mut ops);
+                    self.session_handler().end_subscriptions(cx, id, subscriptions, &mut ops);
                     cx.submit_detached(ops, WriteMode::Async);
                 }
                 CleanupTask::ConsumerLeft(id) => self.queue_handler().on_consumer_left(cx, id),
@@ -57,6 +59,7 @@ impl BrokerState {
                 }
             }
         }
+
         self.cleanup.end_event(cx);
         self.admission().account_memory(cx);
     }
@@ -83,6 +86,7 @@ impl QueueHandler<'_> {
         };
         let Some((row, examined)) = self.queues.deletion_op(cx, id) else { return false };
         cx.work.spend(examined / DEAD_LETTERS_PER_STEP);
+
         let (count, mut ops) = self.take_queue(cx, name);
         ops.retain(|op| !matches!(op, Op::DropLog(_)));
         // A deletion must be possible while the disk is full.
@@ -98,6 +102,7 @@ impl QueueHandler<'_> {
         let running: HashSet<QueueId> = self.cleanup.deletions.iter().map(|it| it.id).collect();
         for (key, row) in cx.engine().scan(table::DELETED_QUEUES, &[], usize::MAX) {
             let id = key.first_chunk().map(|id| QueueId(u64::from_be_bytes(*id)));
+            // A malformed key is skipped, and so is a deletion that is already in progress.
             let Some(id) = id.filter(|id| !running.contains(id)) else { continue };
             let last_dead_letter = self.queues.restore_deleted(cx, id, row);
             self.postpone(cx, QueueDeletion::new(id, last_dead_letter));
@@ -121,25 +126,33 @@ impl QueueHandler<'_> {
         for mut deletion in std::mem::take(&mut self.cleanup.deletions) {
             let id = deletion.id;
             let is_waiting = self.queues.is_dead_letter_waiting(cx, id, deletion.last_dead_letter);
-            deletion.full_since = deletion.full_since.or(Some(cx.now.instant)).filter(|_| is_full);
+            if is_full {
+                deletion.full_since.get_or_insert(cx.now.instant);
+            } else {
+                deletion.full_since = None;
+            }
             let has_timed_out = deletion
                 .full_since
                 .is_some_and(|since| since + FULL_STORAGE_WAIT <= cx.now.instant);
-            if (!is_waiting || has_timed_out) && cx.work.spend(RESOURCE_STEPS) {
+
+            // A step for which the work budget does not suffice is left to the next attempt.
+            let can_finish = !is_waiting || has_timed_out;
+            if can_finish && cx.work.spend(RESOURCE_STEPS) {
                 if is_waiting {
                     self.queues.drop_dead_letters(cx, id);
                 }
                 cx.submit_detached(drop_ops(cx, id), WriteMode::Durable);
                 continue;
             }
+
             if let Some(from) = deletion.unsettled_from
                 && is_full
                 && cx.work.spend(RESOURCE_STEPS)
             {
                 deletion.unsettled_from = settle_other_messages(cx, id, from);
                 let examined = deletion.unsettled_from.map_or(0, |next| next - from);
-                cx.work
-                    .spend(usize::try_from(examined).unwrap_or(usize::MAX) / DEAD_LETTERS_PER_STEP);
+                let examined = usize::try_from(examined).unwrap_or(usize::MAX);
+                cx.work.spend(examined / DEAD_LETTERS_PER_STEP);
             }
             self.postpone(cx, deletion);
         }
@@ -156,15 +169,16 @@ impl QueueHandler<'_> {
         let mut steps = 0;
         let mut has_more = false;
         for binding in self.bindings_of(resource) {
-            has_more = steps >= BINDING_STEPS;
-            if has_more {
+            if steps >= BINDING_STEPS {
+                has_more = true;
                 break;
             }
             steps += 1 + binding.identity.len() / STEP_BYTES;
             page.push(binding.clone());
         }
+
         cx.work.spend(steps);
-        has_more.then(|| self.unbind(cx, &page))
+        if has_more { Some(self.unbind(cx, &page)) } else { None }
     }
 }
 
@@ -180,6 +194,7 @@ impl SessionHandler<'_> {
         self.unroute_in_steps(cx, all);
     }
 
+    /// Removes subscriptions from the end of the list while the work budget lasts.
     fn unroute_in_steps(&mut self, cx: &mut RequestContext<'_>, mut all: Vec<ActiveSubscription>) {
         let steps = all.iter().rev().map(|active| 1 + active.filter.memory() / STEP_BYTES);
         let rest = all.len() - steps.take_while(|steps| cx.work.spend(*steps)).count();
@@ -196,19 +211,21 @@ impl SessionHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         id: SessionId,
-        mut all: Vec<(u32, Box<StoredSubscription>)>,
+        mut remaining: Vec<(u32, Box<StoredSubscription>)>,
         ops: &mut Vec<Op>,
     ) {
         let mut routes = Vec::new();
+        // The loop also ends when the work budget is used up.
         while let Some((number, subscription)) =
-            all.pop_if(|(_, last)| cx.work.spend(1 + last.filter.memory() / STEP_BYTES))
+            remaining.pop_if(|(_, last)| cx.work.spend(1 + last.filter.memory() / STEP_BYTES))
         {
             ops.push(remove_subscription_op(id, number));
             routes.extend(self.drop_durable(cx, id, number, &subscription));
         }
+
         self.unroute(cx, &routes);
-        if !all.is_empty() {
-            self.cleanup.push(cx, CleanupTask::EndSubscriptions(id, all));
+        if !remaining.is_empty() {
+            self.cleanup.push(cx, CleanupTask::EndSubscriptions(id, remaining));
         }
     }
 }

@@ -47,11 +47,13 @@ impl Broker {
         if shared.router.read().captures.get(rule) == capture.as_ref() {
             return;
         }
+
         // After a failed write, the rule sets its capture again when it starts on the next broker.
         let ops = vec![capture_op(rule, capture.as_ref())];
         shared.submit_as(Some(CrossScopeWrite::Catalog), ops, WriteMode::Durable, 0, |_| {
             EventKind::Noop
         });
+
         shared.router.update(|router| {
             for filter in capture.iter().flat_map(|capture| &capture.filters) {
                 router.direct.on_change(&Exchange::SHARED, filter);
@@ -101,25 +103,32 @@ impl BrokerHandle {
         }
     }
 
+    /// Records a reported client, for the client events and as the sender of its messages.
     fn on_connected(&mut self, cx: &RequestContext<'_>, conn: ConnId, report: ConnectionReport) {
         let presence = &cx.shared.presence;
         refresh(cx.shared);
-        if !(presence.tracks_clients() || presence.wants_senders())
-            || !cx.shared.authorizer.is_authenticated(conn)
-        {
+        let is_wanted = presence.tracks_clients() || presence.wants_senders();
+        if !is_wanted || !cx.shared.authorizer.is_authenticated(conn) {
             return;
         }
+
         let ConnectionReport { id, node, port, protocol, connected_at_ms, client } = report;
         let session = self.session_name(conn);
+        // The client reports a session that is not attached to this connection.
         if client.session.is_some() && session.is_none() {
             return;
         }
+
         let login = self.senders.remove(&conn).unwrap_or_else(|| self.sender_of(cx, conn));
-        let given = Some(client.name.as_bytes()).filter(|name| !name.is_empty());
-        let name = session.as_deref().or(given).unwrap_or(&login.client);
+        let name: &[u8] = match &session {
+            Some(session_name) => session_name,
+            None if !client.name.is_empty() => client.name.as_bytes(),
+            None => &login.client,
+        };
         if presence.wants_senders() {
             self.senders.insert(conn, sender(name, &login.user));
         }
+
         let known = KnownClient {
             connection: id,
             name: text(name),
@@ -274,7 +283,11 @@ pub(crate) fn report_subscription(
     kind: ClientEventKind,
     describe: impl FnOnce() -> Option<SubscriptionDetails>,
 ) {
-    let Some(details) = cx.shared.presence.wants(kind).then(describe).flatten() else { return };
+    if !cx.shared.presence.wants(kind) {
+        return;
+    }
+    let Some(details) = describe() else { return };
+
     let change = match kind == ClientEventKind::Subscribed {
         true => ClientChange::Subscribed(details),
         false => ClientChange::Unsubscribed(details),

@@ -22,7 +22,7 @@ use crate::consumers::pulls::pull_memory;
 use crate::consumers::reader::{READ_BYTES, ReadOutput, ReadPlan, Storage, SubjectScan};
 use crate::consumers::receivers::{ReceiverLookup, check_consumer, check_inbox, is_temporary};
 use crate::consumers::transfer::state_memory;
-use crate::consumers::{ConsumerEvent, Requester, SharedConsumers, StreamRules};
+use crate::consumers::{ConsumerEntry, ConsumerEvent, Requester, SharedConsumers, StreamRules};
 use crate::context::ids::ConsumerId;
 use crate::context::random::random_id;
 use crate::context::sink::ReplyTo;
@@ -38,6 +38,8 @@ use crate::streams::source::read_error;
 
 /// Maximum number of consumers in one page of a listing.
 const PAGE_MAX: usize = 1_024;
+/// The length of a reply subject from which even a consumer's first pull needs an admission.
+const LONG_REPLY_SUBJECT_BYTES: usize = 256;
 
 /// The log read that a request needs after the broker lock is released.
 enum NextRead {
@@ -55,8 +57,8 @@ struct ConsumerParts<'a> {
     lookup: ReceiverLookup<'a>,
 }
 
-/// Runs a read on this worker. If it must wait for the disk, a reader thread repeats it and posts
-/// the event that `then` returns.
+/// Runs a read on this worker, and returns the event that `then` builds. If the read must wait for
+/// the disk, this returns `None`, and a reader thread repeats the read and posts the event.
 fn read_or_load<P: Send + 'static, T: 'static>(
     cx: &RequestContext<'_>,
     plan: P,
@@ -83,13 +85,13 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         request: ConsumerRequest,
     ) {
-        let (next, advisories) = {
-            let state = &mut *self.broker.lock();
-            let mut handler = state.consumer_handler();
-            let next = handler.consumer_request(cx, reply_to, request);
-            handler.announce_push_subjects(cx);
-            (next, state.consumers.take_advisories())
-        };
+        let mut state = self.broker.lock();
+        let mut handler = state.consumer_handler();
+        let next = handler.consumer_request(cx, reply_to, request);
+        handler.announce_push_subjects(cx);
+        let advisories = state.consumers.take_advisories();
+        drop(state);
+
         self.publish_advisories(cx, advisories);
         match next {
             Ok(next) => self.read_for_request(cx, next),
@@ -97,6 +99,7 @@ impl BrokerHandle {
         }
     }
 
+    /// Runs the read of a request, and handles its result now unless it waits for the disk.
     fn read_for_request(&mut self, cx: &mut RequestContext<'_>, next: NextRead) {
         let reply_to = match &next {
             NextRead::None => return,
@@ -105,8 +108,10 @@ impl BrokerHandle {
             NextRead::Acquire(plan) => plan.reply_to,
         };
         if cx.loader().is_full() {
-            return cx.reject(reply_to, RequestError::ResourceExhausted);
+            cx.reject(reply_to, RequestError::ResourceExhausted);
+            return;
         }
+
         let event = match next {
             NextRead::None => None,
             NextRead::Acquire(plan) => {
@@ -124,7 +129,9 @@ impl BrokerHandle {
                 })
             }
         };
-        event.into_iter().for_each(|event| self.on_consumer_event(cx, event));
+        if let Some(event) = event {
+            self.on_consumer_event(cx, event);
+        }
     }
 
     /// Handles an event of the shared consumers, and the reads that follow from it.
@@ -134,12 +141,15 @@ impl BrokerHandle {
         let mut state = broker.lock();
         let mut handler = state.consumer_handler();
         let ConsumerParts { consumers, timers, secrets, lookup } = handler.consumer_parts(shared);
+
+        // An event can ask for one of these reads, which runs after the lock is released.
         let mut round = None;
         let mut scan = None;
         let mut next = NextRead::None;
         match event {
             ConsumerEvent::Round(id) => {
-                round = consumers.begin_round(cx, timers, &lookup, secrets, id).zip(Some(id));
+                let plan = consumers.begin_round(cx, timers, &lookup, secrets, id);
+                round = plan.map(|plan| (id, plan));
             }
             ConsumerEvent::Delivered(id, log) => {
                 cx.post(cx.worker_of(log), ConsumerEvent::Round(id));
@@ -151,6 +161,7 @@ impl BrokerHandle {
             ConsumerEvent::Scanned(log, ranges, read) => {
                 consumers.finish_scan(cx, timers, &cx.shared.router, log, ranges, read);
             }
+
             ConsumerEvent::Counted(description, read) => {
                 let reply_to = description.reply_to;
                 let worker = description.log().map_or(cx.worker, |log| cx.worker_of(log));
@@ -165,11 +176,14 @@ impl BrokerHandle {
                 shared.post(worker, EventKind::Reply { reply_to, reply });
             }
             ConsumerEvent::Configured { reply_to, id, before, error } => {
-                if consumers.on_configured(cx, timers, reply_to, id, before, error) {
-                    next =
-                        NextRead::Describe(consumers.begin_description(cx, reply_to, &[id], None));
+                let needs_description =
+                    consumers.on_configured(cx, timers, reply_to, id, before, error);
+                if needs_description {
+                    let description = consumers.begin_description(cx, reply_to, &[id], None);
+                    next = NextRead::Describe(description);
                 }
             }
+
             ConsumerEvent::Acquired(plan, Ok(read)) => {
                 let acquired = consumers.finish_acquisition(cx, timers, &plan, read);
                 cx.reply(plan.reply_to, Reply::Acquired(acquired));
@@ -177,6 +191,7 @@ impl BrokerHandle {
             ConsumerEvent::Acquired(plan, Err(error)) => {
                 cx.reject(plan.reply_to, read_error(&error))
             }
+
             ConsumerEvent::Write(log) => consumers.write(cx, log),
             ConsumerEvent::Written(log, confirmations, error) => {
                 consumers.on_written(cx, timers, log, confirmations, error.as_ref());
@@ -185,29 +200,35 @@ impl BrokerHandle {
             ConsumerEvent::Deleted(consumer) => {
                 SharedConsumers::announce_deletion(cx, &lookup, secrets, consumer);
             }
+
             ConsumerEvent::Started(put, read) => {
                 let reply_to = put.reply_to;
                 let start = read.map_err(|error| read_error(&error));
-                if let Err(error) =
-                    start.and_then(|start| handler.put_consumer(cx, put, Some(start)))
-                {
+                let result = start.and_then(|start| handler.put_consumer(cx, put, Some(start)));
+                if let Err(error) = result {
                     cx.reject(reply_to, error);
                 }
             }
         }
+
         state.admission().account_memory(cx);
         let advisories = state.consumers.take_advisories();
         drop(state);
+
         self.publish_advisories(cx, advisories);
         self.read_for_request(cx, next);
-        let round = round.and_then(|(plan, id)| {
+        let completed_read = if let Some((id, plan)) = round {
             read_or_load(cx, plan, ReadPlan::run, move |_, read| {
                 ConsumerEvent::Read(id, read.into())
             })
-        });
-        let scan =
-            scan.and_then(|scan| read_or_load(cx, scan, SubjectScan::run, SubjectScan::into_event));
-        round.into_iter().chain(scan).for_each(|event| self.on_consumer_event(cx, event));
+        } else if let Some(scan) = scan {
+            read_or_load(cx, scan, SubjectScan::run, SubjectScan::into_event)
+        } else {
+            None
+        };
+        if let Some(event) = completed_read {
+            self.on_consumer_event(cx, event);
+        }
     }
 
     fn publish_advisories(
@@ -258,13 +279,14 @@ impl ConsumerHandler<'_> {
         let conn = reply_to.conn;
         let shared = cx.shared;
         let client = shared.authorizer.principal(conn);
-        let id = self.authorize_consumer(cx, client.as_deref(), &name, &operation);
-        let id = id.map_err(|action| cx.deny(conn, action));
-        let id = id.map_err(|()| RequestError::PermissionDenied)?;
-        let missing = |state: &Self| match consumer_log(state.catalog, &name) {
-            Some(_) => ConsumerError::NotFound.into(),
-            None => RequestError::NotFound,
+        let id = match self.authorize_consumer(cx, client.as_deref(), &name, &operation) {
+            Ok(id) => id,
+            Err(denied_action) => {
+                cx.deny(conn, denied_action);
+                return Err(RequestError::PermissionDenied);
+            }
         };
+
         match (operation, id) {
             (ConsumerOperation::Put(config, mode), _) => {
                 let log = consumer_log(self.catalog, &name).ok_or(RequestError::NotFound)?;
@@ -277,37 +299,31 @@ impl ConsumerHandler<'_> {
                 consumer_log(self.catalog, &name).ok_or(RequestError::NotFound)?;
                 return Ok(self.list_consumers(cx, reply_to, &name, skip, limit, exact));
             }
-            (_, None) => return Err(missing(self)),
+
+            (_, None) => return Err(not_found(self.catalog, &name)),
             (ConsumerOperation::Describe, Some(id)) => {
                 let description = self.consumers.begin_description(cx, reply_to, &[id], None);
                 return Ok(NextRead::Describe(description));
             }
-            (ConsumerOperation::DeleteOwned(metadata), Some(_))
-                if self
-                    .consumers
-                    .find(&name)
-                    .is_some_and(|(_, config)| config.metadata != metadata) =>
-            {
-                return Err(missing(self));
-            }
-            (ConsumerOperation::Delete | ConsumerOperation::DeleteOwned(_), Some(id)) => {
-                let before = self.admission().memory.total(cx);
-                let mut ops = Vec::new();
-                self.record(cx, conn, "delete consumer", &name, "");
-                self.consumers.announce(id, AdvisoryKind::Deleted);
-                self.consumers.remove(cx, self.timers, id, &mut ops);
-                let after = self.admission().memory;
-                account_request(self.connections, cx, conn, before, after);
-                cx.reply_when_stored(reply_to, ops, Reply::Done);
+            (ConsumerOperation::Delete, Some(id)) => self.delete_consumer(cx, reply_to, &name, id),
+            (ConsumerOperation::DeleteOwned(metadata), Some(id)) => {
+                let existing = self.consumers.find(&name);
+                let has_other_owner =
+                    existing.is_some_and(|(_, config)| config.metadata != metadata);
+                if has_other_owner {
+                    return Err(not_found(self.catalog, &name));
+                }
+                self.delete_consumer(cx, reply_to, &name, id);
             }
             (ConsumerOperation::Pause(paused_until_ms), Some(_)) => {
                 self.pause_consumer(cx, reply_to, &name, paused_until_ms)?;
             }
+
             (ConsumerOperation::Pull(pull), Some(id)) => {
                 // A consumer can always have one request, so that its backlog can shrink.
-                let is_first =
-                    !self.consumers.has_pulls(id) && pull.to.subject.as_bytes().len() < 256;
-                if !is_first {
+                let is_guaranteed = !self.consumers.has_pulls(id)
+                    && pull.to.subject.as_bytes().len() < LONG_REPLY_SUBJECT_BYTES;
+                if !is_guaranteed {
                     self.admission().admit(cx, Lifetime::Shared, pull_memory(&pull))?;
                 }
                 let ConsumerParts { consumers, lookup, .. } = self.consumer_parts(shared);
@@ -324,6 +340,7 @@ impl ConsumerHandler<'_> {
                 let details = offset.map_or_else(String::new, |offset| format!("offset: {offset}"));
                 self.record(cx, conn, "reset consumer", &name, &details);
             }
+
             (ConsumerOperation::Acquire(request), Some(id)) => {
                 let plan = self.consumers.plan_acquisition(cx, reply_to, id, request)?;
                 let token = request.member;
@@ -337,6 +354,7 @@ impl ConsumerHandler<'_> {
             (ConsumerOperation::SettleRanges(outcomes), Some(id)) => {
                 self.consumers.settle_ranges(cx, self.timers, reply_to, id, &outcomes)?;
             }
+
             (ConsumerOperation::Export, Some(id)) => {
                 let state = self.consumers.export(id)?;
                 cx.reply(reply_to, Reply::ConsumerState(Box::new(state)));
@@ -357,6 +375,24 @@ impl ConsumerHandler<'_> {
             }
         }
         Ok(NextRead::None)
+    }
+
+    fn delete_consumer(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        name: &ConsumerName,
+        id: ConsumerId,
+    ) {
+        let before = self.admission().memory.total(cx);
+        self.record(cx, reply_to.conn, "delete consumer", name, "");
+        self.consumers.announce(id, AdvisoryKind::Deleted);
+        let mut ops = Vec::new();
+        self.consumers.remove(cx, self.timers, id, &mut ops);
+
+        let after = self.admission().memory;
+        account_request(self.connections, cx, reply_to.conn, before, after);
+        cx.reply_when_stored(reply_to, ops, Reply::Done);
     }
 
     fn pause_consumer(
@@ -392,7 +428,8 @@ impl ConsumerHandler<'_> {
         }
     }
 
-    /// Creates or updates a consumer. A new one needs `start`, the result of the returned read.
+    /// Creates or updates a consumer. A creation takes two calls: the first returns the read that
+    /// finds the consumer's start, and the second gets its result as `start`.
     fn put_consumer(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -406,6 +443,7 @@ impl ConsumerHandler<'_> {
         if !cx.serves(put.log) {
             return Err(RequestError::ShardUnavailable);
         }
+
         let conn = put.reply_to.conn;
         let existing = self.consumers.find(&put.name);
         // A consumer that another client has created during the read was not authorized.
@@ -416,24 +454,31 @@ impl ConsumerHandler<'_> {
         if start.is_some() && existing.is_some_and(is_other) {
             return Err(RequestError::Exists);
         }
+
         let limit = cx.shared.node.get().stream_limits.of_tenant(&cx.shared.tenant).consumers;
         self.consumers.check_put(&mut put, stream, limit)?;
         let rules = StreamRules::of(stream);
         put.name.stream = stream.name.clone();
-        let old = existing.map_or(0, |(_, config)| consumer_memory(&put.name, config));
-        let (id, is_same) = existing.map(|(id, config)| (id, *config == put.config)).unzip();
-        let own = consumer_memory(&put.name, &put.config).saturating_sub(old);
-        let rows = if put.config.is_stored { own + 2 * ROW_BYTES } else { 0 };
-        if is_same != Some(true) {
+
+        let id = existing.map(|(id, _)| id);
+        let is_changed = existing.is_none_or(|(_, config)| *config != put.config);
+        if is_changed {
+            let old_bytes = existing.map_or(0, |(_, config)| consumer_memory(&put.name, config));
+            let added_bytes = consumer_memory(&put.name, &put.config).saturating_sub(old_bytes);
+            let row_bytes = if put.config.is_stored { added_bytes + 2 * ROW_BYTES } else { 0 };
+            let start_bytes = start.as_ref().map_or(0, ReadOutput::memory);
+            // The second call can come from an event, which has no requester.
             cx.requester = Some(conn);
-            let snapshot = start.as_ref().map_or(0, ReadOutput::memory);
-            self.admission().admit(cx, Lifetime::Shared, own + rows + snapshot)?;
-            if !is_temporary(&put.config) && (id.is_some() || start.is_some()) {
+            self.admission().admit(cx, Lifetime::Shared, added_bytes + row_bytes + start_bytes)?;
+
+            let takes_effect_now = id.is_some() || start.is_some();
+            if takes_effect_now && !is_temporary(&put.config) {
                 let old = self.consumers.find(&put.name).map(|(_, config)| config);
                 let details = || details::of_consumer(old, &put.config);
                 cx.record_change(conn, "put consumer", &audit_name(&put.name), details);
             }
         }
+
         let before = self.admission().memory.total(cx);
         match (id, start) {
             (Some(id), _) => self.consumers.update(cx, id, *put),
@@ -441,13 +486,16 @@ impl ConsumerHandler<'_> {
             (None, None) => return Ok(NextRead::Start(put)),
         }
         // After a read on another thread, the connection may have closed.
-        if self.connections.get(conn).is_some() || cx.permissions.is_some() {
+        let is_in_request = cx.permissions.is_some();
+        if is_in_request || self.connections.get(conn).is_some() {
             let after = self.admission().memory;
             account_request(self.connections, cx, conn, before, after);
         }
         Ok(NextRead::None)
     }
 
+    /// Lists a page of the consumers that the client can describe. An `exact` listing is answered
+    /// after the returned read, and any other at once.
     fn list_consumers(
         &self,
         cx: &mut RequestContext<'_>,
@@ -458,18 +506,20 @@ impl ConsumerHandler<'_> {
         exact: bool,
     ) -> NextRead {
         let client = cx.shared.authorizer.principal(reply_to.conn);
-        let visible = self.consumers.of_partition(partition).filter(|(id, name, config)| {
-            let is_creator = self.consumers.is_creator(*id, client.as_deref());
-            let permissions = cx.permissions.as_deref();
-            permissions.is_none_or(|permissions| {
-                self.check_describe_consumer(permissions, name, config, is_creator).is_ok()
-            })
-        });
+        let visible =
+            self.consumers.of_partition(partition).filter(|ConsumerEntry { id, name, config }| {
+                let is_creator = self.consumers.is_creator(*id, client.as_deref());
+                let permissions = cx.permissions.as_deref();
+                permissions.is_none_or(|permissions| {
+                    self.check_describe_consumer(permissions, name, config, is_creator).is_ok()
+                })
+            });
+
         let mut ids = Vec::new();
         let mut total = 0;
         let mut bytes = 0;
         let bytes_max = reply_bytes_max(cx.budget());
-        for (id, name, config) in visible {
+        for ConsumerEntry { id, name, config } in visible {
             if total >= skip && ids.len() < limit.min(PAGE_MAX) && bytes < bytes_max {
                 ids.push(id);
                 // A listing that is not exact is used for the names only.
@@ -477,13 +527,10 @@ impl ConsumerHandler<'_> {
             }
             total += 1;
         }
+
         if exact {
-            return NextRead::Describe(self.consumers.begin_description(
-                cx,
-                reply_to,
-                &ids,
-                Some(total),
-            ));
+            let description = self.consumers.begin_description(cx, reply_to, &ids, Some(total));
+            return NextRead::Describe(description);
         }
         cx.reply(reply_to, self.consumers.list(&ids, total, cx.shard()));
         NextRead::None
@@ -498,14 +545,18 @@ impl ConsumerHandler<'_> {
         operation: &ConsumerOperation,
     ) -> Result<Option<ConsumerId>, String> {
         let existing = self.consumers.find(name);
-        let Some(permissions) = cx.permissions.as_deref() else { return Ok(existing.unzip().0) };
+        let id = existing.map(|(id, _)| id);
+        let Some(permissions) = cx.permissions.as_deref() else { return Ok(id) };
         let is_creator = existing.is_none_or(|(id, _)| self.consumers.is_creator(id, client));
         let check = |action, config| {
             check_consumer(self.catalog, permissions, action, name, config, is_creator)
         };
+
         match (operation, existing) {
             (ConsumerOperation::Put(config, _), _) => {
-                existing.map_or(Ok(()), |(_, old)| check(Action::Consume, old))?;
+                if let Some((_, old_config)) = existing {
+                    check(Action::Consume, old_config)?;
+                }
                 check(Action::Consume, config)?;
                 if let DeliveryMode::Push(push) = &config.mode {
                     check_inbox(&cx.shared.authorizer, client, permissions, &push.to)?;
@@ -542,7 +593,7 @@ impl ConsumerHandler<'_> {
                 Some((_, config)),
             ) => check(Action::Consume, config)?,
         }
-        Ok(existing.unzip().0)
+        Ok(id)
     }
 
     /// Allows a client to describe a consumer that it can use, or whose group and stream it can
@@ -557,7 +608,7 @@ impl ConsumerHandler<'_> {
         let required = (Action::Describe, ResourceKind::Group, &name.name[..]);
         let can_describe_stream =
             || can_access_stream(self.catalog, permissions, Action::Describe, &name.stream);
-        match permissions.decide(required.0, required.1, required.2) {
+        match permissions.decide(Action::Describe, ResourceKind::Group, &name.name) {
             Decision::Denied => Err(describe_permission(required)),
             Decision::Allowed if can_describe_stream() => Ok(()),
             Decision::Allowed | Decision::NoMatch => {
@@ -571,6 +622,14 @@ impl ConsumerHandler<'_> {
 fn consumer_log(catalog: &Catalog, name: &ConsumerName) -> Option<LogId> {
     let stream = catalog.stream(&name.stream).filter(|stream| stream.name != SPOOL)?;
     stream.logs.get(name.partition as usize).map(|log| LogId(*log))
+}
+
+/// Returns the error for a missing consumer, which tells whether its partition exists.
+fn not_found(catalog: &Catalog, name: &ConsumerName) -> RequestError {
+    match consumer_log(catalog, name) {
+        Some(_) => ConsumerError::NotFound.into(),
+        None => RequestError::NotFound,
+    }
 }
 
 /// Names a consumer without its partition, so that the changes in all partitions merge into one event.

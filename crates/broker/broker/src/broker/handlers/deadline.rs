@@ -7,6 +7,7 @@ use crate::request_context::RequestContext;
 impl BrokerState {
     /// Fires the due timers and schedules the next one.
     pub(crate) fn fire_due_deadlines(&mut self, cx: &mut RequestContext<'_>) {
+        // There is no page if nothing is due, or while the previous one is being removed.
         let Some(due) = self.deadlines.take_due(cx, &mut self.timers) else { return };
         for deadline in due.deadlines {
             self.fire_deadline(cx, deadline);

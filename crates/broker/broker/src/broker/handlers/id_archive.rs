@@ -24,34 +24,38 @@ impl BrokerHandle {
         id: Bytes,
         request: Request,
     ) -> Option<Request> {
-        let (state, conn) = (&mut *self.broker.lock(), reply_to.conn);
+        let state = &mut *self.broker.lock();
+        let conn = reply_to.conn;
         // A batch must not overtake one that waits.
-        if !state.id_archive.is_waiting(conn, &id) {
-            let ids = state.coordinators.transactional_ids();
-            if ids.is_none_or(|(_, ids)| ids.touch(cx.now, &id)) || self.has_searched_archive {
-                return Some(request);
-            }
-            if state.id_archive.count_miss() {
-                state.archive_idle_ids(cx);
-            }
-            let Some(page) = Page::of(cx.engine(), &id) else { return Some(request) };
-            if cx.loader().is_full() {
-                cx.reject(reply_to, RequestError::ResourceExhausted);
-                return None;
-            }
-            let id = id.clone();
-            cx.load(PAGE_BYTES, move |engine, _| {
-                let ids = page.read(engine).map_err(|error| read_error(&error));
-                let result = ids.map(|ids| ids.into_iter().find(|idle| idle.id == id));
-                ArchiveEvent::Lookup(Box::new(IdLookup {
-                    conn,
-                    id,
-                    page,
-                    result,
-                    is_stored: false,
-                }))
-            });
+        if state.id_archive.is_waiting(conn, &id) {
+            state.id_archive.wait(reply_to, id, request);
+            return None;
         }
+
+        let Some((_, ids)) = state.coordinators.transactional_ids() else { return Some(request) };
+        let is_in_memory = ids.touch(cx.now, &id);
+        if is_in_memory || self.has_searched_archive {
+            return Some(request);
+        }
+
+        let is_step_due = state.id_archive.count_miss();
+        if is_step_due {
+            state.archive_idle_ids(cx);
+        }
+
+        // Without a page, the id is not in the archive.
+        let Some(page) = Page::of(cx.engine(), &id) else { return Some(request) };
+        if cx.loader().is_full() {
+            cx.reject(reply_to, RequestError::ResourceExhausted);
+            return None;
+        }
+        let wanted = id.clone();
+        cx.load(PAGE_BYTES, move |engine, _| {
+            let ids = page.read(engine).map_err(|error| read_error(&error));
+            let result = ids.map(|ids| ids.into_iter().find(|idle| idle.id == wanted));
+            let lookup = IdLookup { conn, id: wanted, page, result, is_stored: false };
+            ArchiveEvent::Lookup(Box::new(lookup))
+        });
         state.id_archive.wait(reply_to, id, request);
         None
     }
@@ -66,13 +70,21 @@ impl BrokerHandle {
     }
 
     /// Restores an id that a lookup has found, and then repeats the requests that wait for it.
+    /// A found id passes here twice: before and after its row is stored again.
     fn continue_lookup(&mut self, cx: &mut RequestContext<'_>, mut lookup: Box<IdLookup>) {
-        let (mut state, now) = (self.broker.lock(), cx.now);
+        let now = cx.now;
+        let mut state = self.broker.lock();
         let BrokerState { coordinators, timers, id_archive, .. } = &mut *state;
-        let Some((table, ids)) = coordinators.transactional_ids() else { return };
-        // Otherwise the repeated requests find the id in memory, or begin another lookup.
-        let is_current = !ids.touch(now, &lookup.id)
-            && Page::of(cx.engine(), &lookup.id).as_ref() == Some(&lookup.page);
+        let Some((table, ids)) = coordinators.transactional_ids() else {
+            debug_assert!(false, "only a server with transactions begins a lookup");
+            return;
+        };
+
+        // The result is outdated if the id has returned to memory or its page has changed. The
+        // repeated requests then find the id in memory, or begin another lookup.
+        let is_in_memory = ids.touch(now, &lookup.id);
+        let is_current =
+            !is_in_memory && Page::of(cx.engine(), &lookup.id).as_ref() == Some(&lookup.page);
         if is_current && let Ok(Some(idle)) = &lookup.result {
             if lookup.is_stored {
                 coordinators.change_transactional_ids(cx, timers, |ids, _| ids.reload(now, idle));
@@ -81,23 +93,28 @@ impl BrokerHandle {
                 let key = ids.row_key(&idle.id);
                 let value = Bytes::copy_from_slice(&idle.row);
                 let ops = vec![Op::Put { table, key, value }];
-                return cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
+                cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
                     match result {
                         Ok(_) => lookup.is_stored = true,
                         Err(error) => lookup.result = Err(write_error(&error)),
                     }
                     ArchiveEvent::Lookup(lookup)
                 });
+                return;
             }
         }
+
         let waiting = id_archive.take_waiting(lookup.conn, lookup.id);
         state.admission().account_memory(cx);
         drop(state);
+
         self.has_searched_archive = is_current;
         for (reply_to, request) in waiting {
-            match lookup.result.as_ref().err().filter(|_| is_current) {
-                Some(error) => cx.reject(reply_to, error.clone()),
-                None => self.request(now, reply_to.conn, reply_to.request_id, request, cx.sink),
+            match &lookup.result {
+                Err(error) if is_current => cx.reject(reply_to, error.clone()),
+                Ok(_) | Err(_) => {
+                    self.request(now, reply_to.conn, reply_to.request_id, request, cx.sink)
+                }
             }
         }
         self.has_searched_archive = false;
@@ -115,11 +132,14 @@ impl BrokerState {
     fn store_pages(&mut self, cx: &mut RequestContext<'_>, rewrite: Result<Rewrite, ReadError>) {
         let unix_ms = cx.now.unix_ms;
         let Ok(rewrite) = rewrite.inspect_err(|error| report_failure(unix_ms, error)) else {
-            return self.id_archive.end_step(&[]);
+            self.id_archive.end_step(&[]);
+            return;
         };
+
         let ops = rewrite.ops(cx.engine());
         if ops.is_empty() {
-            return self.evict_ids(cx, &rewrite.added);
+            self.evict_ids(cx, &rewrite.added);
+            return;
         }
         cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
             let result = result.inspect_err(|error| report_failure(unix_ms, error));

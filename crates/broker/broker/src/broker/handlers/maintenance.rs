@@ -43,33 +43,38 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             state.compactor.take_run(cx, &state.catalog, &mut state.secrets)
         };
+        // There is no run if no log is waiting for its compaction.
         let Some(mut run) = run else { return };
+
         let result = run.step(cx.engine(), cx.counters());
         if let Err(ReadError::NotResident) = result {
             let shared = cx.shared.clone();
-            return cx.load(compaction::STEP_BYTES, move |engine, _| {
+            cx.load(compaction::STEP_BYTES, move |engine, _| {
                 let result = run.step(engine, &shared.counters).ok();
                 StreamEvent::CompactionLoaded(run, result)
             });
+            return;
         }
         let state = &mut *self.broker.lock();
         state.compactor.end_step(cx, &mut state.timers, run, result.ok());
     }
 
-    /// Executes one step of the active scan.
+    /// Executes one step of the active scan, if there is one.
     pub(crate) fn unpin_scan_step(&self, cx: &RequestContext<'_>) {
         let scan = {
             let state = &mut *self.broker.lock();
             state.pins.take_scan(&state.catalog)
         };
         let Some(mut scan) = scan else { return };
+
         let step = scan.advance(cx.engine(), cx.batches(), &cx.shared.router);
         if step.needs_load() {
             let shared = cx.shared.clone();
-            return cx.load(scan::STEP_BYTES, move |engine, batches| {
+            cx.load(scan::STEP_BYTES, move |engine, batches| {
                 let step = scan.advance(engine, batches, &shared.router);
                 PinEvent::Scanned(scan, step)
             });
+            return;
         }
         self.broker.lock().on_pin_event(cx, PinEvent::Scanned(scan, step));
     }
@@ -87,13 +92,12 @@ impl BrokerState {
         self.update_memory_budget(cx, &stats);
         let resources = &cx.shared.resources;
         resources.update_health(stats.health);
+
         let limit = cx.shared.authorizer.tenant_quota().stored_bytes;
         // Only the home knows the sizes of all partitions.
         let (over_quota, full_streams) = if cx.shared.shards.is_home() {
-            (
-                limit.is_some_and(|limit| self.stored_bytes(cx) >= limit),
-                full_streams(&self.catalog, cx),
-            )
+            let over_quota = limit.is_some_and(|limit| self.stored_bytes(cx) >= limit);
+            (over_quota, full_streams(&self.catalog, cx))
         } else {
             let quotas = cx.shared.shards.reports().quotas.clone();
             (quotas.tenant, quotas.streams.into_iter().collect())
@@ -101,24 +105,12 @@ impl BrokerState {
         let owner_over_quota = self.owners.update_usage(cx, &cx.shared.authorizer, &self.catalog);
         let has_full_streams = self.owners.set_full_streams(full_streams);
         resources.set_over_quota(over_quota, owner_over_quota || has_full_streams);
+
         let reason = resources.blocked_reason();
         if reason != self.blocked_reason {
-            // Writes also fail when a leader steps down. A replica logs its real failures itself.
-            if reason != Some(BlockedReason::StorageFailed)
-                || !cx.shared.shards.shard_channels.is_cluster()
-            {
-                log_blocked_change(
-                    &cx.shared.tenant,
-                    self.blocked_reason,
-                    reason,
-                    resources.budget(),
-                );
-            }
-            self.blocked_reason = reason;
-            resources.set_publishing_blocked(reason.is_some());
-            // Each worker notifies its own connections.
-            self.post_all(cx, LimitEvent::PublishingBlocked);
+            self.change_blocked_reason(cx, reason);
         }
+
         if !resources.should_postpone_retained() {
             for conn in self.retained.take_postponed() {
                 self.retained.schedule(cx, conn);
@@ -129,6 +121,22 @@ impl BrokerState {
             // overtake them.
             self.post_all(cx, LimitEvent::RetryBlocked);
         }
+    }
+
+    /// Blocks or unblocks publishing, and tells the operator and the clients.
+    fn change_blocked_reason(&mut self, cx: &RequestContext<'_>, reason: Option<BlockedReason>) {
+        let resources = &cx.shared.resources;
+        // Writes also fail when a leader steps down. A replica logs its real failures itself.
+        let is_replica_failure = reason == Some(BlockedReason::StorageFailed)
+            && cx.shared.shards.shard_channels.is_cluster();
+        if !is_replica_failure {
+            log_blocked_change(&cx.shared.tenant, self.blocked_reason, reason, resources.budget());
+        }
+
+        self.blocked_reason = reason;
+        resources.set_publishing_blocked(reason.is_some());
+        // Each worker notifies its own connections.
+        self.post_all(cx, LimitEvent::PublishingBlocked);
     }
 
     /// Returns the total size of all streams, retained messages and waiting messages.
@@ -154,8 +162,7 @@ impl BrokerState {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "bytes")]
             found.map_or(0, |metric| metric.value as u64)
         };
-        let counters = &cx.shared.counters;
-        let budget = cx.shared.resources.budget();
+
         let cursors = self.sessions.buffered_memory()
             + self.expiry.memory()
             + self.scheduler.memory()
@@ -165,6 +172,8 @@ impl BrokerState {
             + cx.shared.authorizer.memory()
             + cx.shared.audit.memory()
             + cx.shared.presence.memory();
+
+        let budget = cx.shared.resources.budget();
         // All tenants share one engine, so these values are set and not added up.
         let commits = budget.used_by(MemoryClass::Commits);
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes.saturating_sub(commits));
@@ -175,14 +184,16 @@ impl BrokerState {
             budget.set(MemoryClass::TailCache, batches);
             budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
         }
+
         self.admission().account_memory(cx);
         cx.shared.resources.measure_index(cx.engine());
+        // All tenants share the shard channels, so only the default tenant is charged for them.
         let shard_channels = if shards.tenant() == 0 { shards.shard_channels.memory() } else { 0 };
         budget.set_usage(MemoryClass::Routing, (routing + shard_channels) as u64);
         budget.set_usage(MemoryClass::Cursors, cursors as u64);
         let relayed = self.relays.transactions.pending_bytes() + self.confirmations.memory();
         budget.set_usage(MemoryClass::Inbound, (self.blocked.bytes() + relayed) as u64);
-        set(&counters.publishes_blocked, self.blocked.len());
+        set(&cx.shared.counters.publishes_blocked, self.blocked.len());
     }
 
     /// Recomputes the memory estimates of queues and connections.
@@ -207,6 +218,7 @@ impl BrokerState {
     pub(crate) fn sweep(&mut self, cx: &mut RequestContext<'_>) {
         self.timers.schedule(cx, cx.now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
         self.check_resources(cx);
+
         cx.shared.audit.find_stream(&self.catalog);
         cx.shared.sweep_audit(cx.now.unix_ms);
         cx.shared.batches.sweep();
@@ -214,6 +226,7 @@ impl BrokerState {
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
+
         for name in self.retention.expire(cx, &self.catalog) {
             self.stream_handler().start_expiry(cx, &name);
         }
@@ -224,6 +237,7 @@ impl BrokerState {
         });
         let node = cx.shared.node.get().clone();
         self.compactor.sweep(cx, &mut self.timers, &self.catalog, node.limits.max_spared_ms);
+
         if cx.shared.resources.storage_error().is_none() {
             self.sessions.retry_wills();
         }
@@ -235,15 +249,18 @@ impl BrokerState {
         }
         self.sessions.limit_expiry(cx, node.limits.max_session_expiry_ms);
         client_events::refresh(cx.shared);
-        if cx.shared.presence.sweep(cx, is_restoring) {
+        let needs_reports = cx.shared.presence.sweep(cx, is_restoring);
+        if needs_reports {
             client_events::request_reports(cx.shared);
         }
+
         self.consumers.sweep(cx);
         self.consumer_handler().announce_push_subjects(cx);
         self.transaction_handler().retry_transactions(cx);
         self.archive_idle_ids(cx);
         self.relay_handler().sweep_relays(cx);
         self.sweep_former_bindings(cx);
+
         self.ticks += 1;
         let is_slow_tick = self.ticks.is_multiple_of(SLOW_SWEEP_TICKS);
         // On other shards, only the relay pins records, and it needs all of them.
@@ -252,13 +269,17 @@ impl BrokerState {
             pins.set_max_session_bytes(node.limits.max_session_backlog_bytes);
             pins.enforce(cx, timers, catalog, cx.shared.shards.home(), commits, sessions, queues);
         }
-        if !is_slow_tick {
-            return;
+        if is_slow_tick {
+            self.slow_sweep(cx);
         }
+    }
+
+    /// Runs the less urgent maintenance tasks.
+    fn slow_sweep(&mut self, cx: &RequestContext<'_>) {
         let router = &cx.shared.router;
-        let ended = router.read().has_expired_leases(cx.now.unix_ms);
-        if ended {
-            cx.shared.router.update(|router| router.sweep_leases(cx.now.unix_ms));
+        let has_expired_leases = router.read().has_expired_leases(cx.now.unix_ms);
+        if has_expired_leases {
+            router.update(|router| router.sweep_leases(cx.now.unix_ms));
         }
         cx.shared.retained.sweep();
         self.measure_memory();
@@ -335,11 +356,14 @@ impl CursorHandler<'_> {
                 if self.consumers.waits_for_sessions(*log) {
                     logs.insert(*log);
                 }
-                sessions.extend(name[..].try_into().map(SessionId::from_be_bytes));
+                if let Ok(id) = name[..].try_into() {
+                    sessions.push(SessionId::from_be_bytes(id));
+                }
             } else {
                 queues.push(op.clone());
             }
         }
+
         sessions.dedup();
         PendingFlush { flush: self.sessions.last_flush(), sessions, logs, queues }
     }

@@ -71,15 +71,19 @@ impl BrokerHandle {
         mut publish: Publish,
     ) {
         if !cx.shared.shards.is_home() && reply_to.is_none() {
+            // A message that is not kept is left to the tenant's home.
             let Some(kept) = self.keep_or_forward(cx, publish) else { return };
             publish = kept;
         }
+
         let mut route = None;
-        if self.prepare(cx, reply_to, &mut publish, &mut route) {
-            match &route {
-                Some(route) => self.publish_prepared(cx, reply_to, publish, route),
-                None => self.publish_delayed(cx, reply_to.unwrap_or(ReplyTo::NOBODY), publish),
-            }
+        let is_admitted = self.prepare(cx, reply_to, &mut publish, &mut route);
+        if !is_admitted {
+            return;
+        }
+        match &route {
+            Some(route) => self.publish_prepared(cx, reply_to, publish, route),
+            None => self.publish_delayed(cx, reply_to.unwrap_or(ReplyTo::NOBODY), publish),
         }
     }
 
@@ -93,6 +97,7 @@ impl BrokerHandle {
         publish: &mut Publish,
         route: &mut Option<Arc<Route>>,
     ) -> bool {
+        // The authorization has resolved a reply alias to this target.
         if let Some(target) = cx.reply_target.take() {
             target.redirect(publish);
         }
@@ -100,11 +105,15 @@ impl BrokerHandle {
             reject_publish(cx, reply_to, &publish.to, rejection);
             return false;
         }
+
         let is_schedule =
             publish.extras.stream_write.as_ref().is_some_and(|write| write.schedule.is_some());
-        let author = reply_to.filter(|_| is_schedule).map(|reply_to| reply_to.conn);
+        let author = if is_schedule { reply_to.map(|reply_to| reply_to.conn) } else { None };
         reset_broker_properties(cx, &mut publish.record, author);
-        if let Some(reply_to) = reply_to.filter(|_| publish.extras.delay_ms > 0) {
+
+        if let Some(reply_to) = reply_to
+            && publish.extras.delay_ms > 0
+        {
             debug_assert!(route.is_none(), "a delayed message shares no route");
             self.add_delayed_sender(cx, reply_to.conn, publish);
         } else if route.is_none() {

@@ -67,6 +67,7 @@ impl QueueHandler<'_> {
 
     /// Cancels a consumer. An auto-delete queue is deleted with its last consumer.
     pub(crate) fn cancel(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, number: u32) {
+        // The consumer can have ended with its queue.
         let Some(id) = self.queues.remove_consumer(cx, conn, number) else { return };
         self.on_consumer_left(cx, id);
         // Other consumers take over in a later iteration, after this one has requeued its deliveries.
@@ -76,9 +77,11 @@ impl QueueHandler<'_> {
     /// Handles the departure of a consumer or subscription, and deletes the queue if it ends with
     /// its last one.
     pub(crate) fn on_consumer_left(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
+        // The queue is already deleted, or still has a consumer.
         let Some(queue) = self.queues.get(id).filter(|queue| queue.consumers() == 0) else {
             return;
         };
+
         let name = queue.declaration.name.clone();
         let unused = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
         if !unused && !queue.should_auto_delete() {
@@ -88,6 +91,7 @@ impl QueueHandler<'_> {
             count_drops(cx, DropKind::QueueUnused, queue.len(), DropSite::Queue(&name), reason);
             self.remove_queue(cx, &name);
         } else {
+            // This iteration has used up its work, so a later one deletes the queue.
             self.cleanup.push(cx, CleanupTask::ConsumerLeft(id));
         }
     }
@@ -119,6 +123,7 @@ impl QueueHandler<'_> {
         if cx.shared.fresh_route(&Exchange::SHARED, &inbox).receivers() == 0 {
             return Reply::Error(RequestError::NotFound);
         }
+
         let declaration = QueueDeclaration {
             name: name.clone(),
             exclusive: true,
@@ -167,6 +172,7 @@ impl QueueHandler<'_> {
         } else {
             self.queues.take_transient()
         };
+
         let owner = if declaration.exclusive { conn } else { None };
         self.queues.add(cx, self.timers, id, declaration, owner, &cx.shared.shared_subscriptions);
         id
@@ -175,6 +181,7 @@ impl QueueHandler<'_> {
     /// Deletes a queue with its bindings and messages. A queue with very many bindings exists until
     /// they are removed in later iterations.
     pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) {
+        // The queue can already have been deleted.
         let Some(id) = self.queues.id(name) else { return };
         if let Some(ops) = self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
             cx.submit_detached(ops, WriteMode::Async);
@@ -207,12 +214,15 @@ impl QueueHandler<'_> {
         self.unbind(cx, &bindings)
     }
 
+    /// Removes a queue at once. Returns the number of its messages, including those that are still
+    /// being written, and the operations to write.
     pub(crate) fn take_queue(
         &mut self,
         cx: &mut RequestContext<'_>,
         name: &Bytes,
     ) -> (u64, Vec<Op>) {
         let Some(id) = self.queues.id(name) else { return (0, Vec::new()) };
+
         let mut ops = self.unbind_queue(cx, name);
         let mut changes = Vec::new();
         self.catalog.remove_queue(name, &mut changes);
@@ -225,13 +235,18 @@ impl QueueHandler<'_> {
             ops.push(Op::DropLog(id.log()));
             ops.extend(self.queues.remove_ttls_op(id));
         }
-        let (count, incoming) = self.queues.get(id).map_or((0, 0), |it| (it.len(), it.incoming()));
+
+        let (count, incoming) = match self.queues.get(id) {
+            Some(queue) => (queue.len(), queue.incoming()),
+            None => (0, 0),
+        };
         if id.is_durable() && count > OFFSETS_PER_OP {
             // Settle a large queue in several writes first, so that one large write does not delay
             // others.
             self.queues.purge(cx, self.timers, id);
             self.cursor_handler().flush(cx);
         }
+
         // No cached route may lead to the queue by the time its consumers learn that it is gone.
         cx.shared.router.invalidate();
         self.queues.delete(cx, self.timers, id);
@@ -243,6 +258,7 @@ impl QueueHandler<'_> {
     /// Handles a queue's timer.
     pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
         self.queues.wake_pulls(cx, id);
+        // The queue can have been deleted since the timer was set.
         let Some(unused) = self.queues.on_timer(cx, id) else { return };
         if unused && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
@@ -258,8 +274,10 @@ impl QueueHandler<'_> {
                 count_drops(cx, DropKind::QueueExpired, dropped, DropSite::Queue(&name), reason);
                 return;
             }
+            // A durable member of a shared subscription keeps the queue while it is offline.
             self.queues.mark_used(cx, self.timers, id);
         }
+
         self.queues.after_requeue(cx, self.timers, self.connections, id);
     }
 
@@ -286,7 +304,7 @@ impl QueueHandler<'_> {
         for (reply_to, pull) in self.queues.take_pulls(cx, id) {
             // The client can have lost its permission while it waited.
             let permissions = cx.shared.authorizer.permissions(reply_to.conn);
-            match check_consumer(self.catalog, &permissions, &pull.queue, false) {
+            match check_consumer(self.catalog, &permissions, &pull.queue) {
                 Ok(()) => self.pull(cx, reply_to, &pull),
                 Err(denied_action) => {
                     cx.deny(reply_to.conn, denied_action);
@@ -305,6 +323,7 @@ impl QueueHandler<'_> {
 }
 
 impl TopologyHandler<'_> {
+    /// Creates a queue, or checks the declaration against the existing queue of its name.
     pub(crate) fn declare_queue(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -313,10 +332,13 @@ impl TopologyHandler<'_> {
     ) {
         let conn = reply_to.conn;
         let default_type = self.settings.default_queue_type;
-        if declaration.default_type.take().is_some_and(|assumed| assumed != default_type) {
+        let assumed_type = declaration.default_type.take();
+        if assumed_type.is_some_and(|assumed| assumed != default_type) {
+            // The error tells the requester the tenant's actual default.
             declaration.default_type = Some(default_type);
             return cx.reject(reply_to, RequestError::DifferentQueue(Box::new(declaration)));
         }
+
         if let Some(id) = self.queues.id(&declaration.name) {
             let reply = match self.queues.usable(conn, &declaration.name) {
                 Err(error) => Reply::Error(error),
@@ -324,6 +346,7 @@ impl TopologyHandler<'_> {
             };
             return cx.reply(reply_to, with_stream_length(self.catalog, cx, reply));
         }
+
         if is_reserved_name(&declaration.name) {
             return cx.reject(reply_to, RequestError::Reserved);
         }
@@ -332,15 +355,30 @@ impl TopologyHandler<'_> {
         let required =
             (security::Action::Consume, security::ResourceKind::Queue, &declaration.name[..]);
         if declaration.options().dead_letter.is_some()
-            && let Some(Err(denied)) =
-                cx.permissions.as_ref().map(|own| check_permission(own, required))
+            && let Some(permissions) = &cx.permissions
+            && let Err(denied) = check_permission(permissions, required)
         {
             cx.deny(conn, denied);
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
-        if let Err(error) = self.queue_handler().check_queue_limits(cx, &declaration, true) {
+        let counts_for_quota = true;
+        if let Err(error) =
+            self.queue_handler().check_queue_limits(cx, &declaration, counts_for_quota)
+        {
             return cx.reject(reply_to, error);
         }
+
+        self.declare_new_queue(cx, reply_to, declaration);
+    }
+
+    /// Creates a queue that has passed the checks, and replies when it is stored.
+    fn declare_new_queue(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        mut declaration: QueueDeclaration,
+    ) {
+        let conn = reply_to.conn;
         detach_queue(&mut declaration);
         let mut ops = Vec::new();
         let is_stream = declaration.options().is_stream;
@@ -351,10 +389,12 @@ impl TopologyHandler<'_> {
         {
             return cx.reject(reply_to, error);
         }
+
         if !declaration.exclusive {
             let details = || details::of_queue(declaration.options());
             cx.record_change(conn, "create queue", &declaration.name, details);
         }
+
         let id = self.queue_handler().create_queue(cx, declaration.clone(), Some(conn), &mut ops);
         self.owners.record(
             &cx.shared.authorizer,
@@ -364,6 +404,8 @@ impl TopologyHandler<'_> {
             id.is_durable(),
             &mut ops,
         );
+
+        // Dead letters and the appends of a stream queue need the permissions of their creator.
         let key = match declaration.options().dead_letter.is_some() || is_stream {
             true => RouteKey::dead_letters(&declaration.name),
             false => RouteKey::queue(&declaration.name),
@@ -375,6 +417,7 @@ impl TopologyHandler<'_> {
             self.queues.set_creators(id, creators);
         }
         self.queues.set_effective(cx, self.timers, id, effective.options);
+
         if declaration.exclusive {
             self.connections.register(conn);
         }
@@ -464,7 +507,7 @@ fn is_reserved_name(name: &[u8]) -> bool {
 /// Returns the reply inbox that a queue name stands for.
 pub(super) fn inbox_named(name: &[u8]) -> Option<Subject> {
     let has_prefix = name.strip_prefix(INBOX)?.starts_with(b".");
-    has_prefix.then(|| render::queue_name::parse(name).ok())?
+    if has_prefix { render::queue_name::parse(name).ok() } else { None }
 }
 
 /// Returns the hash of a connection's client id, if it has a session.

@@ -39,24 +39,27 @@ impl BrokerState {
         create: &PendingCreate,
         error: RequestError,
     ) {
-        let mut ops = Vec::new();
         if let Some(number) = create.subscription
             && let Some(removed) =
                 self.session_handler().take_subscription(cx, create.reply_to.conn, number)
         {
             self.session_handler().unroute(cx, &removed.routes);
         }
+
+        let mut ops = Vec::new();
         for log in &create.logs {
             if let Some(queue) = self.queues.get(QueueId(log.0)) {
                 let name = queue.declaration.name.clone();
                 self.session_handler().revert_to_live_group(cx, &name);
-                ops.extend(self.queue_handler().take_queue(cx, &name).1);
+                let (_, removal_ops) = self.queue_handler().take_queue(cx, &name);
+                ops.extend(removal_ops);
             }
+
             let stream = self.catalog.streams().find(|stream| stream.logs.contains(&log.0));
             // A new stream also has a write of its own. If that succeeded, other clients may have
             // published to it, so it stays.
             let is_stored = cx.shared.engine.bounds(*log).is_some();
-            if let Some(stream) = stream.filter(|_| !is_stored).cloned() {
+            if !is_stored && let Some(stream) = stream.cloned() {
                 let view = view_key(&stream.name);
                 self.stream_handler().take_stream(cx, &StreamOrView::Stream(stream), &mut ops);
                 // The view that the stream replaced still has its row, so restore it.
@@ -65,6 +68,7 @@ impl BrokerState {
                 }
             }
         }
+
         if !ops.is_empty() {
             // Most of these rows were never written, but some of a stream's logs may exist.
             let kind = Some(CrossScopeWrite::Catalog);

@@ -39,8 +39,11 @@ impl BrokerHandle {
             cx.deny(reply_to.conn, "call a service without a login".to_owned());
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
+
+        // The call outlives the read buffer of its request.
         call.operation = Bytes::copy_from_slice(&call.operation);
         detach_record(&mut call.record);
+
         let events = cx.shared.events.clone();
         let worker = cx.worker;
         let done = Box::new(move |result: Result<_, _>| {

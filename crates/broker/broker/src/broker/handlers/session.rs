@@ -61,15 +61,17 @@ impl SessionHandler<'_> {
         let Some(id) = self.connections.session_of(reply_to.conn) else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
+
         // A write that removes a row or settles a delivery can free memory, so it is not rejected.
         let only_adds = put.settled.is_empty() && put.rows.iter().all(|(_, value)| value.is_some());
         if only_adds {
             cx.shared.resources.measure_index(cx.engine());
+            if cx.shared.resources.is_session_state_full() {
+                add(&cx.shared.counters.state_requests_rejected, 1);
+                return cx.reject(reply_to, RequestError::ResourceExhausted);
+            }
         }
-        if only_adds && cx.shared.resources.is_session_state_full() {
-            add(&cx.shared.counters.state_requests_rejected, 1);
-            return cx.reject(reply_to, RequestError::ResourceExhausted);
-        }
+
         let mut ops = Vec::from_iter(put.uses_reserve.then_some(Op::UseReserve));
         // A row that records an in-flight delivery must be removed in a write that also settles the
         // delivery, even if another such write is in flight. Otherwise a crash between the two
@@ -77,11 +79,14 @@ impl SessionHandler<'_> {
         if put.rows.iter().any(|(_, value)| value.is_none()) {
             self.sessions.take_cursors_of(id, self.commits, &mut ops);
         }
+
         let cursors = self.sessions.get(id).map(|session| &session.cursors);
-        let of_queue =
-            |tag: &DeliveryTag| cursors.and_then(|all| all.get(&LogId(tag.source))).is_none();
+        // The source of a tag is a queue unless the session has a cursor on it.
+        let is_from_queue = |tag: &DeliveryTag| {
+            cursors.and_then(|cursors| cursors.get(&LogId(tag.source))).is_none()
+        };
         let mut check = SettlementCheck::new(reply_to.conn);
-        for tag in put.settled.iter().copied().filter(of_queue) {
+        for tag in put.settled.iter().copied().filter(is_from_queue) {
             if check.allows(cx, self.catalog, self.queues, QueueId(tag.source)) {
                 ops.extend(settle_op(tag));
             }
@@ -100,6 +105,7 @@ impl SessionHandler<'_> {
         cx.reply_after(ops, reply_to, Reply::Done);
     }
 
+    /// Attaches a connection to the named session, after its current connection has detached.
     pub(crate) fn attach_session(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -109,66 +115,104 @@ impl SessionHandler<'_> {
         let conn = reply_to.conn;
         let known = self.sessions.id_of(&attach.name);
         let user = user_of(cx, conn);
-        let mut is_more = known.is_none();
         if let Some(id) = known
             && let Err(denied_action) = self.check_takeover(cx, conn, id, &attach.name)
         {
             cx.deny(conn, denied_action);
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
+
         let creator = known.and_then(|id| self.sessions.get(id)?.user.as_ref());
-        if creator.is_some() && creator != user.as_ref() {
+        let changes_user = creator.is_some() && creator != user.as_ref();
+        if changes_user {
             // The session's contents belong to the other user, so start clean.
             attach.clean = true;
-            is_more = true;
         }
-        if let Some(limit) = cx.shared.authorizer.quota(conn).connects
-            && !is_replay(&attach)
-            && !self.connect_rate.try_connect(
-                &rate_key(user.as_deref(), &attach.name),
-                limit,
-                cx.now.instant,
-            )
-        {
-            return cx.reject(reply_to, RequestError::Limit(Limit::ConnectsPerMinute));
-        }
-        let limit = cx.shared.authorizer.quota(conn).sessions;
-        let owned = user.and_then(|user| self.sessions.count_of_user(&user));
-        if is_more && limit.zip(owned).is_some_and(|(limit, owned)| owned >= limit) {
-            return cx.reject(reply_to, RequestError::Limit(Limit::SessionsPerUser));
-        }
-        let all = cx.shared.authorizer.tenant_quota().sessions;
-        if known.is_none() && all.is_some_and(|limit| self.sessions.len() as u64 >= limit) {
-            return cx.reject(reply_to, RequestError::Limit(Limit::SessionsPerTenant));
-        }
-        // A durable session is admitted once, when it becomes durable.
-        let was_durable = known.and_then(|id| self.sessions.get(id)).map(|s| s.expiry.is_durable());
-        let bytes = session_memory(attach.name.len());
-        let admitted = match (was_durable, attach.expiry.is_durable()) {
-            (Some(true), _) | (Some(false), false) => Ok(()),
-            (None | Some(false), true) => {
-                self.admission().admit(cx, Lifetime::Shared, 2 * bytes + ROW_BYTES)
-            }
-            (None, false) => self.admission().admit(cx, Lifetime::Connection, bytes),
-        };
-        let admitted = admitted.and_then(|()| self.admit_will(cx, conn, &mut attach.will));
-        if let Err(error) = admitted.and_then(|()| self.sessions.check_replay(&attach)) {
+
+        let admitted = self
+            .check_session_quotas(cx, conn, &attach, user, known, changes_user)
+            .and_then(|()| self.admit_session(cx, known, &attach))
+            .and_then(|()| self.admit_will(cx, conn, &mut attach.will))
+            .and_then(|()| self.sessions.check_replay(&attach));
+        if let Err(error) = admitted {
             return cx.reject(reply_to, error);
         }
+
         if !is_replay(&attach) {
             self.sessions.cancel_earlier_attaches(conn, &attach.name);
         }
         if let Some(id) = known
             && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
         {
+            // The request waits for `detach_session`, so it must not reference a read buffer.
             attach.name = Bytes::copy_from_slice(&attach.name);
             self.sessions.begin_takeover(cx, id, reply_to, attach);
-            self.connections.entry(conn).attach(id, true);
+            let is_waiting = true;
+            self.connections.entry(conn).attach(id, is_waiting);
             return;
         }
         self.grant_session(cx, reply_to, attach);
     }
 
+    /// Counts an attach against the connect rate, and checks the limits on the number of sessions.
+    /// `known` is the existing session of its name.
+    fn check_session_quotas(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        attach: &AttachSession,
+        user: Option<Arc<str>>,
+        known: Option<SessionId>,
+        changes_user: bool,
+    ) -> Result<(), RequestError> {
+        if let Some(limit) = cx.shared.authorizer.quota(conn).connects
+            && !is_replay(attach)
+        {
+            let key = rate_key(user.as_deref(), &attach.name);
+            if !self.connect_rate.try_connect(&key, limit, cx.now.instant) {
+                return Err(RequestError::Limit(Limit::ConnectsPerMinute));
+            }
+        }
+
+        let is_new_for_user = known.is_none() || changes_user;
+        if is_new_for_user
+            && let Some(limit) = cx.shared.authorizer.quota(conn).sessions
+            && let Some(user) = user
+            && self.sessions.count_of_user(&user).is_some_and(|owned| owned >= limit)
+        {
+            return Err(RequestError::Limit(Limit::SessionsPerUser));
+        }
+
+        let tenant_limit = cx.shared.authorizer.tenant_quota().sessions;
+        if known.is_none() && tenant_limit.is_some_and(|limit| self.sessions.len() as u64 >= limit)
+        {
+            return Err(RequestError::Limit(Limit::SessionsPerTenant));
+        }
+        Ok(())
+    }
+
+    /// Checks that there is memory for a session that is new or becomes durable.
+    fn admit_session(
+        &self,
+        cx: &RequestContext<'_>,
+        known: Option<SessionId>,
+        attach: &AttachSession,
+    ) -> Result<(), RequestError> {
+        let existing = known.and_then(|id| self.sessions.get(id));
+        let was_durable = existing.is_some_and(|session| session.expiry.is_durable());
+        let bytes = session_memory(attach.name.len());
+
+        if attach.expiry.is_durable() && !was_durable {
+            self.admission().admit(cx, Lifetime::Shared, 2 * bytes + ROW_BYTES)
+        } else if existing.is_none() {
+            self.admission().admit(cx, Lifetime::Connection, bytes)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Gives a connection a session that has no other connection. It resumes the existing session,
+    /// or replaces it by a new generation.
     fn grant_session(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -178,22 +222,29 @@ impl SessionHandler<'_> {
         let conn = reply_to.conn;
         let mut ops = Vec::new();
         let known = self.sessions.id_of(&attach.name);
-        let is_durable =
-            |id: &SessionId| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
+        let is_durable = |id: &SessionId| {
+            self.sessions.get(*id).is_some_and(|session| session.expiry.is_durable())
+        };
         let resumed = known.filter(|id| !attach.clean && is_durable(id));
+
+        // After a failover, the will of the connection is already stored.
         let is_restored = is_replay(&attach);
         let mut will_row = None;
         if is_restored {
             cx.shared.shards.shard_channels.restore.advance(cx.now.instant);
             will_row = known.and_then(|id| self.sessions.cancel_timers(id));
         }
-        let ended = match (known, resumed) {
-            (Some(id), None) => self.end_generation(cx, id, &mut ops),
-            (Some(_) | None, _) => None,
+
+        let ended = match known {
+            Some(id) if resumed.is_none() => self.end_generation(cx, id, &mut ops),
+            Some(_) | None => None,
         };
-        let id =
-            resumed.unwrap_or_else(|| self.sessions.begin_generation(&attach.name, attach.expiry));
+        let id = match resumed {
+            Some(id) => id,
+            None => self.sessions.begin_generation(&attach.name, attach.expiry),
+        };
         self.sessions.set_user(id, user_of(cx, conn));
+
         // While storage rejects writes, a resumed session keeps its existing row, so that the
         // client can connect and free space by consuming.
         let keeps_row = resumed.is_some()
@@ -205,35 +256,36 @@ impl SessionHandler<'_> {
         let Some((persisted, subscriptions)) =
             self.sessions.attach(id, conn, &attach, keeps_row || is_restored, &mut ops)
         else {
+            debug_assert!(false, "the session was just found or created");
             return;
         };
+
         // A failover would end the stored subscriptions of a session that is no longer durable.
         let can_claim = attach.claim.is_some()
             && cx.shared.resources.storage_error().is_none()
             && (resumed.is_none() || attach.expiry.is_durable());
-        let number = can_claim.then(|| next_random(self.random) | 1);
-        let claim = self.sessions.claim(cx, id, attach.claim, number, &mut ops);
+        // The lowest bit keeps the number from being zero.
+        let claim_number = can_claim.then(|| next_random(self.random) | 1);
+        let claim = self.sessions.claim(cx, id, attach.claim, claim_number, &mut ops);
         ops.extend(match attach.will {
             Some(will) => self.store_will(cx, id, conn, &attach.name, *will, will_row),
             None => will_row.map(remove_will_op),
         });
-        let present = resumed.is_some();
-        let has_no_local = self
-            .sessions
-            .get(id)
-            .is_some_and(|session| session.subscriptions.values().any(|stored| stored.no_local));
-        let hashes_clients = cx.shared.shared_subscriptions.strategy == BalanceStrategy::HashClient;
+
         let attached = Box::new(SessionAttached {
-            present,
+            present: resumed.is_some(),
             subscriptions,
             claim,
-            publishes_at_home: has_no_local || hashes_clients,
+            publishes_at_home: self.must_publish_at_home(cx, id),
             ..SessionAttached::default()
         });
+
         if cx.shared.authorizer.set_session_owner(id, conn) {
             cx.shared.router.invalidate_matching(self.sessions.filters(id));
         }
-        self.connections.entry(conn).attach(id, false);
+        let is_waiting = false;
+        self.connections.entry(conn).attach(id, is_waiting);
+
         // The connection's own worker sends the reply. Messages go through that worker and would
         // overtake a reply from another one.
         if (persisted && !is_restored) || !ops.is_empty() {
@@ -247,9 +299,20 @@ impl SessionHandler<'_> {
         } else {
             self.on_attach_stored(cx, id, reply_to, attached);
         }
+
         if let Some(ended) = ended {
             schedule_state_removal(cx, ended);
         }
+    }
+
+    /// Returns `true` if the delivery of a client's messages depends on its session, which only the
+    /// home has.
+    fn must_publish_at_home(&self, cx: &RequestContext<'_>, id: SessionId) -> bool {
+        let has_no_local = self
+            .sessions
+            .get(id)
+            .is_some_and(|session| session.subscriptions.values().any(|stored| stored.no_local));
+        has_no_local || cx.shared.shared_subscriptions.strategy == BalanceStrategy::HashClient
     }
 
     /// Continues an attach whose write has completed. The reply waits until the messages of the
@@ -312,13 +375,21 @@ impl SessionHandler<'_> {
 
     /// Resumes a session's shared subscriptions and pending deliveries after the attach reply.
     fn resume_deliveries(&mut self, cx: &mut RequestContext<'_>, id: SessionId) {
-        let Some(session) = self.sessions.get(id) else { return };
-        let Some(conn) = session.owner else { return };
+        let Some(session) = self.sessions.get(id) else {
+            debug_assert!(false, "a session exists when its attach is confirmed");
+            return;
+        };
+        let Some(conn) = session.owner else {
+            debug_assert!(false, "a session has an owner when its attach is confirmed");
+            return;
+        };
+
         let shared = |(number, durable): (&u32, &StoredSubscription)| {
             let binding = (durable.exchange.clone(), durable.filter.clone());
             Some((*number, durable.queue()?, binding))
         };
         let shares: Vec<_> = session.subscriptions.iter().filter_map(shared).collect();
+
         let permissions = cx.shared.authorizer.permissions(conn);
         let mut ops = Vec::new();
         for (number, queue, (exchange, filter)) in shares {
@@ -329,6 +400,7 @@ impl SessionHandler<'_> {
                 self.join_share(cx, conn, number, queue);
             }
         }
+
         if !ops.is_empty() {
             let create = PendingCreate::new(ReplyTo::silent(conn), &ops);
             cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
@@ -341,6 +413,8 @@ impl SessionHandler<'_> {
         self.sessions.resume(cx, self.connections, id);
     }
 
+    /// Detaches a connection from its session, which passes to a waiting connection or goes
+    /// offline.
     pub(crate) fn detach_session(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -348,30 +422,31 @@ impl SessionHandler<'_> {
         mut detach: DetachSession,
     ) {
         let conn = reply_to.conn;
-        let Some(id) = self.connections.get_mut(conn).and_then(|c| c.detach()) else {
+        let Some(id) = self.connections.get_mut(conn).and_then(|state| state.detach()) else {
             return cx.reply(reply_to, Reply::Done);
         };
+
         self.admission().admit_detach(cx, &mut detach);
         self.queues.hold_for_session(conn, id, &detach.keep);
         self.queue_handler().remove_consumers(cx, conn);
         // The client sends blocked publishes again on its next connection.
         drop_blocked(self.blocked, cx, conn);
+
         let handover =
             detach.handover.map(|handover| Box::new((cx.shared.authorizer.epoch(), handover)));
         if !self.sessions.detach(self.commits, id, conn, handover, detach.expiry) {
             return;
         }
+
         let will_removal = self.release_will(cx, id, conn, detach.discard_will);
         self.sessions.release_claim(cx, id);
         cx.reply_when_stored(reply_to, will_removal.into_iter().collect(), Reply::Done);
-        let waiting = self.sessions.take_waiting(id);
-        if waiting.is_none() {
-            self.go_offline(cx, id, cx.shared.engine.clock_ms());
-        }
-        if let Some(waiting) = waiting {
+
+        if let Some(waiting) = self.sessions.take_waiting(id) {
             let (reply_to, attach) = *waiting;
             self.grant_session(cx, reply_to, attach);
         } else {
+            self.go_offline(cx, id, cx.shared.engine.clock_ms());
             self.timers.flush_soon(cx);
         }
     }
@@ -389,8 +464,8 @@ impl SessionHandler<'_> {
     pub(crate) fn on_session_expiry(&mut self, cx: &mut RequestContext<'_>, due: Deadline) {
         let session = self.sessions.get(SessionId(due.object));
         if let Some(session) = session.filter(|session| session.expires_ms() == Some(due.at_ms)) {
-            add(&cx.shared.counters.sessions_expired, usize::from(session.is_persisted()));
             if session.is_persisted() {
+                add(&cx.shared.counters.sessions_expired, 1);
                 super::client_events::report_expiry(cx, &session.name, session.user.as_deref());
             }
             self.end_session(cx, SessionId(due.object));
@@ -420,6 +495,7 @@ impl SessionHandler<'_> {
         self.queues.ack_held(cx, self.timers, id, ops);
         let mut session = self.sessions.end_generation(id, ops)?;
         self.end_subscriptions(cx, id, session.subscriptions.take_all(), ops);
+
         if !session.is_persisted() {
             return None;
         }
@@ -487,6 +563,7 @@ impl SessionHandler<'_> {
         let Some(session) = self.sessions.get(id) else { return false };
         let owner = session.owner;
         let Some(ended) = self.sessions.remove_subscription(id, number) else { return false };
+
         if let Some(owner) = owner {
             self.queue_handler().cancel(cx, owner, number);
             cx.shared.authorizer.release_inbox(owner, number);
@@ -525,23 +602,25 @@ impl SessionHandler<'_> {
         let steps = batch.limit_to_turn(&permissions);
         self.sessions.charge_read(cx, steps);
 
-        let authorizer = &cx.shared.authorizer;
-        let router = &cx.shared.router;
         if batch.messages.iter().any(|(_, message)| is_copy(message))
             && denies_copies(self.catalog, &permissions, plan.log)
         {
             batch.messages.retain(|(_, message)| !is_copy(message));
         }
-        let buffers = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM].into_iter();
-        let mut buffers = buffers.filter_map(|name| self.catalog.stream(name.as_bytes()));
-        if buffers.any(|buffer| buffer.logs.contains(&plan.log.0)) {
+
+        let is_sync_buffer = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM]
+            .into_iter()
+            .filter_map(|name| self.catalog.stream(name.as_bytes()))
+            .any(|buffer| buffer.logs.contains(&plan.log.0));
+        if is_sync_buffer {
             batch.messages.retain(|(_, message)| !broker_api::is_buffered_copy(&message.record));
         }
+
         self.sessions.apply_catch_up(
             cx,
             self.connections,
-            authorizer,
-            router,
+            &cx.shared.authorizer,
+            &cx.shared.router,
             self.commits,
             plan,
             batch,
@@ -574,6 +653,7 @@ impl ReadHandler<'_> {
                 state.sessions.plan_catch_up(cx, catalog, connections, &state.commits, id, reads)
             };
             let Some(plan) = plan else { return more };
+
             reads += 1;
             let batch = match plan.read(cx.engine(), cx.batches(), &cx.shared.router) {
                 Ok(batch) => batch,
@@ -584,6 +664,7 @@ impl ReadHandler<'_> {
                         let read = plan.read(engine, cache, &shared.router);
                         SessionEvent::CatchUpLoaded(Box::new((plan, read)))
                     });
+                    // `on_catch_up_loaded` continues the session.
                     return false;
                 }
                 Err(_) => continue,

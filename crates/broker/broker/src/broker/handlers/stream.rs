@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    Alter, Declared, Limit, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError,
+    Alter, ConnId, Declared, Limit, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError,
     Retention, StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
 };
 use bytes::Bytes;
@@ -125,8 +125,13 @@ impl StreamHandler<'_> {
             return cx.reject(reply_to, error);
         }
 
-        let named = streams.as_deref().filter(|streams| streams.len() <= DESCRIBE_MAX);
-        if !named.is_some_and(|named| self.look_up_remote_subjects(cx, reply_to, named, create)) {
+        let awaits_other_shards = match &streams {
+            Some(named) if named.len() <= DESCRIBE_MAX => {
+                self.look_up_remote_subjects(cx, reply_to, named, create)
+            }
+            Some(_) | None => false,
+        };
+        if !awaits_other_shards {
             self.describe_found(cx, reply_to, streams, create, &HashSet::new());
         }
     }
@@ -142,15 +147,23 @@ impl StreamHandler<'_> {
     ) {
         let mut ops = Vec::new();
         let statuses = match streams {
-            None if create && self.list_subjects(cx, reply_to) => return,
             None => {
-                let all = all_streams(self.catalog, &cx.shared.shards);
-                let names = all.iter().map(|status| &status.name);
+                // A listing that includes the stored subjects replies when it has read them.
+                let is_listing_subjects = create && self.list_subjects(cx, reply_to);
+                if is_listing_subjects {
+                    return;
+                }
+
+                let listed = all_streams(self.catalog, &cx.shared.shards);
+                let names = listed.iter().map(|status| &status.name);
                 if let Err(error) = cx.check_matching_cost(|| matched_bytes(self.catalog, names)) {
                     return cx.reject(reply_to, error);
                 }
-                all.into_iter()
-                    .filter(|it| cx.can_access_stream(self.catalog, Action::Describe, &it.name))
+                listed
+                    .into_iter()
+                    .filter(|status| {
+                        cx.can_access_stream(self.catalog, Action::Describe, &status.name)
+                    })
                     .collect()
             }
             Some(streams) if streams.len() > DESCRIBE_MAX => {
@@ -161,27 +174,35 @@ impl StreamHandler<'_> {
                 .map(|stream| match self.find_allowed(cx, &stream, create, remote, &mut ops) {
                     Ok(found) => self.status_of(cx, &found, stream),
                     Err(error) => {
-                        if error == RequestError::PermissionDenied {
-                            let name =
-                                stream_name(self.catalog, &stream).map_or(&b""[..], |name| name);
-                            cx.deny(
-                                reply_to.conn,
-                                describe_permission((Action::Describe, ResourceKind::Stream, name)),
-                            );
-                        } else if let RequestError::Limit(limit) = error {
-                            model::reached_limits::report(limit.name());
-                        }
+                        self.report_describe_error(cx, reply_to.conn, &stream, &error);
                         error_status(stream, error)
                     }
                 })
                 .collect(),
         };
+
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
             // The lookup of a view starts to capture its subject.
             self.confirmation_handler().reply_after_revocations(cx, reply_to, reply, None);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
+        }
+    }
+
+    /// Records a denial or a reached limit that only one status of a reply reports.
+    fn report_describe_error(
+        &self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        stream: &StreamRef,
+        error: &RequestError,
+    ) {
+        if *error == RequestError::PermissionDenied {
+            let name = stream_name(self.catalog, stream).map_or(&b""[..], |name| name);
+            cx.deny(conn, describe_permission((Action::Describe, ResourceKind::Stream, name)));
+        } else if let RequestError::Limit(limit) = error {
+            model::reached_limits::report(limit.name());
         }
     }
 
@@ -204,9 +225,13 @@ impl StreamHandler<'_> {
                 permissions.denies(Action::Describe, ResourceKind::Stream, name)
             })
         };
-        if !allowed(Action::Describe) && (!allowed(Action::Create) || name.is_some_and(is_hidden)) {
+        // A client that can create a stream can also describe it, unless that is denied explicitly.
+        let can_describe =
+            allowed(Action::Describe) || (allowed(Action::Create) && !name.is_some_and(is_hidden));
+        if !can_describe {
             return Err(RequestError::PermissionDenied);
         }
+
         let can_create = create && allowed(Action::Create);
         let found = self.find_or_create(cx, stream, can_create, remote, ops);
         if create
@@ -219,6 +244,9 @@ impl StreamHandler<'_> {
         found
     }
 
+    /// Returns the stream or view of a name. An unknown name becomes a view if its subject has
+    /// records. Otherwise `create` makes it a view if a stream captures the subject, or else a
+    /// stream.
     fn find_or_create(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -233,6 +261,7 @@ impl StreamHandler<'_> {
                 false => Ok(StreamOrView::Stream(view.clone())),
             };
         }
+
         // A listed view gets a row when a client asks for it, and keeps its id.
         let listed = match find_stream(self.catalog, stream) {
             Some(StreamOrView::View(view)) if self.catalog.is_listed(&view.name) => Some(view),
@@ -245,10 +274,12 @@ impl StreamHandler<'_> {
             None if !cx.shared.shards.is_home() => return Err(RequestError::NotFound),
             None => None,
         };
+
         let name = match (&listed, stream) {
             (Some(View { name, .. }), _) | (None, StreamRef::Name(name)) => name,
             (None, StreamRef::Id(_)) => return Err(RequestError::NotFound),
         };
+        // Only the default tenant has the audit stream.
         if name == AUDIT_STREAM && !cx.shared.tenant.is_empty() {
             return Err(RequestError::NotFound);
         }
@@ -260,22 +291,23 @@ impl StreamHandler<'_> {
         if name == SPOOL {
             return Err(RequestError::InvalidName);
         }
+
         let subject =
             render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?.detached();
         let target = cx.shared.router.target_stream(&subject);
-        let captured = target.is_some();
+        let is_captured = target.is_some();
         let log = match &target {
             Some(target) => target.log(&subject, None, None),
             None => cx.shared.default_stream.log(&subject, None, None),
         };
-        let holds = match cx.is_local(log) {
+        let has_records = match cx.is_local(log) {
             true => views::has_records(cx.shared.engine.as_ref(), log, &subject),
             false => listed.is_some() || remote.contains(&subject),
         };
         // A subject that is spread over several partitions has no view, which would miss most of
         // it.
-        let spread = target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
-        if !spread && (holds || (captured && create)) {
+        let is_spread = target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
+        if !is_spread && (has_records || (is_captured && create)) {
             self.admission().admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
             let view = View {
                 name: Bytes::copy_from_slice(name),
@@ -289,6 +321,7 @@ impl StreamHandler<'_> {
             renew_capture_lease(cx, &subject);
             return Ok(StreamOrView::View(view));
         }
+
         // One request creates a limited number of streams. The client asks again for the others.
         if !create || !cx.work.spend(RESOURCE_STEPS) {
             // A client is waiting for this name. Store its messages now, so that they exist when it
@@ -310,11 +343,12 @@ impl StreamHandler<'_> {
         reply_to: ReplyTo,
         declaration: &StreamDeclaration,
     ) {
-        let mut ops = Vec::new();
         let requested = StreamRef::Name(declaration.name.clone());
         if declaration.dry_run {
             let reply = match self.catalog.check_stream(declaration) {
                 Ok(_) => {
+                    // The stream does not exist, so its status starts from the empty one of an
+                    // error.
                     let mut status = error_status(requested, RequestError::NotFound);
                     status.error = None;
                     status.partitions = self.partitions(cx, declaration);
@@ -326,6 +360,8 @@ impl StreamHandler<'_> {
             };
             return cx.reply(reply_to, reply);
         }
+
+        let mut ops = Vec::new();
         match self.create_stream(cx, declaration, &mut ops) {
             Ok(stream) => {
                 let status = StreamOrView::Stream(stream).status(&cx.shared.shards, requested);
@@ -362,25 +398,31 @@ impl StreamHandler<'_> {
         if self.coordinators.is_changelog(&declaration.name) {
             return Err(RequestError::Reserved);
         }
+
         let mut retention = declaration.retention.clone();
         complete_retention(self.coordinators, &mut retention)?;
         add_partitions::check_partitions(cx, declaration.partitions)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
         self.check_stream_count(cx)?;
+
         let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
         let sessions = self.sessions_overlapping(cx, &filters);
         let partitions = self.partitions(cx, declaration) as usize;
-        let routes: usize = filters.iter().map(|f| index_memory(f) + f.memory()).sum();
-        let cursors = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
         let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
         let mut options = StreamOptions { metadata, ..declaration.options.clone() };
         let creator = || encoded_requester(cx);
         sources::resolve(self.catalog, &declaration.name, None, &mut options, creator)?;
+
+        let route_bytes: usize =
+            filters.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
+        let cursor_bytes = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
         // The metadata is in the catalog and in its row.
-        let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
-        let rules = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
-        self.admission().admit(cx, Lifetime::Shared, bytes + routes + cursors + rules)?;
+        let stream_bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
+        let rule_bytes = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
+        let bytes = stream_bytes + route_bytes + cursor_bytes + rule_bytes;
+        self.admission().admit(cx, Lifetime::Shared, bytes)?;
+
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let inherited = predecessor.map(|promoted| promoted.log);
         check_uploaded(
@@ -393,17 +435,16 @@ impl StreamHandler<'_> {
         )?;
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
+
         let mut logs = Vec::new();
         let mut create_ops = Vec::new();
         for _ in 0..self.partitions(cx, declaration) {
             let log = allocate_log(self.catalog, &mut create_ops);
-            create_ops.push(Op::CreateLog {
-                log,
-                mode: durability_of(declaration.durability),
-                first,
-            });
+            let mode = durability_of(declaration.durability);
+            create_ops.push(Op::CreateLog { log, mode, first });
             logs.push(log.0);
         }
+
         let mut stream = Stream {
             name: Bytes::copy_from_slice(&declaration.name),
             id: random_id(self.random),
@@ -421,42 +462,38 @@ impl StreamHandler<'_> {
                 details::of_stream(None, &stream)
             });
         }
+
         stream.shards = cx.shared.shards.place(&stream);
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut create_ops);
-        let old = &StreamOptions::default();
-        self.record_rule_creators(cx, &stream.name, old, &stream.options, &mut create_ops);
-        self.owners.record(
-            &cx.shared.authorizer,
-            cx.requester,
-            OwnedKind::Stream,
-            &stream.name,
-            true,
-            &mut create_ops,
-        );
-        self.sessions.open_cursors(
-            &stream,
-            &sessions,
-            first,
-            CURSORS_MAX.saturating_sub(ops.len()),
-            &mut create_ops,
-        );
-        let promoted_name = predecessor.map(|_| stream.name.clone());
+        self.record_stream_creator(cx, &stream, &mut create_ops);
+        let cursors_max = CURSORS_MAX.saturating_sub(ops.len());
+        self.sessions.open_cursors(&stream, &sessions, first, cursors_max, &mut create_ops);
+
         // Other clients can publish to the stream as soon as it is in the router, and their
         // acknowledged messages must survive even if this request fails. Submit everything that
         // recovery needs first.
-        cx.shared.scopes.add_partitions(&stream.logs);
-        let kind = Some(CrossScopeWrite::Catalog);
-        cx.shared.submit_as(kind, create_ops.clone(), WriteMode::Async, cx.worker, |result| {
-            match promoted_name {
-                Some(name) if result.is_ok() => StreamEvent::Promoted(name).into(),
-                Some(_) | None => EventKind::Noop,
-            }
-        });
+        submit_creation(cx, &stream, create_ops.clone());
         ops.extend(create_ops);
+
         // The catalog's copy shares its options with other streams.
         let stream = self.catalog.stream(&stream.name).expect("the stream was just added").clone();
         self.activate_stream(cx, &stream);
         Ok(stream)
+    }
+
+    /// Records the requester as the owner of a new stream, and as the creator of its rules.
+    fn record_stream_creator(
+        &mut self,
+        cx: &RequestContext<'_>,
+        stream: &Stream,
+        ops: &mut Vec<Op>,
+    ) {
+        let name = &stream.name;
+        self.record_rule_creators(cx, name, &StreamOptions::default(), &stream.options, ops);
+
+        let authorizer = &cx.shared.authorizer;
+        let is_durable = true;
+        self.owners.record(authorizer, cx.requester, OwnedKind::Stream, name, is_durable, ops);
     }
 
     /// Makes all components use the current definition of a stream.
@@ -494,13 +531,16 @@ impl StreamHandler<'_> {
     fn predecessor_log(&self, shared: &SharedState, filters: &[Filter]) -> Option<PredecessorLog> {
         let mut logs: BTreeSet<LogId> =
             self.catalog.views_within(filters).into_iter().map(|view| LogId(view.log)).collect();
-        if let [one] = filters
-            && !is_private(one)
-            && let Some(subject) = one.as_literal()
+        if let [filter] = filters
+            && !is_private(filter)
+            && let Some(subject) = filter.as_literal()
         {
             let log = shared.default_stream.log(&subject, None, None);
-            logs.extend(views::has_records(&*shared.engine, log, &subject).then_some(log));
+            if views::has_records(&*shared.engine, log, &subject) {
+                logs.insert(log);
+            }
         }
+
         let promoted = logs.into_iter().map(|log| {
             let end = shared.engine.bounds(log).map_or(0, |bounds| bounds.end);
             PredecessorLog { log: log.0, end_offset: end + IN_FLIGHT_OFFSETS_MAX }
@@ -519,34 +559,33 @@ impl StreamHandler<'_> {
             cx.record_change(reply_to.conn, "delete view", &view.name, String::new);
             return self.delete_view(cx, reply_to, &view.name.clone());
         }
-        match find_stream(self.catalog, stream) {
-            None => cx.reject(reply_to, RequestError::NotFound),
-            Some(StreamOrView::Stream(s)) if s.internal => {
-                cx.reject(reply_to, RequestError::Reserved)
+
+        let found = match find_stream(self.catalog, stream) {
+            None => return cx.reject(reply_to, RequestError::NotFound),
+            Some(StreamOrView::Stream(stream)) if stream.internal => {
+                return cx.reject(reply_to, RequestError::Reserved);
             }
-            Some(found) => {
-                // Deleting a view purges its records.
-                if let StreamOrView::View(_) = found
-                    && let Err(error) =
-                        check_removal(self.catalog, cx.shared, &found, &PurgeSelector::Below(None))
-                {
-                    return cx.reject(reply_to, error);
-                }
-                cx.record_change(reply_to.conn, "delete stream", found.name(), String::new);
-                let job = PendingPurge::before_removal(
-                    &*cx.shared.engine,
-                    &cx.shared.router,
-                    reply_to,
-                    &found,
-                );
-                let step = StreamEvent::Purge(Box::new(job));
-                if let StreamOrView::Stream(stream) = &found {
-                    self.relay_handler().drain_relays(cx, reply_to.conn, &stream.logs);
-                }
-                if let Some(step) = wait_for_relays(self.confirmations, cx, reply_to, step.into()) {
-                    cx.post(cx.worker, step);
-                }
-            }
+            Some(found) => found,
+        };
+        // Deleting a view purges its records.
+        if let StreamOrView::View(_) = found
+            && let Err(error) =
+                check_removal(self.catalog, cx.shared, &found, &PurgeSelector::Below(None))
+        {
+            return cx.reject(reply_to, error);
+        }
+
+        cx.record_change(reply_to.conn, "delete stream", found.name(), String::new);
+        let purge =
+            PendingPurge::before_removal(&*cx.shared.engine, &cx.shared.router, reply_to, &found);
+        let step = StreamEvent::Purge(Box::new(purge));
+
+        // Queues first get the records that are still on other shards.
+        if let StreamOrView::Stream(stream) = &found {
+            self.relay_handler().drain_relays(cx, reply_to.conn, &stream.logs);
+        }
+        if let Some(step) = wait_for_relays(self.confirmations, cx, reply_to, step.into()) {
+            cx.post(cx.worker, step);
         }
     }
 
@@ -563,6 +602,7 @@ impl StreamHandler<'_> {
             let views = self.catalog.views().filter(|view| stream.logs.contains(&view.log));
             names.extend(views.map(|view| view.name.clone()));
         }
+
         let mut changes = Vec::new();
         // A host gets this change with the catalog of the home.
         if cx.shared.shards.is_home() {
@@ -571,43 +611,57 @@ impl StreamHandler<'_> {
             }
         }
         for name in &names {
-            if let Some(view) = self.catalog.view(name).filter(|_| HAS_SHARDS) {
+            if HAS_SHARDS && let Some(view) = self.catalog.view(name) {
                 cx.shared.shards.reports().forget_view(&view.id);
             }
             self.catalog.remove_stream(name, &mut changes);
         }
         ops.extend(catalog_ops(changes));
+
         if let StreamOrView::Stream(stream) = found {
-            self.owners.remove(OwnedKind::Stream, &stream.name, ops);
-            self.record_rule_creators(cx, &stream.name, &stream.options, &<_>::default(), ops);
-            cx.shared.router.update(|router| router.clear_capture(stream.logs[0]));
-            if let Some(affected) = cx.shared.authorizer.remove_stream(&stream.name) {
-                cx.shared.reauthorize(affected);
-            }
-            for log in &stream.logs {
-                self.sessions.forget_log(LogId(*log));
-            }
-            self.consumers.remove_stream(cx, self.timers, stream, ops);
-            self.tail_readers.end_on_logs(cx, &stream.logs);
-            // A host has only the logs of its own partitions.
-            let exists = |log: &LogId| cx.shared.shards.is_home() || cx.is_local(*log);
-            ops.extend(stream.logs.iter().map(|log| LogId(*log)).filter(exists).map(Op::DropLog));
-            if stream.retention.cleanup.compacts() {
-                ops.extend(stream.logs.iter().map(|log| remove_checkpoint_op(LogId(*log))));
-            }
-            for log in &stream.logs {
-                self.checkpoints.remove_log(cx.engine(), LogId(*log), ops);
-                self.commits.on_log_deleted(|log| cx.engine().bounds(log).is_some());
-                self.compactor.forget_log(LogId(*log));
-                self.pins.forget_log(LogId(*log));
-                self.expiry.forget_log(self.timers, LogId(*log));
-            }
-            if HAS_SHARDS && !stream.shards.is_empty() {
-                self.relay_handler().on_spread_stream_removed(cx, stream, ops);
-                cx.shared.shards.remove_stream(stream);
-            }
+            self.remove_stream_state(cx, stream, ops);
         }
         names
+    }
+
+    /// Removes a deleted stream from all components, and adds the removal of its logs and rows.
+    fn remove_stream_state(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        stream: &Stream,
+        ops: &mut Vec<Op>,
+    ) {
+        self.owners.remove(OwnedKind::Stream, &stream.name, ops);
+        self.record_rule_creators(cx, &stream.name, &stream.options, &<_>::default(), ops);
+        cx.shared.router.update(|router| router.clear_capture(stream.logs[0]));
+        if let Some(affected) = cx.shared.authorizer.remove_stream(&stream.name) {
+            cx.shared.reauthorize(affected);
+        }
+
+        for log in &stream.logs {
+            self.sessions.forget_log(LogId(*log));
+        }
+        self.consumers.remove_stream(cx, self.timers, stream, ops);
+        self.tail_readers.end_on_logs(cx, &stream.logs);
+
+        // A host has only the logs of its own partitions.
+        let exists = |log: &LogId| cx.shared.shards.is_home() || cx.is_local(*log);
+        ops.extend(stream.logs.iter().map(|log| LogId(*log)).filter(exists).map(Op::DropLog));
+        if stream.retention.cleanup.compacts() {
+            ops.extend(stream.logs.iter().map(|log| remove_checkpoint_op(LogId(*log))));
+        }
+        for log in &stream.logs {
+            self.checkpoints.remove_log(cx.engine(), LogId(*log), ops);
+            self.commits.on_log_deleted(|log| cx.engine().bounds(log).is_some());
+            self.compactor.forget_log(LogId(*log));
+            self.pins.forget_log(LogId(*log));
+            self.expiry.forget_log(self.timers, LogId(*log));
+        }
+
+        if HAS_SHARDS && !stream.shards.is_empty() {
+            self.relay_handler().on_spread_stream_removed(cx, stream, ops);
+            cx.shared.shards.remove_stream(stream);
+        }
     }
 
     /// Changes the settings of a stream.
@@ -623,27 +677,29 @@ impl StreamHandler<'_> {
             }
             None => return cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::View(_)) => return cx.reject(reply_to, NO_OWN_SETTINGS),
-            Some(StreamOrView::Stream(s))
-                if s.internal
-                    && (s.name != DEFAULT_STREAM || !has_only_limits(&alter.retention)) =>
-            {
-                return cx.reject(reply_to, RequestError::Reserved);
-            }
             Some(StreamOrView::Stream(stream)) => stream,
         };
+
+        // Of the internal streams, only the default stream can be changed, and only its limits.
+        if old.internal && (old.name != DEFAULT_STREAM || !has_only_limits(&alter.retention)) {
+            return cx.reject(reply_to, RequestError::Reserved);
+        }
+
         if let Err(error) = complete_retention(self.coordinators, &mut alter.retention) {
             return cx.reject(reply_to, error);
         }
         alter.retention.rules = alter.retention.rules.or_else(|| old.retention.rules.clone());
         // Reject early, so that settings that the engine cannot store do not take effect in memory.
-        let error = cx.shared.resources.storage_error();
-        if let Some(error) = error.filter(|_| !alter.dry_run) {
+        if let Some(error) = cx.shared.resources.storage_error()
+            && !alter.dry_run
+        {
             return cx.reject(reply_to, error);
         }
         let stream = match self.altered(cx, &old, &alter) {
             Ok(stream) => stream,
             Err(error) => return cx.reject(reply_to, error),
         };
+
         let mut ops = Vec::new();
         if !alter.dry_run {
             if stream != old {
@@ -659,7 +715,10 @@ impl StreamHandler<'_> {
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);
             }
         }
-        let limits = |all: &Retention| (all.max_bytes.is_some(), all.max_per_subject);
+
+        // These limits need a measurement of the stored records, for which the reply waits.
+        let limits =
+            |retention: &Retention| (retention.max_bytes.is_some(), retention.max_per_subject);
         let is_measured_now = limits(&old.retention) != limits(&stream.retention);
         let requested = StreamRef::Name(stream.name.clone());
         let reply = Reply::Declared(Declared::Stream(Box::new(
@@ -689,8 +748,9 @@ impl TopologyHandler<'_> {
         if is_stream_queue(self.catalog, found.name()) {
             self.queue_handler().remove_queue(cx, found.name());
         }
+
+        // Other shards delete their records only for a tombstone.
         let mut ops = Vec::new();
-        let mut names = Vec::new();
         match &found {
             StreamOrView::Stream(stream) if !stream.shards.is_empty() => {
                 ops.extend(tombstone(&StreamRow::Stream(stream.clone())));
@@ -700,23 +760,35 @@ impl TopologyHandler<'_> {
             }
             StreamOrView::Stream(_) | StreamOrView::View(_) => {}
         }
+
+        let mut names = Vec::new();
         if let StreamOrView::Stream(stream) = &found {
             // Also delete the views that predate the stream, because their readers have offsets in
             // its logs.
             let views: Vec<View> =
                 self.catalog.views_within(&stream.filters).into_iter().cloned().collect();
             for view in views {
-                names.extend(self.stream_handler().take_stream(
-                    cx,
-                    &StreamOrView::View(view),
-                    &mut ops,
-                ));
+                let view = StreamOrView::View(view);
+                names.extend(self.stream_handler().take_stream(cx, &view, &mut ops));
             }
         }
+
         names.extend(self.stream_handler().take_stream(cx, &found, &mut ops));
         self.coordinators.on_streams_deleted(cx, self.timers, &names, &mut ops);
         cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
     }
+}
+
+/// Submits the write that creates a stream. A promotion is announced when it has succeeded.
+fn submit_creation(cx: &RequestContext<'_>, stream: &Stream, ops: Vec<Op>) {
+    let promoted_name = stream.predecessor.map(|_| stream.name.clone());
+    cx.shared.scopes.add_partitions(&stream.logs);
+
+    let kind = Some(CrossScopeWrite::Catalog);
+    cx.shared.submit_as(kind, ops, WriteMode::Async, cx.worker, |result| match promoted_name {
+        Some(name) if result.is_ok() => StreamEvent::Promoted(name).into(),
+        Some(_) | None => EventKind::Noop,
+    });
 }
 
 /// Resolves the partition to purge, and records the purge in the audit log.
@@ -776,15 +848,11 @@ fn has_only_limits(retention: &Retention) -> bool {
 /// stored too.
 pub(crate) fn renew_capture_lease(cx: &RequestContext<'_>, subject: &Subject) {
     let until = cx.now.unix_ms + LEASE_MS;
-    let known = {
-        let router = cx.shared.router.read();
-        router.lease_of(subject)
-    };
-    let lease = known.or_else(|| {
-        let bytes = lease_memory(subject);
-        let has_memory = bytes <= available(cx.budget(), Priority::Bulk);
-        has_memory.then(|| cx.shared.router.update(|router| router.lease(subject)))?
-    });
+    let mut lease = cx.shared.router.read().lease_of(subject);
+    if lease.is_none() && lease_memory(subject) <= available(cx.budget(), Priority::Bulk) {
+        lease = cx.shared.router.update(|router| router.lease(subject));
+    }
+
     if cx.shared.router.has_unannounced_revocations() {
         // Any event makes the worker tell the publishers.
         cx.shared.post(cx.worker, EventKind::Noop);

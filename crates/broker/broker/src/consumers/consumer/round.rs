@@ -13,7 +13,7 @@ use crate::consumers::key_order::KeyHash;
 use crate::consumers::pending::{Holder, NEVER, PENDING_BYTES};
 use crate::consumers::pulls::{FlowWindow, WaitingPull, next_heartbeat};
 use crate::consumers::reader::{ReadOutput, ReadPlan, ReadPosition, removals};
-use crate::consumers::receivers::{Receiver, ReceiverLookup, Receivers, address_of};
+use crate::consumers::receivers::{OutputKind, Receiver, ReceiverLookup, Receivers, address_of};
 use crate::context::Context;
 use crate::context::timers::add_ms;
 use crate::drops::{DropKind, DropSite, count_drops};
@@ -68,6 +68,7 @@ impl Consumer {
         let clock_ms = round.clock_ms;
         let unix_ms = round.cx.now().unix_ms;
         self.round += 1;
+
         self.handle_ack_deadlines(round);
         self.pin.take_if(|pin| pin.until_ms <= clock_ms);
         if let Some(throttle) = &mut self.throttle {
@@ -79,31 +80,37 @@ impl Consumer {
             self.handle_pull_deadlines(round);
         }
         let can_push = self.update_binding(round);
+
         if self.inactive_at(clock_ms, unix_ms) <= clock_ms {
             if self.pulls.is_empty() {
                 return RoundStart::Expired;
             }
+            // Waiting requests keep the consumer alive only while their inboxes have subscribers.
             self.drop_abandoned_pulls(round.lookup, ROUND_RECORDS);
             self.active_ms = clock_ms;
         }
+
         if self.pause_ms(unix_ms) > 0 {
             self.end_no_wait_pulls(round);
             return RoundStart::Idle;
         }
-        let most = if self.is_paced() { PACED_RECORDS } else { ROUND_RECORDS };
-        let credit = if can_push { most } else { self.pulls.credit(most) };
-        if self.resume_ms().is_some() {
+
+        let round_max = if self.is_paced() { PACED_RECORDS } else { ROUND_RECORDS };
+        let credit = if can_push { round_max } else { self.pulls.credit(round_max) };
+        let is_throttled = self.resume_ms().is_some();
+        if is_throttled || credit == 0 {
             return RoundStart::Idle;
         }
-        let Some(bounds) = round.cx.engine().bounds(self.log()).filter(|_| credit > 0) else {
-            return RoundStart::Idle;
-        };
+        let Some(bounds) = round.cx.engine().bounds(self.log()) else { return RoundStart::Idle };
+
+        // Records that the log has removed count against the pending limit until a read finds them.
         let room = self.pending_room(round.cx);
         let mut suspects = Vec::new();
         if room == 0 || self.acks.lowest().is_some_and(|lowest| lowest < bounds.first) {
             suspects = self.suspects(&bounds);
             self.checked_removals = removals(&bounds);
         }
+
         let redeliveries: Vec<u64> = self.acks.ready().take(credit).collect();
         let limit = room.min(credit - redeliveries.len());
         RoundStart::Read(ReadPlan { redeliveries, limit, ..self.plan(suspects, unix_ms) })
@@ -121,16 +128,18 @@ impl Consumer {
         limit.saturating_sub(self.acks.len()).min(affordable.max(guaranteed))
     }
 
+    /// Makes overdue records ready for redelivery, unless they have reached the delivery limit.
     fn handle_ack_deadlines(&mut self, round: &mut Round<'_, impl Context>) {
         for _ in 0..ROUND_RECORDS {
             let Some((offset, record)) = self.acks.take_due(round.clock_ms) else { return };
-            self.active_ms = match self.push_config() {
-                Some(_) => self.active_ms,
-                None => self.active_ms.max(record.deadline_ms),
-            };
+            // A client that pulls counts as active for the whole acknowledgement wait.
+            if self.push_config().is_none() {
+                self.active_ms = self.active_ms.max(record.deadline_ms);
+            }
             if self.config.max_deliveries.is_none_or(|max| record.deliveries < max) {
                 continue;
             }
+
             match self.holds_records {
                 true => self.acks.exhaust(offset),
                 false => self.acks.abandon(offset),
@@ -163,9 +172,11 @@ impl Consumer {
                 self.end_pull(round, pull, PullEnd::Expired);
                 continue;
             }
+
             if pull.heartbeat_ms <= round.clock_ms {
                 let receivers = self.receivers_of(round, &mut pull);
                 if !receivers.has_interest() {
+                    // The client has unsubscribed from its inbox, so the request is dropped.
                     self.active_ms = round.clock_ms;
                     continue;
                 }
@@ -191,7 +202,10 @@ impl Consumer {
     ) -> Option<(Inbox, Receivers)> {
         let receivers = self.subscribers(round.lookup)?;
         round.effects.is_denied |= receivers.is_denied;
-        let to = self.push_config().filter(|_| receivers.has_interest())?.to.clone();
+        if !receivers.has_interest() {
+            return None;
+        }
+        let to = self.push_config()?.to.clone();
         Some((to, receivers))
     }
 
@@ -199,20 +213,25 @@ impl Consumer {
     /// Returns `true` if a record can be pushed now.
     fn update_binding(&mut self, round: &mut Round<'_, impl Context>) -> bool {
         let Some((to, receivers)) = self.push_receivers(round) else {
+            // Inactivity is measured from the loss of the last subscriber.
             if self.binding.take().is_some() {
                 self.active_ms = round.clock_ms;
             }
             return false;
         };
+
+        // A stopped consumer tells each new subscriber the reason once, and sends no heartbeats.
         if self.is_stopped() {
             let binding = PushBinding { window: FlowWindow::default(), heartbeat_ms: NEVER };
-            if self.binding.replace(Box::new(binding)).is_none() {
+            let was_bound = self.binding.replace(Box::new(binding)).is_some();
+            if !was_bound {
                 let reason = PullEnd::PartitionsAdded;
                 let status = ConsumerOutput::PullEnded { reason, records: 0, bytes: 0 };
                 self.send_status(round.cx, &to, &receivers, status);
             }
             return false;
         }
+
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
         let heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
         let new = || Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms });
@@ -222,10 +241,13 @@ impl Consumer {
             self.send_status(round.cx, &to, &receivers, self.heartbeat());
             self.ask_for_acks(round, &to, &receivers);
         }
+
         if !receivers.is_ready {
             round.effects.paused.extend(&receivers.paused);
         }
-        self.count_pushed(round, &to, &receivers, 0) && receivers.is_ready
+        // Counting no bytes still sends a flow control request that is due.
+        let is_window_open = self.count_pushed(round, &to, &receivers, 0);
+        is_window_open && receivers.is_ready
     }
 
     /// Sends a flow control request, if its answer would acknowledge pending records.
@@ -253,7 +275,11 @@ impl Consumer {
         bytes: u64,
     ) -> bool {
         let has_flow_control = self.push_config().is_some_and(|push| push.flow_control);
-        let Some(binding) = self.binding.as_mut().filter(|_| has_flow_control) else { return true };
+        if !has_flow_control {
+            return true;
+        }
+        let Some(binding) = &mut self.binding else { return true };
+
         let is_due = binding.window.add(bytes, self.sequence);
         let is_open = !binding.window.is_full();
         if is_due {
@@ -268,50 +294,19 @@ impl Consumer {
         round: &mut Round<'_, impl Context>,
         output: ReadOutput,
     ) -> bool {
+        // The consumer was reset, reconfigured or paused during the read, so it must plan again.
         if !self.is_current(&output) || self.pause_ms(round.cx.now().unix_ms) > 0 {
             return true;
         }
-        let ReadOutput { mut position, redeliveries, records, removed, is_exact, .. } = output;
-        removed.iter().for_each(|offset| self.settle(*offset, &mut round.effects));
-        let from = self.position.next;
-        let sequence = self.sequence;
-        let mut undelivered = records.len();
-        let backlog = position.backlog();
-        let candidate = |(offset, message), undelivered: usize| Candidate {
-            offset,
-            message,
-            backlog: backlog + undelivered as u64,
-        };
-        let push = self.push_receivers(round);
-        let mut skipped = Vec::new();
-        let mut deliver = |consumer: &mut Self, candidate| {
-            // Only a round that has delivered a record is followed by another one.
-            let is_turn_over = round.cx.turn_steps().is_spent() && consumer.sequence > sequence;
-            !is_turn_over && consumer.deliver(round, push.as_ref(), candidate, &mut skipped)
-        };
-        let mut is_open = true;
-        for record in redeliveries {
-            if is_open && self.acks.is_ready(record.0) {
-                is_open = deliver(self, candidate(record, undelivered));
-            }
+
+        let old_next = self.position.next;
+        let old_sequence = self.sequence;
+        let has_removed = !output.removed.is_empty();
+        for offset in &output.removed {
+            self.settle(*offset, &mut round.effects);
         }
-        for record in records {
-            let offset = record.0;
-            let key = self.config.is_ordered_by_key.then(|| KeyHash::of(&record.1.record));
-            let is_taken = is_open
-                && (key.is_some_and(|key| self.acks.hold_back(offset, key, self.sequence + 1))
-                    || deliver(self, candidate(record, undelivered - 1)));
-            if !is_taken {
-                position.rewind(offset, undelivered, is_exact);
-                break;
-            }
-            if let Some(key) = key {
-                self.acks.set_key(offset, key);
-            }
-            undelivered -= 1;
-        }
-        skipped.into_iter().rev().for_each(|pull| self.pulls.push_front(pull));
-        self.advance(position, &mut round.effects);
+        self.deliver_output(round, output);
+
         let has_more = self.position.backlog() > 0 || self.acks.ready().len() > 0;
         let can_deliver = self.acks.ready().len() > 0 || self.pending_room(round.cx) > 0;
         // Records that are held back can keep a consumer at its pending limit for a long time.
@@ -320,10 +315,67 @@ impl Consumer {
         if is_exhausted && self.phase != (Phase::Reading { again: true }) {
             self.end_no_wait_pulls(round);
         }
+
         let has_moved =
-            self.position.next > from || self.sequence > sequence || !removed.is_empty();
+            self.position.next > old_next || self.sequence > old_sequence || has_removed;
         // Requests can also have arrived after the read was planned. They wake the consumer.
         has_more && has_moved && can_deliver && self.has_demand()
+    }
+
+    /// Delivers the redeliveries and then the new records of a read, until one cannot be sent.
+    /// The position moves to the first new record that was not taken.
+    #[inline]
+    fn deliver_output(&mut self, round: &mut Round<'_, impl Context>, output: ReadOutput) {
+        let ReadOutput { mut position, redeliveries, records, is_exact, .. } = output;
+        let unread = position.backlog();
+        let mut undelivered = records.len();
+
+        let old_sequence = self.sequence;
+        let push = self.push_receivers(round);
+        let mut skipped_pulls = Vec::new();
+        let mut try_deliver = |consumer: &mut Self, candidate: Candidate| {
+            // Only a round that has delivered a record is followed by another one.
+            let is_turn_over = round.cx.turn_steps().is_spent() && consumer.sequence > old_sequence;
+            !is_turn_over && consumer.deliver(round, push.as_ref(), candidate, &mut skipped_pulls)
+        };
+
+        let mut can_send = true;
+        for (offset, message) in redeliveries {
+            // The record can have been acknowledged during the read.
+            if can_send && self.acks.is_ready(offset) {
+                let backlog = unread + undelivered as u64;
+                can_send = try_deliver(self, Candidate { offset, message, backlog });
+            }
+        }
+
+        for (offset, message) in records {
+            let key = self.config.is_ordered_by_key.then(|| KeyHash::of(&message.record));
+            let is_taken = if !can_send {
+                false
+            } else if let Some(key) = key
+                && self.acks.hold_back(offset, key, self.sequence + 1)
+            {
+                // The record is now pending, and waits for an earlier one with its key.
+                true
+            } else {
+                let backlog = unread + (undelivered - 1) as u64;
+                try_deliver(self, Candidate { offset, message, backlog })
+            };
+            if !is_taken {
+                position.rewind(offset, undelivered, is_exact);
+                break;
+            }
+
+            if let Some(key) = key {
+                self.acks.set_key(offset, key);
+            }
+            undelivered -= 1;
+        }
+
+        for pull in skipped_pulls.into_iter().rev() {
+            self.pulls.push_front(pull);
+        }
+        self.advance(position, &mut round.effects);
     }
 
     /// Delivers a record, unless it must wait or has no receiver. Returns `true` if it was sent.
@@ -334,18 +386,26 @@ impl Consumer {
         candidate: Candidate,
         skipped: &mut Vec<WaitingPull>,
     ) -> bool {
+        // The original pace applies to first deliveries of records that are older than the
+        // consumer.
         let record = &candidate.message.record;
         let is_replayed = self.config.original_pace
             && record.timestamp_ms <= self.created_ms
             && candidate.offset >= self.position.next;
         let replayed_ms = is_replayed.then_some(record.timestamp_ms);
-        let bytes = self.config.max_rate.map_or(0, |_| record.size() as u64 + RECORD_OVERHEAD);
-        let is_sent = (!self.is_paced()
-            || self.throttle.get_or_insert_default().admit(replayed_ms, round.clock_ms))
-            && match push {
-                Some((to, receivers)) => self.push(round, to, receivers, candidate),
-                None => self.answer_pull(round, candidate, skipped),
-            };
+        if self.is_paced() {
+            let throttle = self.throttle.get_or_insert_default();
+            if !throttle.admit(replayed_ms, round.clock_ms) {
+                return false;
+            }
+        }
+
+        let has_rate_limit = self.config.max_rate.is_some();
+        let bytes = if has_rate_limit { record.size() as u64 + RECORD_OVERHEAD } else { 0 };
+        let is_sent = match push {
+            Some((to, receivers)) => self.push(round, to, receivers, candidate),
+            None => self.answer_pull(round, candidate, skipped),
+        };
         if is_sent && let Some(throttle) = &mut self.throttle {
             throttle.count(&self.config, bytes, replayed_ms, round.clock_ms);
         }
@@ -360,11 +420,13 @@ impl Consumer {
         if passed.is_empty() {
             return;
         }
+
         effects.is_changed = true;
         let is_unacknowledged = self.config.ack_policy == AckPolicy::None;
         if is_unacknowledged && self.sequence > self.ack_floor.sequence {
             self.raise_floor(passed.start, effects);
         }
+        // No acknowledgement will release these records, or those that a snapshot has skipped.
         if is_unacknowledged || passed.start < self.position.snapshot_end {
             effects.release(passed);
         }
@@ -385,21 +447,26 @@ impl Consumer {
         if !is_open || !receivers.is_ready {
             return false;
         }
+
         let chosen = self.authorized(round, receivers, &candidate.message);
         if chosen.is_empty() {
             round.effects.is_denied = true;
             return false;
         }
+
         let offset = candidate.offset;
         let message = self.envelop(to, candidate, None);
         let bytes = message.record.size() as u64 + RECORD_OVERHEAD;
-        let holder = chosen.iter().find(|one| one.is_member).map(|one| Holder::of(one.conn, 0));
+        let member = chosen.iter().find(|receiver| receiver.is_member);
+        let holder = member.map(|member| Holder::of(member.conn, 0));
         self.send_record(round, offset, message, &chosen, holder.unwrap_or_default());
+
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
         if let Some(binding) = &mut self.binding {
             binding.heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
         }
         self.count_pushed(round, to, receivers, bytes);
+        // Asking at half of the pending limit lets the answer arrive before delivery has to stop.
         if self.config.max_pending.is_some_and(|max| 2 * self.acks.len() >= max as usize) {
             self.ask_for_acks(round, to, receivers);
         }
@@ -416,16 +483,19 @@ impl Consumer {
     ) -> bool {
         while let Some(mut pull) = self.pulls.pop() {
             let pin = self.pin.as_ref().map(|pin| pin.id);
-            if pull.request.pin.is_some_and(|own| Some(own) != pin) {
+            if pull.request.pin.is_some() && pull.request.pin != pin {
                 self.end_pull(round, pull, PullEnd::PinMismatch);
                 continue;
             }
+
+            // Requests without a pin wait while another client is pinned.
             let backlog = candidate.backlog + 1;
             let pending = self.acks.len() as u64;
             if pull.request.pin != pin || !pull.reaches_threshold(backlog, pending) {
                 skipped.push(pull);
                 continue;
             }
+
             let receivers = self.receivers_of(round, &mut pull);
             if !receivers.is_ready && receivers.has_interest() {
                 round.effects.paused.extend(&receivers.paused);
@@ -434,27 +504,29 @@ impl Consumer {
             }
             let chosen = self.authorized(round, &receivers, &candidate.message);
             if chosen.is_empty() {
+                // No subscriber of the inbox can receive the record, so the request is dropped.
                 self.active_ms = round.clock_ms;
                 continue;
             }
+
+            // A record near its delivery limit must be the only one that the request gets.
             let is_alone = pull.request.delivery_limit.is_some_and(|limit| {
-                let earlier = self.acks.get(candidate.offset).map_or(0, |record| record.deliveries);
-                is_delivered_alone(earlier.saturating_add(1), limit)
+                is_delivered_alone(self.acks.next_delivery(candidate.offset), limit)
             });
             if is_alone && (pull.has_delivered || pull.request.has_others) {
                 self.end_pull(round, pull, PullEnd::NoRecords);
                 continue;
             }
-            if let Some(bytes) = pull.request.bytes {
-                let copy = Candidate { message: candidate.message.clone(), ..candidate };
-                let message = self.envelop(&pull.request.to, copy, None);
-                let size = round.lookup.size(&message, round.cx.now().unix_ms);
-                if size > bytes {
+
+            if let Some(byte_credit) = pull.request.bytes {
+                let size = self.delivered_size(round, &pull.request.to, &candidate);
+                if size > byte_credit {
                     self.end_pull(round, pull, PullEnd::TooLarge);
                     continue;
                 }
-                pull.request.bytes = Some(bytes - size);
+                pull.request.bytes = Some(byte_credit - size);
             }
+
             pull.request.pin = self.assign_pin(round);
             let offset = candidate.offset;
             let message = self.envelop(&pull.request.to, candidate, pull.request.pin);
@@ -466,6 +538,18 @@ impl Consumer {
         false
     }
 
+    /// Returns the size of a record with its envelope, which counts against a request's bytes.
+    fn delivered_size(
+        &self,
+        round: &Round<'_, impl Context>,
+        to: &Inbox,
+        candidate: &Candidate,
+    ) -> u64 {
+        let copy = Candidate { message: candidate.message.clone(), ..*candidate };
+        let message = self.envelop(to, copy, None);
+        round.lookup.size(&message, round.cx.now().unix_ms)
+    }
+
     /// Queues a pull request again after it has got a record, unless its credit is used up or that
     /// record must stay alone.
     fn after_answer(
@@ -474,10 +558,13 @@ impl Consumer {
         mut pull: WaitingPull,
         is_alone: bool,
     ) {
+        debug_assert!(pull.request.records > 0, "a waiting request has credit for a record");
         pull.request.records -= 1;
         pull.has_delivered = true;
         self.active_ms = round.clock_ms;
+
         match (pull.request.records, pull.request.bytes) {
+            // The client can tell that its credit is used up, so the request ends without a status.
             (0, None) | (_, Some(0)) => {}
             (0, Some(_)) => self.end_pull(round, pull, PullEnd::Completed),
             _ if is_alone => self.end_pull(round, pull, PullEnd::NoRecords),
@@ -520,9 +607,12 @@ impl Consumer {
     fn envelop(&self, to: &Inbox, candidate: Candidate, pin: Option<u64>) -> Arc<Message> {
         let Candidate { offset, mut message, backlog } = candidate;
         let Some(Message { address, record, envelope, .. }) = Arc::get_mut(&mut message) else {
+            // The message is shared, so the call is repeated with a private copy.
             let copy = Message::new(message.address.clone(), message.record.clone(), None);
             return self.envelop(to, Candidate { offset, message: Arc::new(copy), backlog }, pin);
         };
+
+        // The message goes to the inbox. Its subject and retain flag move into the envelope.
         let subject = match std::mem::replace(address, address_of(to)) {
             Address::Subject(_, subject) => subject,
             Address::Queue(_) => to.subject.clone(),
@@ -531,16 +621,18 @@ impl Consumer {
         if let Some(properties) = &mut record.properties {
             properties.reply_to = None;
         }
-        let omitted = self.config.headers_only.then(|| record.value.take().unwrap_or_default());
+        let omitted = if self.config.headers_only {
+            Some(record.value.take().unwrap_or_default())
+        } else {
+            None
+        };
+
         let delivery = ConsumedRecord {
             retain,
             subject,
             offset,
             sequence: self.sequence + 1,
-            deliveries: self
-                .acks
-                .get(offset)
-                .map_or(1, |record| record.deliveries.saturating_add(1)),
+            deliveries: self.acks.next_delivery(offset),
             backlog,
             omitted_bytes: omitted.map(|payload| payload.len() as u64),
             pin,
@@ -555,6 +647,7 @@ impl Consumer {
         Box::new(ConsumerEnvelope { consumer, partitions, output })
     }
 
+    /// Sends a record, and makes it pending if the consumer expects acknowledgements.
     fn send_record(
         &mut self,
         round: &mut Round<'_, impl Context>,
@@ -565,15 +658,19 @@ impl Consumer {
     ) {
         let deliveries = self.acks.get(offset).map_or(0, |record| record.deliveries);
         self.sequence += 1;
-        self.first_deliveries += u64::from(deliveries == 0);
+        if deliveries == 0 {
+            self.first_deliveries += 1;
+        }
         self.delivered_ms = Some(round.cx.now().unix_ms);
+
         if self.config.ack_policy != AckPolicy::None {
             let deadline_ms = self.ack_deadline(round.clock_ms, deliveries.saturating_add(1));
             self.acks.deliver(offset, self.sequence, deadline_ms, holder);
         }
         round.effects.is_changed = true;
+
         for receiver in receivers {
-            receiver.send(round.cx, message.clone(), true);
+            receiver.send(round.cx, message.clone(), OutputKind::Record);
             round.last_worker = Some(receiver.conn.worker);
         }
         round.cx.counters().add_deliveries(&message, receivers.len());
@@ -589,7 +686,9 @@ impl Consumer {
         let record = Record { timestamp_ms: cx.now().unix_ms, ..Record::default() };
         let envelope = Some(self.envelope(status));
         let message = Arc::new(Message { envelope, ..Message::new(address_of(to), record, None) });
-        receivers.choose(self.sequence).for_each(|to| to.send(cx, message.clone(), false));
+        for receiver in receivers.choose(self.sequence) {
+            receiver.send(cx, message.clone(), OutputKind::Status);
+        }
     }
 
     fn end_pull(
@@ -630,6 +729,7 @@ impl Consumer {
         round: &mut Round<'_, impl Context>,
         reason: PullEnd,
     ) {
+        // A new round number invalidates the receivers that the requests have cached.
         self.round += 1;
         self.end_all_pulls(round, reason);
     }

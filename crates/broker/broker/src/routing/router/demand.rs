@@ -25,9 +25,11 @@ impl SubjectRouter {
         }
     }
 
+    /// Counts the entries whose filters overlap the subjects of a stream.
     fn receivers_of(&self, subjects: Vec<StreamSubjects>) -> StreamDemand {
         let mut stream = StreamDemand::default();
         for captured in &subjects {
+            // An exchange without entries has no index.
             let Some(routes) = self.exchanges.get(&captured.exchange) else { continue };
             let mut add = |items: Items<'_, RouteTarget>| {
                 items.for_each(|target| stream.count(target.demand(), 1));

@@ -55,44 +55,81 @@ pub(crate) struct Layout {
     pub(crate) retiring: Option<ShardId>,
 }
 
+/// A possible move. The fields are ordered so that the greatest value is the most useful move.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CandidateMove {
+    leaves_retiring_shard: bool,
+    /// How many more partitions of the stream the old shard has than the new one.
+    excess: u128,
+    weight: u64,
+    log: LogId,
+    to: ShardId,
+}
+
+/// The sum of a value over the partitions of each shard.
+struct ShardTotals(BTreeMap<ShardId, u128>);
+
+impl ShardTotals {
+    fn new(partitions: &[PartitionLoad], value: fn(&PartitionLoad) -> u64) -> Self {
+        let mut sums = BTreeMap::<ShardId, u128>::new();
+        for partition in partitions {
+            *sums.entry(partition.shard).or_default() += u128::from(value(partition));
+        }
+        Self(sums)
+    }
+
+    fn of(&self, shard: ShardId) -> u128 {
+        self.0.get(&shard).copied().unwrap_or(0)
+    }
+}
+
 impl Layout {
     /// Applies the most useful move, and returns the partition with its new shard.
     pub(crate) fn next_move(&mut self) -> Option<PartitionLoad> {
-        let sum = |partitions: &[PartitionLoad], value: fn(&PartitionLoad) -> u64| {
-            let mut sums = BTreeMap::<ShardId, u128>::new();
-            for partition in partitions {
-                *sums.entry(partition.shard).or_default() += u128::from(value(partition));
-            }
-            move |shard: ShardId| sums.get(&shard).copied().unwrap_or(0)
-        };
-        let load = sum(&self.partitions, |one| one.weight.saturating_add(1));
+        // An empty partition adds to the load too.
+        let loads =
+            ShardTotals::new(&self.partitions, |partition| partition.weight.saturating_add(1));
         let mut moves = Vec::new();
-        for stream in self.partitions.chunk_by(|one, next| one.stream == next.stream) {
-            let count = sum(stream, |_| 1);
-            for one in stream {
-                let fitting =
-                    self.targets.iter().filter(|(_, room)| **room > one.bytes).map(|(to, _)| *to);
-                let Some(to) = fitting.min_by_key(|to| (count(*to), load(*to), Reverse(*to)))
-                else {
-                    continue;
-                };
-                let excess = count(one.shard).saturating_sub(count(to));
-                let lowers_peak = one.weight >= WEIGHT_MIN
-                    && load(one.shard) >= load(to) + u128::from(one.weight) * 3 / 2;
-                let is_useful = excess >= 2 || (excess == 1 && lowers_peak && to > one.shard);
-                let must_go = Some(one.shard) == self.retiring;
-                if must_go || (one.can_move && is_useful) {
-                    moves.push((must_go, excess, one.weight, one.log, to));
-                }
-            }
+        for stream in self.partitions.chunk_by(|a, b| a.stream == b.stream) {
+            let counts = ShardTotals::new(stream, |_| 1);
+            moves.extend(
+                stream.iter().filter_map(|partition| self.useful_move(partition, &counts, &loads)),
+            );
         }
-        let (.., log, to) = moves.into_iter().max()?;
-        let moved = self.partitions.iter_mut().find(|one| one.log == log)?;
-        moved.shard = to;
+        let best = moves.into_iter().max()?;
+
+        let moved = self.partitions.iter_mut().find(|partition| partition.log == best.log)?;
+        moved.shard = best.to;
         moved.can_move = false;
-        // The shards can share their nodes.
-        self.targets.values_mut().for_each(|room| *room = room.saturating_sub(moved.bytes));
+        // The shards can share their nodes, so the copy can take room from all of them.
+        for room in self.targets.values_mut() {
+            *room = room.saturating_sub(moved.bytes);
+        }
         Some(*moved)
+    }
+
+    /// Returns the best move of a partition, or `None` if it should stay or no shard has room.
+    /// `counts` has the numbers of its stream's partitions, and `loads` the weights of all streams.
+    fn useful_move(
+        &self,
+        partition: &PartitionLoad,
+        counts: &ShardTotals,
+        loads: &ShardTotals,
+    ) -> Option<CandidateMove> {
+        let PartitionLoad { log, shard: from, bytes, weight, can_move, .. } = *partition;
+        let with_room = self.targets.iter().filter(|(_, room)| **room > bytes).map(|(to, _)| *to);
+        let to = with_room.min_by_key(|to| (counts.of(*to), loads.of(*to), Reverse(*to)))?;
+
+        // With an excess of 1, the shards only swap their counts, so the stream stays as even.
+        let excess = counts.of(from).saturating_sub(counts.of(to));
+        let lowers_peak =
+            weight >= WEIGHT_MIN && loads.of(from) >= loads.of(to) + u128::from(weight) * 3 / 2;
+        let is_to_newer_shard = to > from;
+        let is_useful = excess >= 2 || (excess == 1 && lowers_peak && is_to_newer_shard);
+
+        let leaves_retiring_shard = Some(from) == self.retiring;
+        let should_move = leaves_retiring_shard || (can_move && is_useful);
+        should_move.then_some(CandidateMove { leaves_retiring_shard, excess, weight, log, to })
     }
 }
 

@@ -175,7 +175,9 @@ impl MoveRun {
         | MoveStage::Frozen { sweeps_until_expiry: sweeps, .. }) = &mut self.stage;
         *sweeps = sweeps.saturating_sub(1);
 
-        self.stalled_sweeps += u32::from(self.problem.is_some() || !self.has_backlog());
+        if self.problem.is_some() || !self.has_backlog() {
+            self.stalled_sweeps += 1;
+        }
     }
 
     /// Returns the reason if the move has not come closer to its end for a long time.

@@ -69,9 +69,14 @@ impl<T> Confirmations<T> {
     pub(crate) fn wait_for(&mut self, now: Instant, conn: ConnId, logs: Vec<AwaitedRelay>) {
         let waiter = self.waiters.entry(conn).or_insert_with(|| {
             self.bytes += ENTRY_BYTES;
-            let (logs, confirmations) = Default::default();
-            Waiter { logs, confirmations, deadline: now + WAIT_MAX, is_incomplete: false }
+            Waiter {
+                logs: Vec::new(),
+                confirmations: Vec::new(),
+                deadline: now + WAIT_MAX,
+                is_incomplete: false,
+            }
         });
+
         let before = waiter.memory();
         if self.bytes + size_of_val(&logs[..]) > BYTES_MAX {
             waiter.is_incomplete = true;
@@ -104,13 +109,17 @@ impl<T> Confirmations<T> {
     ) -> Vec<(ReplyTo, Option<T>)> {
         let mut due = Vec::new();
         self.waiters.retain(|_, waiter| {
+            debug_assert!(self.bytes >= waiter.memory(), "the total includes every waiter");
             self.bytes -= waiter.memory();
+            // One awaited relay keeps the connection waiting, so the check stops at it.
             while waiter.logs.pop_if(|relay| !is_awaited(*relay)).is_some() {}
+
             let is_started = waiter.logs.is_empty() && !waiter.is_incomplete;
             if !is_started && now < waiter.deadline {
                 self.bytes += waiter.memory();
                 return true;
             }
+
             let confirmations = waiter.confirmations.drain(..);
             due.extend(confirmations.map(|(to, next)| (to, is_started.then_some(next))));
             false

@@ -152,8 +152,12 @@ impl RelayEnd {
 
     /// Returns the channel on which a step can be sent now.
     pub(crate) fn idle_channel(&self) -> Option<TenantChannel> {
-        let is_idle = |channel: &TenantChannel| self.sending.is_none_or(|(on, _)| on != *channel);
-        self.sends_on.filter(is_idle).filter(|_| !self.is_writing && !self.is_in_doubt)
+        if self.is_writing || self.is_in_doubt {
+            return None;
+        }
+        let channel = self.sends_on?;
+        let is_idle = self.sending.is_none_or(|(busy_channel, _)| busy_channel != channel);
+        is_idle.then_some(channel)
     }
 
     /// Returns `true` if the other end is reachable and takes records.
@@ -180,8 +184,8 @@ impl RelayEnd {
         self.is_kept && offset >= self.position && !is_received()
     }
 
-    /// Passes the received records at the position, and returns the next read if the log has
-    /// further records below `end`.
+    /// Advances the position past the records that came from the other end, which must not be sent
+    /// back. Returns the next read if the log has further records below `end`.
     pub(crate) fn next_read(&mut self, log: LogId, mut end: u64) -> Option<StepRead> {
         let first = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
         let mut skipped = Vec::new();
@@ -191,11 +195,13 @@ impl RelayEnd {
             } else if offsets.start <= self.position {
                 self.position = offsets.end;
             } else if skipped.len() == STEP_MARKS {
+                // The step cannot skip another mark, so it ends before this one.
                 end = offsets.start;
             } else {
                 skipped.push(offsets.clone());
             }
         }
+
         // A full partition can have room for some records, but a step is stored as a whole.
         let records_max = if self.is_peer_full { 1 } else { STEP_RECORDS };
         let offsets = self.position..end;
@@ -208,8 +214,11 @@ impl RelayEnd {
         else {
             return false;
         };
+
+        // A step that did not fit is repeated with a single record, without waiting for a sweep.
         let can_shrink = ack.is_full && !self.is_peer_full && records > 1;
-        self.sending = (ack.is_refused && !can_shrink).then_some((channel, Sending::Failed));
+        let has_failed = ack.is_refused && !can_shrink;
+        self.sending = if has_failed { Some((channel, Sending::Failed)) } else { None };
         self.is_peer_full = ack.is_full;
         self.position = self.position.max(ack.position);
         true
@@ -221,12 +230,15 @@ impl RelayEnd {
         if !self.is_kept {
             self.position = self.position.max(stable_end);
         }
+
         let passed = self.marks.partition_point(|mark| mark.offsets.end <= self.position);
         let floor =
             if self.is_kept { KeptRecords::From(self.position) } else { KeptRecords::Nothing };
-        if self.stored_floor.replace(floor) == Some(floor) && passed == 0 {
+        let old_floor = self.stored_floor.replace(floor);
+        if old_floor == Some(floor) && passed == 0 {
             return None;
         }
+
         // This write frees space, so it must succeed on a full disk.
         let mut ops = vec![Op::UseReserve];
         ops.extend(floor_ops(log, self.is_kept.then_some(self.position)));
@@ -239,7 +251,8 @@ impl RelayEnd {
     /// Counts a sweep, and returns `true` if the other end has taken none of the unsent records for
     /// a long time. That includes a full partition, because the records are acknowledged.
     pub(crate) fn check_stall(&mut self, has_unsent: bool) -> bool {
-        let has_moved = std::mem::replace(&mut self.swept_position, self.position) != self.position;
+        let has_moved = self.swept_position != self.position;
+        self.swept_position = self.position;
         let is_waiting = has_unsent && !has_moved;
         self.waiting_sweeps = if is_waiting { self.waiting_sweeps.saturating_add(1) } else { 0 };
         self.waiting_sweeps >= STALLED_SWEEPS
@@ -263,9 +276,11 @@ impl RelayEnd {
 
     /// Ends the drains that do not outlast the channel to the partition.
     pub(crate) fn abandon_drains(&mut self) {
-        let all = self.drain.take().into_iter().chain(self.next_drain.take());
-        let mut kept = all.filter(|drain| drain.is_for_queues);
-        (self.drain, self.next_drain, self.drain_end) = (kept.next(), kept.next(), None);
+        let drains = self.drain.take().into_iter().chain(self.next_drain.take());
+        let mut kept = drains.filter(|drain| drain.is_for_queues);
+        self.drain = kept.next();
+        self.next_drain = kept.next();
+        self.drain_end = None;
     }
 
     /// Returns `true` until the records have arrived that were withheld at the last drain.
@@ -285,6 +300,7 @@ impl RelayEnd {
         if current < self.demand {
             return false;
         }
+
         self.lower_sweeps = 0;
         if current > Demand::None && self.start == StartState::Stopped {
             self.start = StartState::Starting { skips_backlog: true, sent_on: None };
@@ -300,10 +316,12 @@ impl RelayEnd {
         if current >= self.demand || self.start != StartState::Started || is_needed {
             return false;
         }
+
         self.lower_sweeps += 1;
         if self.lower_sweeps < LINGER_SWEEPS {
             return false;
         }
+
         self.demand = current;
         self.lower_sweeps = 0;
         if current == Demand::None {

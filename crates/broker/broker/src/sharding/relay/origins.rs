@@ -45,6 +45,7 @@ impl Generation {
         if origins.is_empty() {
             self.entries.remove(&key);
         }
+        debug_assert!(self.bytes >= origin.memory(), "the total includes every origin");
         self.bytes -= origin.memory();
         Some(origin)
     }
@@ -80,10 +81,12 @@ impl Origins {
         if self.current.bytes >= GENERATION_BYTES {
             self.begin_generation();
         }
+
         let forwarded = record.forwarded().map(|forwarded| {
             let groups = forwarded.groups.iter().map(|name| Bytes::copy_from_slice(name)).collect();
             Box::new(Forwarded { groups, ..*forwarded })
         });
+
         let key = self.key(subject, record);
         let origin = Origin { publisher, forwarded };
         self.current.bytes += origin.memory();
@@ -97,6 +100,7 @@ impl Origins {
         let Some(origin) = self.previous.take(key).or_else(|| self.current.take(key)) else {
             return;
         };
+
         message.publisher = Some(origin.publisher);
         if origin.forwarded.is_some() {
             message.record.properties_mut().forwarded = origin.forwarded;

@@ -19,9 +19,17 @@ const BACKLOG_BYTES_MAX: u64 = 256 << 20;
 const HELD_MAX: usize = 1 << 17;
 /// The number of sweeps without an acknowledgement after which replies stop waiting.
 const STALLED_SWEEPS: u8 = 5;
+/// The number of replies for which an empty queue keeps its capacity.
+const IDLE_CAPACITY: usize = 64;
 
-/// The reply to a publish whose record is at this offset of a relay log.
-pub(crate) type HeldReply = (u64, ReplyTo, Published);
+/// The reply to a publish whose record is in a relay log.
+#[derive(Debug)]
+pub(crate) struct HeldReply {
+    /// The offset of the record in the relay log.
+    pub(crate) offset: u64,
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) published: Published,
+}
 
 #[derive(Debug, Default)]
 struct LogProgress {
@@ -51,7 +59,7 @@ impl ForwardProgress {
         let mut logs = self.lock();
         let Some(progress) = logs.get_mut(&log) else { return false };
         let is_held = progress.is_flowing
-            && reply.0 >= progress.forwarded
+            && reply.offset >= progress.forwarded
             && self.held.load(Ordering::Relaxed) < HELD_MAX;
         if is_held {
             progress.held.push_back(reply);
@@ -88,24 +96,34 @@ impl ForwardProgress {
         self.release(&mut LogProgress { is_flowing: false, ..progress })
     }
 
+    /// Takes the replies whose records are forwarded, or all replies if forwarding has stopped.
     fn release(&self, progress: &mut LogProgress) -> Vec<HeldReply> {
         let below = if progress.is_flowing { progress.forwarded } else { u64::MAX };
-        let next = || progress.held.pop_front_if(|(offset, ..)| *offset < below);
+        let next = || progress.held.pop_front_if(|reply| reply.offset < below);
         let released: Vec<_> = std::iter::from_fn(next).collect();
         if progress.held.is_empty() {
-            progress.held.shrink_to(64);
+            progress.held.shrink_to(IDLE_CAPACITY);
         }
-        self.held.fetch_sub(released.len(), Ordering::Relaxed);
+
+        let held_before = self.held.fetch_sub(released.len(), Ordering::Relaxed);
+        debug_assert!(held_before >= released.len(), "every held reply is counted");
         released
     }
 
     /// Sets the error of publishes to a log. Returns `true` if it has changed.
     pub(crate) fn set_rejection(&self, log: LogId, rejection: Option<RequestError>) -> bool {
         let mut logs = self.lock();
-        let own = &mut logs.entry(log).or_default().rejection;
-        self.rejecting.fetch_add(usize::from(rejection.is_some()), Ordering::Relaxed);
-        self.rejecting.fetch_sub(usize::from(own.is_some()), Ordering::Relaxed);
-        std::mem::replace(own, rejection) != *own
+        let current = &mut logs.entry(log).or_default().rejection;
+        if rejection.is_some() {
+            self.rejecting.fetch_add(1, Ordering::Relaxed);
+        }
+        if current.is_some() {
+            self.rejecting.fetch_sub(1, Ordering::Relaxed);
+        }
+
+        let has_changed = *current != rejection;
+        *current = rejection;
+        has_changed
     }
 
     /// Returns `true` if any log rejects publishes.

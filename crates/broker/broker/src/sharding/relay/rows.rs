@@ -123,12 +123,14 @@ pub(crate) fn stored_floors(engine: &dyn Engine) -> BTreeMap<LogId, u64> {
 /// Adds the removal of a log's rows. Those of a write in flight are removed at the next start.
 pub(crate) fn remove_log(engine: &dyn Engine, log: LogId, ops: &mut Vec<Op>) {
     let prefix = log.0.to_be_bytes();
+    // A scan also returns the rows of later logs, so it starts small and grows if it is full.
     let mut limit = 16;
     loop {
         let mut page = engine.scan(table::RELAY, &prefix, limit);
         page.retain(|(key, _)| key.starts_with(&prefix));
         if page.len() < limit || limit >= SCAN_PAGE_ROWS {
-            return ops.extend(page.into_iter().map(|(key, _)| remove(key)));
+            ops.extend(page.into_iter().map(|(key, _)| remove(key)));
+            return;
         }
         limit *= 32;
     }

@@ -38,31 +38,46 @@ impl StepRead {
         let batches = engine.read(self.log, start, limits)?;
         let next = batches.last().map_or(end, |last| end.min(last.last + 1));
         let mut step = RelayStep { log: self.log.0, entries: Vec::new(), next };
+
         let mut records = 0;
         let mut bytes = 0;
         let is_full = |records, bytes| records >= self.records_max || bytes >= STEP_BYTES;
         for stored in batches.iter().filter(|stored| stored.last >= start && stored.base < end) {
-            let own = stored.base.max(start)..end.min(stored.last + 1);
-            if ranges::gaps(&own, &self.skipped).is_empty() {
+            let wanted = stored.base.max(start)..end.min(stored.last + 1);
+            let is_all_skipped = ranges::gaps(&wanted, &self.skipped).is_empty();
+            if is_all_skipped {
                 continue;
-            } else if is_full(records, bytes) {
-                return Ok(RelayStep { next: own.start, ..step });
-            } else if let Some((entry, count)) = client_batch(stored) {
-                (records, bytes) = (records + count, bytes + stored.bytes.len());
+            }
+            if is_full(records, bytes) {
+                return Ok(RelayStep { next: wanted.start, ..step });
+            }
+
+            // A client's batch is sent as a whole, and any other batch record by record.
+            if let Some((entry, count)) = client_batch(stored) {
+                records += count;
+                bytes += stored.bytes.len();
                 step.entries.push(entry);
                 continue;
             }
-            let tails = batch::tails(&stored.bytes).inspect_err(|_| add(&counters.undecodable, 1));
-            for (offset, timestamp_ms, tail) in tails.unwrap_or_default() {
-                if !own.contains(&offset) || ranges::contains(&self.skipped, offset) {
+
+            let Ok(tails) = batch::tails(&stored.bytes) else {
+                add(&counters.undecodable, 1);
+                continue;
+            };
+            for (offset, timestamp_ms, tail) in tails {
+                if !wanted.contains(&offset) || ranges::contains(&self.skipped, offset) {
                     continue;
-                } else if is_full(records, bytes) {
+                }
+                if is_full(records, bytes) {
                     return Ok(RelayStep { next: offset, ..step });
                 }
+
                 let index = usize::try_from(offset - stored.base).unwrap_or(usize::MAX);
+                // A record cannot be relayed without its subject.
                 let Some(subject) = stored.subjects.of(index) else { continue };
-                (records, bytes) = (records + 1, bytes + tail.len() + subject.as_bytes().len());
-                push_record(&mut step.entries, subject, (offset, timestamp_ms, tail));
+                records += 1;
+                bytes += tail.len() + subject.as_bytes().len();
+                push_record(&mut step.entries, subject, offset, timestamp_ms, tail);
             }
         }
         Ok(step)
@@ -72,11 +87,22 @@ impl StepRead {
 /// Returns the entry of a batch that a client has built, and its number of records.
 fn client_batch(stored: &StoredBatch) -> Option<(RelayEntry, usize)> {
     let header = BatchHeader::decode(&stored.bytes).ok()?;
-    let subject = stored.subjects.of(0).filter(|_| !batch::is_broker_built(&stored.bytes))?;
+    let subject = stored.subjects.of(0)?;
+    if batch::is_broker_built(&stored.bytes) {
+        return None;
+    }
     Some((RelayEntry::Batch(subject.clone(), stored.bytes.clone()), header.count as usize))
 }
 
-fn push_record(entries: &mut Vec<RelayEntry>, subject: &Subject, record: (u64, i64, Bytes)) {
+/// Adds a record to the last entry if that has the same subject, and otherwise to a new one.
+fn push_record(
+    entries: &mut Vec<RelayEntry>,
+    subject: &Subject,
+    offset: u64,
+    timestamp_ms: i64,
+    tail: Bytes,
+) {
+    let record = (offset, timestamp_ms, tail);
     match entries.last_mut() {
         Some(RelayEntry::Records(last, records)) if last == subject => records.push(record),
         Some(RelayEntry::Records(..) | RelayEntry::Batch(..)) | None => {
@@ -102,11 +128,13 @@ pub(crate) fn part_of(bytes: &Bytes, from: u64, limit: usize) -> Option<BatchPar
     if is_dense && header.base >= from && header.count as usize <= limit {
         return Some(BatchPart { batch: bytes.clone(), count: header.count, rest: None });
     }
+
     let mut records = batch::tails(bytes).ok()?;
     records.retain(|(offset, ..)| *offset >= from);
     let rest = records.get(limit).map(|(offset, ..)| *offset);
     records.truncate(limit);
     let count = u32::try_from(records.len()).ok().filter(|count| *count > 0)?;
+
     let renumbered = (0..).zip(records).map(|(offset, (_, time, tail))| (offset, time, tail));
     Some(BatchPart { batch: batch::build(renumbered, false), count, rest })
 }

@@ -77,7 +77,9 @@ impl RemoteTransactions {
     pub(crate) fn push(&mut self, append: RemoteAppend) -> NextAction {
         let key = (append.log, append.producer.id);
         match self.open.get_mut(&key) {
+            // The row of the transaction is durable.
             Some(None) => NextAction::Send(append),
+            // A marker opens no transaction, so it needs no row.
             None if append.producer.kind.is_marker() => NextAction::Send(append),
             Some(Some(waiting)) => {
                 self.pending_bytes += append.memory();
@@ -116,6 +118,7 @@ impl RemoteTransactions {
 
     pub(crate) fn take_sent(&mut self, id: u64) -> Option<RemoteAppend> {
         let (_, append) = self.sent.remove(&id)?;
+        debug_assert!(self.pending_bytes >= append.memory(), "a sent append is counted");
         self.pending_bytes -= append.memory();
         Some(append)
     }

@@ -87,42 +87,56 @@ pub(super) struct FeedStep {
 impl FeedStep {
     /// Reads the rows from the engine.
     pub(super) fn run(&mut self) -> Vec<Update> {
-        let Self { scope, source, work } = self;
-        let update = |tables, version| Update { scope: *scope, tables, version };
-        match work {
-            Work::Scan(position) => vec![update(scan(source, position), None)],
+        let scope = self.scope;
+        match &mut self.work {
+            Work::Scan(position) => {
+                vec![Update { scope, tables: scan(&self.source, position), version: None }]
+            }
             Work::Changes(keys, version) => {
-                let mut updates = Vec::new();
-                let mut tables = Vec::<Rows>::new();
-                let mut bytes = 0;
-                for (table, key) in std::mem::take(keys) {
-                    let name =
-                        source.tables.iter().find(|(source_table, _)| *source_table == table);
-                    let value = name.and_then(|(_, name)| source.engine.get(name, &key));
-                    bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
-                    match tables.last_mut().filter(|last| last.table == table) {
-                        Some(last) => last.rows.push((key, value)),
-                        None => tables.push(Rows { table, range: None, rows: vec![(key, value)] }),
-                    }
-                    if bytes > UPDATE_BYTES {
-                        updates.push(update(std::mem::take(&mut tables), None));
-                        bytes = 0;
-                    }
-                }
-                updates.push(update(tables, Some(*version)));
-                updates
+                read_changes(&self.source, scope, std::mem::take(keys), *version)
             }
         }
     }
 }
 
-/// Reads the next page. It continues with the next table if one ends.
+/// Reads the current values of changed rows. Only the last update has the version, because the
+/// copy is incomplete before it.
+fn read_changes(
+    source: &FeedSource,
+    scope: Scope,
+    keys: BTreeSet<(CopiedTable, Bytes)>,
+    version: u64,
+) -> Vec<Update> {
+    let mut updates = Vec::new();
+    let mut tables = Vec::<Rows>::new();
+    let mut bytes = 0;
+    for (table, key) in keys {
+        let name = source.tables.iter().find(|(source_table, _)| *source_table == table);
+        let value = name.and_then(|(_, name)| source.engine.get(name, &key));
+        bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+        match tables.last_mut().filter(|last| last.table == table) {
+            Some(last) => last.rows.push((key, value)),
+            None => tables.push(Rows { table, range: None, rows: vec![(key, value)] }),
+        }
+
+        if bytes > UPDATE_BYTES {
+            updates.push(Update { scope, tables: std::mem::take(&mut tables), version: None });
+            bytes = 0;
+        }
+    }
+
+    updates.push(Update { scope, tables, version: Some(version) });
+    updates
+}
+
+/// Reads the next page, and advances the position. It continues with the next table if one ends.
 fn scan(source: &FeedSource, (index, from): &mut ScanPosition) -> Vec<Rows> {
     let mut tables = Vec::new();
     let mut bytes = 0;
     while let Some(&(table, name)) = source.tables.get(*index) {
         let mut rows = Vec::new();
         let mut end = None;
+        // The extra row provides the first key of the next page.
         for (key, value) in source.engine.scan(name, from, PAGE_ROWS + 1) {
             if rows.len() == PAGE_ROWS || bytes > UPDATE_BYTES {
                 end = Some(key);
@@ -131,6 +145,8 @@ fn scan(source: &FeedSource, (index, from): &mut ScanPosition) -> Vec<Rows> {
             bytes += key.len() + value.len();
             rows.push((key, Some(value)));
         }
+
+        // Taking `from` leaves the empty key, at which the scan of the next table starts.
         tables.push(Rows { table, range: Some((std::mem::take(from), end.clone())), rows });
         if let Some(end) = end {
             *from = end;
@@ -149,17 +165,26 @@ pub(crate) fn differences(
     Rows { range, rows, .. }: Rows,
 ) -> Vec<(Bytes, Option<Bytes>)> {
     let Some((mut from, end)) = range else { return rows };
+
+    // A stored row in the range that the sender has not listed must be removed.
     let mut changes = Vec::new();
     loop {
         let mut page = engine.scan(name, &from, PAGE_ROWS);
         page.retain(|(key, _)| end.as_ref().is_none_or(|end| key < end));
-        let next = page.last().filter(|_| page.len() == PAGE_ROWS);
-        let next = next.map(|(last, _)| Bytes::from([&last[..], &[0]].concat()));
+        let next = match page.last() {
+            // Appending a zero byte gives the smallest key after the last one.
+            Some((last, _)) if page.len() == PAGE_ROWS => {
+                Some(Bytes::from([&last[..], &[0]].concat()))
+            }
+            Some(_) | None => None,
+        };
+
         let is_gone = |key: &Bytes| rows.binary_search_by(|(row_key, _)| row_key.cmp(key)).is_err();
         changes.extend(page.into_iter().map(|(key, _)| key).filter(is_gone).map(|key| (key, None)));
         let Some(next) = next else { break };
         from = next;
     }
+
     changes.extend(rows.into_iter().filter(|(key, value)| engine.get(name, key) != *value));
     changes
 }

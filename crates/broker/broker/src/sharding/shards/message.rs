@@ -296,5 +296,6 @@ pub(crate) enum Answer {
 
 /// Decodes arbitrary bytes as a message of a shard channel, for the fuzz target.
 pub fn fuzz_frame(frame: &Bytes) {
+    // The target looks only for panics, so an error is an ordinary result.
     let _ = Frame::decode(frame).map(|frame| frame.encode());
 }

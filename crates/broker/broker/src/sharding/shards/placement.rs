@@ -80,6 +80,7 @@ impl Shards {
         if candidates.is_empty() {
             candidates.extend(placed.iter().map(|shard| (*shard, 0)));
         }
+
         // Homes do not know each other's partitions, so each breaks ties in its own order. The home
         // itself is last, because it also has the sessions and queues.
         let first = candidates.partition_point(|(shard, _)| *shard <= self.home);
@@ -91,7 +92,10 @@ impl Shards {
     fn placement(&self, row: &StreamRow) -> Option<StreamPlacement> {
         let (name, logs) = match row {
             StreamRow::Stream(stream) => {
-                return (!stream.shards.is_empty()).then(|| StreamPlacement {
+                if stream.shards.is_empty() {
+                    return None;
+                }
+                return Some(StreamPlacement {
                     name: Bytes::copy_from_slice(&stream.name),
                     id: stream.id,
                     filters: stream.filters.clone(),
@@ -102,8 +106,10 @@ impl Shards {
             StreamRow::FilterView(view) => (&view.name, &view.logs[..]),
             StreamRow::View(view) => (&view.name, std::slice::from_ref(&view.log)),
         };
+
         let logs = logs.iter().map(|log| LogId(*log));
-        logs.clone().any(|log| self.spread_shard(log).is_some()).then(|| StreamPlacement {
+        let is_spread = logs.clone().any(|log| self.spread_shard(log).is_some());
+        is_spread.then(|| StreamPlacement {
             name: Bytes::copy_from_slice(name),
             id: row.id(),
             filters: Vec::new(),
@@ -135,14 +141,16 @@ impl Shards {
             let logs = stream.moves.all().iter().map(|moved| LogId(moved.log));
             for log in logs.filter(|log| self.is_sealed(stream, *log)) {
                 // The home can have the last part from a former leader of a host.
-                self.seals
-                    .set(log, Some(if self.is_hosted(log) { Seal::Frozen } else { Seal::Paused }));
+                let seal = if self.is_hosted(log) { Seal::Frozen } else { Seal::Paused };
+                self.seals.set(log, Some(seal));
             }
         }
+
         if self.is_home() && self.has_spread_streams() {
             let streams = catalog.streams().cloned().map(StreamRow::Stream);
-            let named = catalog.filter_views().cloned().map(StreamRow::FilterView);
-            let rows = streams.chain(named).chain(catalog.views().cloned().map(StreamRow::View));
+            let filter_views = catalog.filter_views().cloned().map(StreamRow::FilterView);
+            let views = catalog.views().cloned().map(StreamRow::View);
+            let rows = streams.chain(filter_views).chain(views);
             let placed = rows.filter_map(|row| Some((row.key(), Some(self.placement(&row)?))));
             self.shard_channels.set_placements(self.tenant, placed.collect());
         }
@@ -153,6 +161,7 @@ impl Shards {
         if !self.is_home() || !self.shard_channels.is_cluster() {
             return None;
         }
+
         let mut change = CatalogChange::default();
         for op in ops {
             let (name, key, value) = if let Op::Put { table, key, value } = op {
@@ -162,12 +171,14 @@ impl Shards {
             } else {
                 continue;
             };
+
             if name == table::REMOVED_STREAMS {
                 change.keys.push((CopiedTable::RemovedStreams, key.clone()));
             } else if name == table::CAPTURES {
                 change.keys.push((CopiedTable::Captures, key.clone()));
             } else if name == table::CATALOG && StreamRow::name_in(key).is_some() {
                 let row = value.and_then(|value| StreamRow::decode(key, value.clone()).ok());
+                // A removal does not tell whether its row was copied, so it is always sent.
                 if row.as_ref().is_none_or(|row| self.is_copied(row)) {
                     change.keys.push((CopiedTable::Catalog, key.clone()));
                     change.placements.push((key.clone(), row.and_then(|row| self.placement(&row))));
@@ -181,14 +192,17 @@ impl Shards {
 /// Gives each further partition to the shard with the fewest partitions of the stream. Among those,
 /// it takes the first with the lowest load.
 fn distribute(placed: &[ShardId], total: usize, loads: &[(ShardId, u64)]) -> Vec<ShardId> {
-    let own = |shard: &ShardId| placed.iter().filter(|placed_shard| *placed_shard == shard).count();
+    let count_on =
+        |shard: &ShardId| placed.iter().filter(|placed_shard| *placed_shard == shard).count();
     let mut ranked: Vec<_> =
-        loads.iter().map(|(shard, load)| ((own(shard), *load), *shard)).collect();
+        loads.iter().map(|(shard, load)| ((count_on(shard), *load), *shard)).collect();
+
     let mut shards = placed.to_vec();
     while shards.len() < total
-        && let Some((rank, shard)) = ranked.iter_mut().min_by_key(|(rank, _)| *rank)
+        && let Some(((count, load), shard)) = ranked.iter_mut().min_by_key(|(rank, _)| *rank)
     {
-        *rank = (rank.0 + 1, rank.1 + 1);
+        *count += 1;
+        *load += 1;
         shards.push(*shard);
     }
     shards
@@ -197,8 +211,10 @@ fn distribute(placed: &[ShardId], total: usize, loads: &[(ShardId, u64)]) -> Vec
 /// Returns `true` for a write whose records go on to subscribers and queues. A router and the
 /// kernels must agree on these, because the home authorizes them before it returns them.
 pub fn is_routed_write(request: &Request) -> bool {
+    if let Request::Write(WriteRequest::Records(write)) = request {
+        return matches!(write.target, WriteTarget::Publish(_));
+    }
     matches!(request, Request::Publish(_) | Request::Write(WriteRequest::Append(_)))
-        || matches!(request, Request::Write(WriteRequest::Records(write)) if matches!(write.target, WriteTarget::Publish(_)))
 }
 
 #[cfg(test)]

@@ -99,7 +99,9 @@ impl Reports {
     pub(crate) fn apply(&mut self, from: ShardId, report: &Report) {
         self.logs.extend(report.logs.iter().map(|(log, figures)| (LogId(*log), *figures)));
         self.views.extend(report.views.iter().map(|(id, first, end)| (*id, (*first, *end))));
-        self.consumers.extend(report.consumers.clone().map(|consumers| (from, consumers)));
+        if let Some(consumers) = &report.consumers {
+            self.consumers.insert(from, consumers.clone());
+        }
     }
 
     /// Reduces the current figures of this host to the changes. Returns `false` if there are none.
@@ -107,19 +109,26 @@ impl Reports {
         report.logs.retain(|(log, figures)| self.logs.get(&LogId(*log)) != Some(figures));
         report.views.retain(|(id, first, end)| self.view(id) != Some((*first, *end)));
         report.consumers.take_if(|consumers| self.consumers.get(&own) == Some(&*consumers));
+
+        // The traffic counters are reported as their growth since the last report.
         self.traffic.resize(report.traffic.len(), 0);
         for (now, before) in report.traffic.iter_mut().zip(&mut self.traffic) {
             *now = now.saturating_sub(*before);
             *before += *now;
         }
+
         self.apply(own, report);
-        !(report.logs.is_empty() && report.views.is_empty() && report.consumers.is_none())
+        !report.logs.is_empty()
+            || !report.views.is_empty()
+            || report.consumers.is_some()
             || report.traffic.iter().any(|growth| *growth > 0)
     }
 
     /// Makes the next report of this host complete.
     pub(crate) fn forget_sent(&mut self) {
-        (self.logs, self.views, self.consumers) = Default::default();
+        self.logs = HashMap::new();
+        self.views = HashMap::new();
+        self.consumers = BTreeMap::new();
     }
 
     pub(crate) fn forget_logs(&mut self, logs: &[u64]) {

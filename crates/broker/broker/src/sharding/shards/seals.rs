@@ -91,9 +91,13 @@ impl Seals {
     /// Sets or removes a seal. All writes that it would refuse have been submitted when this returns.
     pub(crate) fn set(&self, log: LogId, seal: Option<Seal>) {
         self.update(|logs| {
-            self.completed_moves.fetch_add(u64::from(seal == Some(Seal::Left)), Ordering::Relaxed);
-            logs.remove(&log);
-            logs.extend(seal.map(|seal| (log, (seal, 0))));
+            if seal == Some(Seal::Left) {
+                self.completed_moves.fetch_add(1, Ordering::Relaxed);
+            }
+            match seal {
+                Some(seal) => logs.insert(log, (seal, 0)),
+                None => logs.remove(&log),
+            };
         });
     }
 

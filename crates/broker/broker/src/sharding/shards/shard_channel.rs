@@ -93,13 +93,15 @@ impl ShardChannel {
 
     /// Queues a message. Returns `false` if the shard channel has failed.
     pub(super) fn push(&mut self, message: Bytes) -> bool {
-        if self.queued_bytes > BACKLOG_BYTES_MAX && !std::mem::replace(&mut self.has_failed, true) {
+        if self.queued_bytes > BACKLOG_BYTES_MAX && !self.has_failed {
+            self.has_failed = true;
             tracing::warn!(
                 shard = %self.id.peer,
                 bytes = self.queued_bytes,
                 "closing the channel to a shard that does not keep up"
             );
         }
+
         if !self.has_failed {
             self.queued_bytes += message.len();
             self.queue.push_back(message);
@@ -111,7 +113,9 @@ impl ShardChannel {
     /// [`ShardChannelStep::ready`].
     pub(super) fn is_congested(&mut self, tenant: u32) -> bool {
         let is_congested = self.queued_bytes >= CONGESTED_BYTES;
-        self.waiting.extend(is_congested.then_some(tenant));
+        if is_congested {
+            self.waiting.insert(tenant);
+        }
         is_congested
     }
 
@@ -123,29 +127,39 @@ impl ShardChannel {
         self.queued_bytes
     }
 
+    /// Takes the next output, which is empty while the window of the flow control is full.
     pub(super) fn take_step(&mut self) -> ShardChannelStep {
         let mut step = ShardChannelStep::default();
         if !self.can_send() {
             return step;
         }
+
         // The changes are sent whatever their size, because queued messages can depend on them.
         let feeds = &mut self.feeds;
         let mut scans = 0;
         self.active.retain(|scope| {
+            // The feed is gone if its tenant was deleted.
             let Some(feed) = feeds.get_mut(scope) else { return false };
-            scans += usize::from(feed.is_scanning());
-            if !feed.is_scanning() || scans <= SCANS_PER_STEP {
+            let is_scanning = feed.is_scanning();
+            if is_scanning {
+                scans += 1;
+            }
+            if !is_scanning || scans <= SCANS_PER_STEP {
                 step.feeds.push(feed.take_step(*scope));
             }
-            feed.is_scanning()
+            // A scan needs further steps, but one step takes all changes.
+            is_scanning
         });
+
         while self.unconfirmed_bytes < WINDOW_BYTES
             && let Some(message) = self.queue.pop_front()
         {
+            debug_assert!(self.queued_bytes >= message.len(), "a queued message is counted");
             self.queued_bytes -= message.len();
             self.unconfirmed_bytes += message.len();
             step.messages.push(message);
         }
+
         if self.queued_bytes < CONGESTED_BYTES / 2 {
             step.ready = std::mem::take(&mut self.waiting);
         }

@@ -106,22 +106,25 @@ impl ShardChannels {
     }
 
     pub(crate) fn data_shards(&self) -> Vec<ShardId> {
-        let topology = self.node.get().topology.get().filter(|_| HAS_SHARDS);
-        topology.map_or_else(Vec::new, |topology| {
-            topology.shards.iter().map(|shard| shard.id).collect()
-        })
+        let topology = self.node.get().topology.get();
+        match topology {
+            Some(topology) if HAS_SHARDS => topology.shards.iter().map(|shard| shard.id).collect(),
+            Some(_) | None => Vec::new(),
+        }
     }
 
     /// Returns the data shards that can get new partitions, each with the number that it has. Those
     /// that do not apply changes are left out, unless that is true of all.
     pub(crate) fn candidates(&self) -> Vec<(ShardId, u64)> {
-        let (mut shards, state) = (self.data_shards(), self.lock());
+        let mut shards = self.data_shards();
+        let state = self.lock();
         let retiring = self.node.get().topology.get().and_then(|topology| topology.retiring);
         shards.retain(|shard| Some(*shard) != retiring);
         let is_reachable = |shard: &ShardId| !state.waiters.lagging.contains(shard);
         if shards.iter().any(is_reachable) {
             shards.retain(is_reachable);
         }
+
         shards
             .into_iter()
             .map(|shard| (shard, state.partitions.get(&shard).copied().unwrap_or(0)))
@@ -135,11 +138,18 @@ impl ShardChannels {
         state.copied_parts <= PARTS_PER_TICK
     }
 
-    pub(super) fn count_partitions(&self, shards: &[ShardId], is_added: bool) {
+    pub(super) fn count_added_partitions(&self, shards: &[ShardId]) {
+        let mut state = self.lock();
+        for shard in shards {
+            *state.partitions.entry(*shard).or_default() += 1;
+        }
+    }
+
+    pub(super) fn count_removed_partitions(&self, shards: &[ShardId]) {
         let mut state = self.lock();
         for shard in shards {
             let count = state.partitions.entry(*shard).or_default();
-            *count = if is_added { *count + 1 } else { count.saturating_sub(1) };
+            *count = count.saturating_sub(1);
         }
     }
 
@@ -190,7 +200,10 @@ impl ShardChannels {
     /// Ends a shard channel, unless it has ended already, and fails its queries.
     pub(crate) fn close(&self, id: ShardChannelId) -> Option<ClosedShardChannel> {
         let mut state = self.lock();
-        state.shard_channels.get(&id.key()).filter(|shard_channel| shard_channel.id == id)?;
+        if state.shard_channels.get(&id.key())?.id != id {
+            return None;
+        }
+
         let shard_channel = state.shard_channels.remove(&id.key())?;
         let queries = state.waiters.take_queries_of(id);
         drop(state);
@@ -214,10 +227,11 @@ impl ShardChannels {
         self.lock().shard_channel(id).is_some()
     }
 
+    /// Wakes the worker of a shard channel that has output or must end.
     fn schedule(&self, shard_channel: &mut ShardChannel) {
-        if (shard_channel.has_failed || shard_channel.can_send())
-            && !std::mem::replace(&mut shard_channel.is_scheduled, true)
-        {
+        let has_work = shard_channel.has_failed || shard_channel.can_send();
+        if has_work && !shard_channel.is_scheduled {
+            shard_channel.is_scheduled = true;
             self.post(shard_channel.conn.worker, ShardEvent::Send(shard_channel.conn));
         }
     }
@@ -259,8 +273,8 @@ impl ShardChannels {
 
     pub(crate) fn on_credit(&self, id: ShardChannelId, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        self.with_shard_channel(id, |it| {
-            it.unconfirmed_bytes = it.unconfirmed_bytes.saturating_sub(bytes)
+        self.with_shard_channel(id, |shard_channel| {
+            shard_channel.unconfirmed_bytes = shard_channel.unconfirmed_bytes.saturating_sub(bytes);
         });
     }
 
@@ -272,19 +286,23 @@ impl ShardChannels {
         mut send: impl FnMut(Bytes),
     ) -> Option<BTreeSet<u32>> {
         let mut step = self.lock().shard_channel(id)?.take_step();
-        let mut bytes = 0;
+
+        // The feeds read from the engine, so they run without the lock.
+        let mut feed_bytes = 0;
         for update in step.feeds.iter_mut().flat_map(|feed| feed.run()) {
             let frame = Frame::Update(update).encode();
-            bytes += frame.len();
+            feed_bytes += frame.len();
             send(frame);
         }
         step.messages.into_iter().for_each(send);
+
         self.with_shard_channel(id, |shard_channel| {
             shard_channel.is_scheduled = false;
-            shard_channel.unconfirmed_bytes += bytes;
-            for step in step.feeds {
-                if let Some(feed) = shard_channel.feeds.get_mut(&step.scope) {
-                    feed.advance(step);
+            // `take_step` has already counted the messages.
+            shard_channel.unconfirmed_bytes += feed_bytes;
+            for feed_step in step.feeds {
+                if let Some(feed) = shard_channel.feeds.get_mut(&feed_step.scope) {
+                    feed.advance(feed_step);
                 }
             }
             step.ready
@@ -302,7 +320,9 @@ impl ShardChannels {
         if let Some(id) = self.current((initiator, false)) {
             let frame = Frame::Join(scope).encode();
             self.with_shard_channel(id, |shard_channel| {
-                shard_channel.is_accepted && shard_channel.push(frame)
+                if shard_channel.is_accepted {
+                    shard_channel.push(frame);
+                }
             });
         }
     }
@@ -310,16 +330,16 @@ impl ShardChannels {
     /// Tells the other shards that this kernel has opened the broker of a tenant.
     pub(crate) fn announce(&self, tenant: u32, home: ShardId) {
         if home != self.own {
-            return self.join(home, Scope::Catalog(tenant));
+            self.join(home, Scope::Catalog(tenant));
+            return;
         }
+
         let mut state = self.lock();
-        for shard_channel in state
-            .shard_channels
-            .values_mut()
-            .filter(|shard_channel| shard_channel.id.is_initiator && shard_channel.is_accepted)
-        {
-            shard_channel.push(Frame::Offer(tenant).encode());
-            self.schedule(shard_channel);
+        for shard_channel in state.shard_channels.values_mut() {
+            if shard_channel.id.is_initiator && shard_channel.is_accepted {
+                shard_channel.push(Frame::Offer(tenant).encode());
+                self.schedule(shard_channel);
+            }
         }
     }
 
@@ -383,8 +403,10 @@ impl ShardChannels {
         let mut state = self.lock();
         if state.is_closed {
             drop(state);
-            return then(false);
+            then(false);
+            return;
         }
+
         state.changes += 1;
         let version = state.changes + 1;
         for shard_channel in state.shard_channels.values_mut() {
@@ -394,6 +416,7 @@ impl ShardChannels {
                 self.schedule(shard_channel);
             }
         }
+
         let placements = change.placements;
         let change = WaitingChange { scope, version, missing, placements, then, ticks: 0 };
         state.waiters.add_change(change);
@@ -403,8 +426,10 @@ impl ShardChannels {
     /// Like [`Self::commit`], for a write of shard 0 that can contain rows of the Meta Service.
     pub(crate) fn commit_meta(&self, ops: &[Op], then: OnApplied) {
         if !self.is_cluster() {
-            return then(true);
+            then(true);
+            return;
         }
+
         let copied = |op: &Op| {
             let (Op::Put { table, key, .. } | Op::Remove { table, key }) = op else { return None };
             let (copied, _) = CopiedTable::META.into_iter().find(|(_, name)| name == table)?;
@@ -432,16 +457,23 @@ impl ShardChannels {
         std::mem::take(&mut self.lock().late_changes)
     }
 
+    /// Announces the placements of the changes that wait no longer, and runs their callbacks.
     fn finish_changes(&self, mut state: MutexGuard<'_, State>) {
         let mut done = state.waiters.take_done();
         for change in &mut done {
-            state.late_changes += usize::from(!change.missing.is_empty());
+            if !change.missing.is_empty() {
+                state.late_changes += 1;
+            }
             if let Scope::Catalog(tenant) = change.scope {
                 self.update_placements(&mut state, tenant, std::mem::take(&mut change.placements));
             }
         }
         drop(state);
-        done.into_iter().for_each(|change| (change.then)(change.missing.is_empty()));
+
+        for change in done {
+            let is_applied_everywhere = change.missing.is_empty();
+            (change.then)(is_applied_everywhere);
+        }
     }
 
     fn update_placements(&self, state: &mut State, tenant: u32, rows: Vec<PlacedRow>) {

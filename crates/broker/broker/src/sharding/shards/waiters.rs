@@ -71,7 +71,7 @@ impl Waiters {
     pub(super) fn take_done(&mut self) -> Vec<WaitingChange> {
         let lagging = &self.lagging;
         let is_done =
-            |change: &mut WaitingChange| change.missing.iter().all(|it| lagging.contains(it));
+            |change: &mut WaitingChange| change.missing.iter().all(|shard| lagging.contains(shard));
         self.changes.extract_if(.., is_done).collect()
     }
 
@@ -79,7 +79,10 @@ impl Waiters {
     pub(super) fn tick(&mut self) -> Vec<OnAnswer> {
         for change in &mut self.changes {
             change.ticks += 1;
-            for shard in change.missing.iter().filter(|_| change.ticks >= CHANGE_TICKS) {
+            if change.ticks < CHANGE_TICKS {
+                continue;
+            }
+            for shard in &change.missing {
                 if self.lagging.insert(*shard) {
                     tracing::warn!(
                         %shard,
@@ -89,6 +92,7 @@ impl Waiters {
                 }
             }
         }
+
         self.take_queries(|query| {
             query.ticks += 1;
             query.ticks >= QUERY_TICKS

@@ -68,17 +68,25 @@ impl Watchers {
             if old == placement {
                 continue;
             }
-            let Some(change) = placement.or(old.map(removal)) else { continue };
+
+            let Some(change) = placement.or(old.map(removal)) else {
+                debug_assert!(false, "one of two different placements exists");
+                continue;
+            };
             for (conn, watcher) in &mut self.watchers {
-                let is_needed = match &watcher.next_page {
+                // A watcher with pending output is already scheduled.
+                if watcher.changes.is_empty() && watcher.next_page.is_none() {
+                    wake(*conn);
+                }
+
+                let has_paged_past_key = match &watcher.next_page {
                     None => true,
                     Some(Bound::Excluded(last) | Bound::Included(last)) => key <= *last,
                     Some(Bound::Unbounded) => false,
                 };
-                if watcher.changes.is_empty() && watcher.next_page.is_none() {
-                    wake(*conn);
+                if has_paged_past_key {
+                    watcher.changes.push((tenant, change.clone()));
                 }
-                watcher.changes.extend(is_needed.then(|| (tenant, change.clone())));
             }
         }
     }
@@ -94,23 +102,32 @@ impl Watchers {
     /// Takes the next notices of a watcher. The flag is `true` if more follow.
     pub(super) fn take_notices(&mut self, conn: ConnId) -> (Vec<ShardNotice>, bool) {
         let Some(watcher) = self.watchers.get_mut(&conn) else { return (Vec::new(), false) };
-        let mut all = std::mem::take(&mut watcher.changes);
-        let mut is_complete = false;
+        let mut changes = std::mem::take(&mut watcher.changes);
+
+        let mut is_last_page = false;
         if let Some(from) = watcher.next_page.take() {
             let page: Vec<_> = self.placements.range((from, Bound::Unbounded)).take(PAGE).collect();
-            let last = page.last().filter(|_| page.len() == PAGE);
-            watcher.next_page = last.map(|(key, _)| Bound::Excluded((*key).clone()));
-            is_complete = watcher.next_page.is_none();
-            all.extend(page.into_iter().map(|(key, change)| (key.0, change.clone())));
+            is_last_page = page.len() < PAGE;
+            if !is_last_page {
+                watcher.next_page = page.last().map(|(key, _)| Bound::Excluded((*key).clone()));
+            }
+            changes.extend(page.into_iter().map(|((tenant, _), change)| (*tenant, change.clone())));
         }
-        let notice = |of_tenant: &[(u32, PlacementChange)]| ShardNotice::Placement {
-            tenant: of_tenant[0].0,
-            changes: of_tenant.iter().map(|(_, change)| change.clone()).collect(),
-            is_complete: false,
-        };
-        let mut notices: Vec<_> = all.chunk_by(|a, b| a.0 == b.0).map(notice).collect();
-        let end = ShardNotice::Placement { tenant: 0, changes: Vec::new(), is_complete: true };
-        notices.extend(is_complete.then_some(end));
+
+        let mut notices = Vec::new();
+        for of_tenant in changes.chunk_by(|(tenant, _), (next, _)| tenant == next) {
+            let (tenant, _) = of_tenant[0];
+            let changes = of_tenant.iter().map(|(_, change)| change.clone()).collect();
+            notices.push(ShardNotice::Placement { tenant, changes, is_complete: false });
+        }
+        if is_last_page {
+            // An empty notice tells the watcher that it has the placements of all tenants.
+            notices.push(ShardNotice::Placement {
+                tenant: 0,
+                changes: Vec::new(),
+                is_complete: true,
+            });
+        }
         (notices, watcher.next_page.is_some())
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use storage::{Op, WriteMode};
 
-use super::TenantDispatcher;
+use super::{TenantDispatcher, reply_if_requested};
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
 use crate::context::sink::{ConnectionSink, ReplyTo};
@@ -74,11 +74,17 @@ impl TenantDispatcher {
         sink: &mut dyn ConnectionSink,
     ) {
         if self.handle(conn).is_closed() {
-            return sink.notice(conn, Notice::BrokerClosed);
+            sink.notice(conn, Notice::BrokerClosed);
+            return;
         }
+
         let mut result = Ok(());
         match request {
-            ShardRequest::Pipe(bytes) => return self.receive(now, conn, &bytes, sink),
+            // A message of a shard channel has no reply.
+            ShardRequest::Pipe(bytes) => {
+                self.receive(now, conn, &bytes, sink);
+                return;
+            }
             ShardRequest::OpenPipe { peer, is_initiator, epoch } => {
                 result = self.open_shard_channel(now, conn, (peer, is_initiator), epoch, sink);
             }
@@ -104,13 +110,8 @@ impl TenantDispatcher {
                 self.with_connection(conn, |handle| handle.direct_publishers.insert(conn));
             }
             ShardRequest::IdentifyPublisher { client, user } => {
-                self.with_connection(conn, |it| it.identify_publisher(conn, &client, &user));
-            }
-            ShardRequest::AwaitPublishes(stage) => {
-                let tenant = self.tenant_of(conn);
-                let reply_to = ReplyTo { conn, request_id };
-                return self.in_tenant(now, tenant, sink, |it, cx| {
-                    it.await_publishes(cx, reply_to, stage)
+                self.with_connection(conn, |handle| {
+                    handle.identify_publisher(conn, &client, &user)
                 });
             }
             ShardRequest::EndRead(read) => {
@@ -121,18 +122,32 @@ impl TenantDispatcher {
             }
             ShardRequest::Direct(request) => {
                 let tenant = self.tenant_of(conn);
-                self.in_tenant(now, tenant, sink, |it, cx| it.direct_request(cx, conn, request));
+                self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.direct_request(cx, conn, request)
+                });
+            }
+
+            // These requests can wait, so their handlers send the replies.
+            ShardRequest::AwaitPublishes(stage) => {
+                let tenant = self.tenant_of(conn);
+                let reply_to = ReplyTo { conn, request_id };
+                self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.await_publishes(cx, reply_to, stage)
+                });
+                return;
             }
             ShardRequest::Barrier => {
                 let reply_to = ReplyTo { conn, request_id };
-                return self.with_connection(conn, |it| it.pass_barrier(now, reply_to, sink));
+                self.with_connection(conn, |handle| handle.pass_barrier(now, reply_to, sink));
+                return;
             }
         }
-        if let Some(request_id) = request_id {
-            sink.reply(conn, request_id, result.map_or_else(Reply::Error, |()| Reply::Done));
-        }
+
+        let reply = result.map_or_else(Reply::Error, |()| Reply::Done);
+        reply_if_requested(sink, conn, request_id, reply);
     }
 
+    /// Gives a connection the tenant and the identity with which it has logged in on another shard.
     fn adopt(
         &mut self,
         now: Now,
@@ -143,22 +158,25 @@ impl TenantDispatcher {
         if !self.tenants.meta.is_usable() {
             return Err(RequestError::ShardUnavailable);
         }
+
         let anonymous_limits = self.rate_limits(conn);
         if self.tenant_of(conn) != login.tenant {
             self.leave_tenant(now, conn, sink);
             self.assign(conn, login.tenant, |_| ()).ok_or(RequestError::ShardUnavailable)?;
         }
         self.tenants.first.shared.peers.insert(conn, login.address);
-        self.with_connection(conn, |handle| {
+
+        self.with_connection(conn, |handle| -> Result<(), RequestError> {
             let client = login.client.clone();
             let user = login.unverified_user.clone();
-            handle.adopt(now, conn, login, sink).map(|()| {
-                handle.on_login(conn, sink);
-                if !user.is_empty() {
-                    handle.on_unverified_login(conn, &client, &user);
-                }
-            })
+            handle.adopt(now, conn, login, sink)?;
+            handle.on_login(conn, sink);
+            if !user.is_empty() {
+                handle.on_unverified_login(conn, &client, &user);
+            }
+            Ok(())
         })?;
+
         let limits = self.rate_limits(conn);
         if limits != anonymous_limits {
             sink.set_rate_limit(conn, &limits);
@@ -177,6 +195,7 @@ impl TenantDispatcher {
         if shard_channels.is_empty() && watchers.is_empty() && refused.is_empty() {
             return;
         }
+
         refused.remove(&conn);
         if watchers.remove(&conn) {
             self.tenants.shard_channels().unwatch(conn);
@@ -196,11 +215,14 @@ impl TenantDispatcher {
         handler: impl FnOnce(&mut BrokerHandle, &mut RequestContext<'_>),
     ) {
         if tenant == 0 {
-            return self.first.with_context(now, sink, handler);
+            self.first.with_context(now, sink, handler);
+        } else {
+            self.with_tenant(tenant, |handle| handle.with_context(now, sink, handler));
         }
-        self.with_tenant(tenant, |handle| handle.with_context(now, sink, handler));
     }
 
+    /// Makes a connection this kernel's end of a shard channel, in place of any earlier one. Fails
+    /// with `Fenced` if the initiator's shard is known to have a newer epoch.
     fn open_shard_channel(
         &mut self,
         now: Now,
@@ -214,17 +236,20 @@ impl TenantDispatcher {
         if peer == shard_channels.own() || self.routers.shard_channels.contains_key(&conn) {
             return Err(RequestError::InUse);
         }
+
         let handling = shard_channels.handling_lock(key);
         let guard = handling.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_initiator {
-            let stored = self.tenants.engine.get(table::NODE, &epoch_key(peer));
-            let stored =
-                stored.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes);
-            if epoch < stored.max(shard_channels.newest_epoch(peer)) {
+            let row = self.tenants.engine.get(table::NODE, &epoch_key(peer));
+            let stored_epoch =
+                row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes);
+            if epoch < stored_epoch.max(shard_channels.newest_epoch(peer)) {
                 return Err(RequestError::Fenced);
             }
+            // The number of the shard channel follows in the initiator's `Hello`.
             shard_channels.admit(peer, (epoch, 0));
         }
+
         if let Some(old) = shard_channels.current(key) {
             self.close_shard_channel(now, old, sink);
         }
@@ -234,6 +259,8 @@ impl TenantDispatcher {
             shard_channels.accept(id);
         }
         drop(guard);
+
+        // Without an address, no ban can disconnect the router.
         self.tenants.first.shared.peers.insert(conn, None);
         let end = ShardChannelEnd {
             id,
@@ -249,15 +276,19 @@ impl TenantDispatcher {
     /// Ends a shard channel and its tenant channels. The caller holds the shard channel's handling
     /// lock.
     fn close_shard_channel(&mut self, now: Now, id: ShardChannelId, sink: &mut dyn ConnectionSink) {
+        // The shard channel can already have failed, or have been replaced.
         let Some(closed) = self.tenants.shard_channels().close(id) else { return };
         sink.notice(closed.conn, Notice::BrokerClosed);
         for tenant in closed.tenants {
-            self.in_tenant(now, tenant, sink, |it, cx| it.on_channel_closed(cx, id.channel()));
+            self.in_tenant(now, tenant, sink, |handle, cx| {
+                handle.on_channel_closed(cx, id.channel())
+            });
         }
     }
 
     /// Handles a message from the other end of a shard channel.
     fn receive(&mut self, now: Now, conn: ConnId, bytes: &Bytes, sink: &mut dyn ConnectionSink) {
+        // The connection has no shard channel if its opening was refused.
         let Some(end) = self.routers.shard_channels.get_mut(&conn) else { return };
         let id = end.id;
         let handling = end.handling.clone();
@@ -266,6 +297,7 @@ impl TenantDispatcher {
         if !shard_channels.is_open(id) {
             return;
         }
+
         let frame = match Frame::decode(bytes) {
             Ok(frame) => frame,
             Err(error) => {
@@ -274,27 +306,28 @@ impl TenantDispatcher {
                     error,
                     "failed to decode a message of another shard; run the same version on all nodes"
                 );
-                return shard_channels.reset(id);
+                shard_channels.reset(id);
+                return;
             }
         };
+
         // A credit is not queued, so that two full windows cannot wait for each other.
-        end.handled_bytes += if matches!(frame, Frame::Credit(_)) { 0 } else { bytes.len() };
+        if !matches!(frame, Frame::Credit(_)) {
+            end.handled_bytes += bytes.len();
+        }
         if end.handled_bytes >= CREDIT_BYTES {
             let credit = Frame::Credit(std::mem::take(&mut end.handled_bytes) as u64);
             sink.notice(conn, ShardNotice::Pipe(credit.encode()).into());
         }
+
         let epoch = end.epoch;
         match frame {
-            Frame::Update(update) if update.scope == Scope::Meta => {
-                self.tenants.on_meta_update(id, self.worker, &mut end.meta, update);
-            }
-            Frame::Update(update) => {
-                if let Scope::Catalog(tenant) = update.scope {
-                    self.in_tenant(now, tenant, sink, |it, cx| {
-                        it.on_catalog_update(cx, id, update)
-                    });
-                }
-            }
+            Frame::Update(update) => match update.scope {
+                Scope::Meta => self.tenants.on_meta_update(id, self.worker, &mut end.meta, update),
+                Scope::Catalog(tenant) => self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.on_catalog_update(cx, id, update)
+                }),
+            },
             Frame::Audit(events) => self.tenants.first.shared.receive_audit(events),
             Frame::Hello(number) => self.on_hello(id, epoch, number),
             Frame::Credit(bytes) => shard_channels.on_credit(id, bytes),
@@ -306,8 +339,8 @@ impl TenantDispatcher {
             }
             Frame::Tenant(tenant, message) => {
                 let channel = id.channel();
-                self.in_tenant(now, tenant, sink, |it, cx| {
-                    it.on_tenant_message(cx, channel, message)
+                self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.on_tenant_message(cx, channel, message)
                 });
             }
         }
@@ -315,14 +348,32 @@ impl TenantDispatcher {
 
     /// Stores the initiator's epoch, so that no later leader of this shard accepts an older one.
     fn on_hello(&self, shard_channel: ShardChannelId, epoch: u64, number: u64) {
-        if !self.tenants.shard_channels().admit(shard_channel.peer, (epoch, number)) {
-            return self.tenants.shard_channels().reset(shard_channel);
+        let is_newest = self.tenants.shard_channels().admit(shard_channel.peer, (epoch, number));
+        if !is_newest {
+            self.tenants.shard_channels().reset(shard_channel);
+            return;
         }
+
         let row = row_op(table::NODE, &epoch_key(shard_channel.peer), Some(&epoch.to_be_bytes()));
         let shared = &self.tenants.first.shared;
         shared.submit(vec![Op::UseReserve, row], WriteMode::Durable, self.worker, move |result| {
             ShardEvent::Accepted { shard_channel, is_stored: result.is_ok() }.into()
         });
+    }
+
+    /// Asks the initiator of a shard channel for all rows that it owns.
+    fn join_all(&self, initiator: ShardId) {
+        if initiator == ShardId::META {
+            self.tenants.shard_channels().join(initiator, Scope::Meta);
+        }
+
+        let mut named_tenants: Vec<_> =
+            self.tenants.read_others().brokers.keys().copied().collect();
+        named_tenants.sort_unstable();
+        self.join(initiator, 0);
+        for tenant in named_tenants {
+            self.join(initiator, tenant);
+        }
     }
 
     /// Asks for the catalog of a tenant, if its home is the initiator of the shard channel.
@@ -332,6 +383,7 @@ impl TenantDispatcher {
         }
     }
 
+    /// Starts to send the rows of a scope to a data shard, if this kernel owns them.
     fn on_join(
         &mut self,
         now: Now,
@@ -376,22 +428,27 @@ impl TenantDispatcher {
     fn send_output(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
         let shard_channels = self.tenants.shard_channels().clone();
         if self.routers.watchers.contains(&conn) {
-            shard_channels
-                .take_placements(conn)
-                .into_iter()
-                .for_each(|placement| sink.notice(conn, placement.into()));
+            for placement in shard_channels.take_placements(conn) {
+                sink.notice(conn, placement.into());
+            }
         }
+
+        // The connection can be only a watcher, or can have closed since it was scheduled.
         let Some(end) = self.routers.shard_channels.get(&conn) else { return };
         let id = end.id;
         let handling = end.handling.clone();
         let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(ready) =
-            shard_channels.flush(id, |bytes| sink.notice(conn, ShardNotice::Pipe(bytes).into()))
-        else {
-            return self.close_shard_channel(now, id, sink);
+
+        let send = |bytes| sink.notice(conn, ShardNotice::Pipe(bytes).into());
+        let Some(ready_tenants) = shard_channels.flush(id, send) else {
+            // The shard channel has failed or ended.
+            self.close_shard_channel(now, id, sink);
+            return;
         };
-        for tenant in ready {
-            self.in_tenant(now, tenant, sink, |it, cx| it.on_channel_ready(cx, id.channel()));
+        for tenant in ready_tenants {
+            self.in_tenant(now, tenant, sink, |handle, cx| {
+                handle.on_channel_ready(cx, id.channel())
+            });
         }
     }
 
@@ -405,6 +462,7 @@ impl TenantDispatcher {
         if self.first.is_closed() {
             return;
         }
+
         let shard_channels = self.tenants.shard_channels().clone();
         match event {
             ShardEvent::Send(conn) => self.send_output(now, conn, sink),
@@ -414,20 +472,17 @@ impl TenantDispatcher {
             }
             ShardEvent::Accepted { shard_channel, .. } => {
                 shard_channels.accept(shard_channel);
-                if shard_channel.peer == ShardId::META {
-                    shard_channels.join(shard_channel.peer, Scope::Meta);
-                }
-                let mut all: Vec<_> = self.tenants.read_others().brokers.keys().copied().collect();
-                all.sort_unstable();
-                [0].into_iter().chain(all).for_each(|tenant| self.join(shard_channel.peer, tenant));
+                self.join_all(shard_channel.peer);
             }
             ShardEvent::MetaWritten(update) => self.tenants.on_meta_written(self.worker, *update),
+            // Only an update that completes a version is confirmed.
             ShardEvent::Applied { version: None, .. } => {}
             ShardEvent::Applied { shard_channel, scope, version: Some(version), .. } => {
                 let handling = shard_channels.handling_lock(shard_channel.key());
                 let _handling = handling.lock().unwrap_or_else(PoisonError::into_inner);
                 // The home opens its end of the tenant channel before it gets any message on it.
-                if shard_channels.send(shard_channel, &Frame::Applied(scope, version)) {
+                let is_sent = shard_channels.send(shard_channel, &Frame::Applied(scope, version));
+                if is_sent {
                     self.open_channel(now, shard_channel, scope, sink);
                 }
             }

@@ -29,45 +29,35 @@ pub(super) fn settle(
     for (shard, engine) in engines {
         catalogs.insert(*shard, load_catalog(&**engine)?);
     }
+
     for stream in catalogs[&home].streams().filter(|stream| !stream.internal) {
-        let copies = catalogs.iter().filter_map(|(shard, copy)| {
-            Some((*shard, copy.stream(&stream.name).filter(|row| row.id == stream.id)?.clone()))
-        });
-        let mut copies: BTreeMap<ShardId, Stream> = copies.collect();
+        let mut copies = copies_of(stream, &catalogs);
         if copies.values().all(|row| row.moves.all().is_empty()) {
             continue;
         }
+        // The row of a stream that is not spread lists no shards.
         copies.values_mut().for_each(|row| row.shards.resize(row.logs.len(), home));
+
         let mut writes = BTreeMap::<ShardId, Vec<Op>>::new();
         for (index, &log) in stream.logs.iter().enumerate() {
-            let Some((is_complete, owner, moved)) = choose(&copies, index, log) else { continue };
-            if let Some(moved) = moved {
-                aliases.set(LogId(log), LogId(moved.copy));
-                if !is_complete {
+            let Some(owner) = choose_owner(&copies, index, log) else {
+                debug_assert!(false, "the row of the home has all its partitions");
+                continue;
+            };
+            if let Some(arrival) = owner.arrival {
+                aliases.set(LogId(log), LogId(arrival.copy));
+                if !owner.is_complete {
                     let name = stream.name.escape_ascii();
+                    let shard = owner.shard;
                     report(format!(
-                        "partition {index} of {name} was arriving on shard {owner}; check its end offset"
+                        "partition {index} of {name} was arriving on shard {shard}; check its end \
+                         offset"
                     ));
                 }
             }
-            for (&shard, row) in
-                copies.iter_mut().filter(|(_, row)| row.logs.get(index) == Some(&log))
-            {
-                let has_lost = row.shards[index] == shard && shard != owner;
-                // The other hosts get the row from the home.
-                if shard != home && !has_lost {
-                    continue;
-                }
-                let ops = writes.entry(shard).or_default();
-                if shard != home {
-                    ops.push(watch_op(stream.id, log, row.moves.stored_log(log)));
-                } else if has_lost {
-                    make_relay_log(&*engines[&home], &*engines[&owner], LogId(log), ops);
-                }
-                row.shards[index] = owner;
-                row.moves.set(log, moved);
-            }
+            assign_partition(&mut copies, index, log, &owner, home, engines, &mut writes);
         }
+
         for (shard, mut ops) in writes {
             ops.extend(catalog_ops([copies[&shard].row()]));
             write_pages(&*engines[&shard], &ops)?;
@@ -77,29 +67,86 @@ pub(super) fn settle(
     Ok(aliases)
 }
 
-/// Returns whether the shard of a partition knows that it has it, that shard, and the move to it.
-fn choose(
+/// Returns the row of a stream in the catalog of each shard that knows it.
+fn copies_of(stream: &Stream, catalogs: &BTreeMap<ShardId, Catalog>) -> BTreeMap<ShardId, Stream> {
+    let mut copies = BTreeMap::new();
+    for (shard, catalog) in catalogs {
+        if let Some(row) = catalog.stream(&stream.name)
+            && row.id == stream.id
+        {
+            copies.insert(*shard, row.clone());
+        }
+    }
+    copies
+}
+
+/// The shard that keeps a partition.
+struct PartitionOwner {
+    shard: ShardId,
+    /// The shard's own catalog says that it has the partition.
+    is_complete: bool,
+    /// The move that has brought the partition there.
+    arrival: Option<PartitionMove>,
+}
+
+/// Chooses the shard of a partition. It prefers a complete log, and then the newest one.
+fn choose_owner(
     copies: &BTreeMap<ShardId, Stream>,
     index: usize,
     log: u64,
-) -> Option<(bool, ShardId, Option<PartitionMove>)> {
+) -> Option<PartitionOwner> {
     copies
         .iter()
         .filter(|(_, row)| row.logs.get(index) == Some(&log))
-        .map(|(shard, row)| {
-            (row.shards[index] == *shard, row.shards[index], row.moves.completed(log))
+        .map(|(shard, row)| PartitionOwner {
+            shard: row.shards[index],
+            is_complete: row.shards[index] == *shard,
+            arrival: row.moves.completed(log),
         })
-        .max_by_key(|(is_own, _, moved)| (*is_own, moved.map(|moved| moved.copy)))
+        .max_by_key(|owner| (owner.is_complete, owner.arrival.map(|arrival| arrival.copy)))
 }
 
-/// Adds the last step of a move that the home has forgotten.
+/// Names the owner of a partition in the rows of the home and of the shards that lose it. Each of
+/// these shards gets an entry in `writes`, with the operations that must accompany its row.
+fn assign_partition(
+    copies: &mut BTreeMap<ShardId, Stream>,
+    index: usize,
+    log: u64,
+    owner: &PartitionOwner,
+    home: ShardId,
+    engines: &ShardEngines,
+    writes: &mut BTreeMap<ShardId, Vec<Op>>,
+) {
+    for (&shard, row) in copies.iter_mut().filter(|(_, row)| row.logs.get(index) == Some(&log)) {
+        let has_lost = row.shards[index] == shard && shard != owner.shard;
+        // The other hosts get the row from the home.
+        if shard != home && !has_lost {
+            continue;
+        }
+
+        let ops = writes.entry(shard).or_default();
+        if shard != home {
+            // The host must remember that its log is obsolete.
+            ops.push(watch_op(row.id, log, row.moves.stored_log(log)));
+        } else if has_lost {
+            make_relay_log(&*engines[&home], &*engines[&owner.shard], LogId(log), ops);
+        }
+        row.shards[index] = owner.shard;
+        row.moves.set(log, owner.arrival);
+    }
+}
+
+/// Adds the last step of a move that the home has forgotten: its log, if it has one, becomes the
+/// relay log of the partition.
 fn make_relay_log(home: &dyn Engine, host: &dyn Engine, log: LogId, ops: &mut Vec<Op>) {
     let Some(bounds) = home.bounds(log) else { return };
+    // The relay starts at the host's position, but not beyond the end of the home's log.
     let positions = rows_of_log(host, table::RELAY, log).filter_map(|(key, value)| {
         let (_, RelayRow::Position(position)) = rows::decode(&key, &value)? else { return None };
         Some(position)
     });
     let end = positions.fold(bounds.end + bounds.unstable, u64::min);
+
     for table in MOVED_TABLES {
         ops.extend(rows_of_log(home, table, log).map(|(key, _)| Op::Remove { table, key }));
     }
@@ -108,8 +155,11 @@ fn make_relay_log(home: &dyn Engine, host: &dyn Engine, log: LogId, ops: &mut Ve
         rows::position_op(log, end),
         Op::SetRetention { log, policy: RetentionPolicy::default() },
     ]);
+
     // The host knows how these transactions have ended. Here they would only block the relay.
-    for open in home.producers(log).into_iter().filter(|it| it.transaction_start.is_some()) {
+    for open in
+        home.producers(log).into_iter().filter(|producer| producer.transaction_start.is_some())
+    {
         let id = open.id;
         let epoch = open.epoch;
         let producer = Producer { id, epoch, first_sequence: -1, count: 1, kind: BatchKind::Abort };

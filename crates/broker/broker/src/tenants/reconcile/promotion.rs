@@ -11,10 +11,10 @@ use catalog::{Catalog, MovePhase};
 use storage::{Engine, LogId, Op, TenantEngine};
 
 use super::{skip_used_ids, write_pages};
-use crate::context::tables::{OpenError, StartedWrite, each_row, start_write, table};
+use crate::context::tables::{OpenError, StartedWrite, start_write, table};
 use crate::log_owners::load_catalog;
 use crate::sharding::shards::feed::row_op;
-use crate::tenants::{DELETING, NEXT, TenantId, epoch_key, read_tenant_row};
+use crate::tenants::{TenantId, TenantRow, epoch_key, read_tenants};
 
 /// The number of offsets that a partition skips. A consumer that has read lost records would otherwise
 /// pass over the new records with their offsets.
@@ -32,14 +32,12 @@ struct Tenant {
 
 fn tenants(engine: &Arc<dyn Engine>) -> Result<Vec<Tenant>, OpenError> {
     let mut all = vec![Tenant { number: 0, engine: engine.clone(), home: ShardId::DEFAULT_HOME }];
-    each_row(&**engine, table::TENANTS, |key, value| {
-        let Some((_, number, home)) = read_tenant_row(&key, &value) else { return false };
-        if key != NEXT && number & DELETING == 0 {
+    for TenantRow { number, is_deleting, home, .. } in read_tenants(&**engine)? {
+        if !is_deleting {
             let engine = Arc::new(TenantEngine::new(engine.clone(), number));
             all.push(Tenant { number, engine, home: home.max(ShardId::DEFAULT_HOME) });
         }
-        true
-    })?;
+    }
     Ok(all)
 }
 
@@ -56,8 +54,8 @@ pub fn completed_moves(
     let mut moved = Vec::new();
     for tenant in tenants(engine)?.into_iter().filter(|tenant| tenant.home == shard) {
         for stream in load_catalog(&*tenant.engine)?.streams() {
-            let done = stream.moves.all().iter().filter(|it| it.phase == MovePhase::Done);
-            moved.extend(done.map(|it| (tenant.number, it.copy)));
+            let done = stream.moves.all().iter().filter(|moving| moving.phase == MovePhase::Done);
+            moved.extend(done.map(|completed| (tenant.number, completed.copy)));
         }
     }
     Ok(moved)
@@ -83,13 +81,16 @@ pub fn promote_shard(
     if shard == ShardId::META || !has_lost_writes {
         return Ok(());
     }
+
     for Tenant { number, engine, home } in tenants(engine)? {
         let mut catalog = load_catalog(&*engine)?;
         if shard == home {
             skip_used_ids(&*engine, &mut catalog, &BTreeMap::from([(shard, engine.clone())]))?;
         }
+
         let is_complete = |copy: u64| moved.contains(&(number, copy));
         for logs in logs_with_own_offsets(&catalog, shard, home, is_complete).chunks(WRITES_MAX) {
+            // All writes are started before the first wait, so that they can share a commit.
             let writes: Vec<_> =
                 logs.iter().filter_map(|log| skip_offsets(&*engine, *log)).collect();
             writes.into_iter().try_for_each(StartedWrite::wait)?;
@@ -116,11 +117,20 @@ fn logs_with_own_offsets(
 ) -> Vec<LogId> {
     let mut logs = Vec::new();
     for stream in catalog.streams() {
-        let is_copy = stream.options.sources.as_ref().is_some_and(|it| it.is_mirror)
+        let is_copy = stream.options.sources.as_ref().is_some_and(|sources| sources.is_mirror)
             || stream.retention.rules.as_ref().is_some_and(|rules| rules.is_copy);
-        for (index, &log) in stream.logs.iter().enumerate().filter(|_| !is_copy) {
-            if let Some(moving) = stream.moves.current(log).filter(|it| is_complete(it.copy)) {
-                logs.extend((moving.to == shard).then_some(LogId(moving.copy)));
+        if is_copy {
+            continue;
+        }
+
+        for (index, &log) in stream.logs.iter().enumerate() {
+            if let Some(moving) = stream.moves.current(log)
+                && is_complete(moving.copy)
+            {
+                // The home has completed this move, but this catalog does not show that yet.
+                if moving.to == shard {
+                    logs.push(LogId(moving.copy));
+                }
             } else if *stream.shards.get(index).unwrap_or(&home) == shard {
                 logs.push(LogId(stream.moves.stored_log(log)));
             }

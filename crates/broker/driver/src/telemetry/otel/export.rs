@@ -20,6 +20,10 @@ const LINGER: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 /// Timeout of a whole request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two warnings about failed exports.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The OTLP status code of a span that has failed.
+const STATUS_ERROR: u8 = 2;
 
 /// The resource attributes that identify this server to the collector.
 #[derive(Clone, Debug)]
@@ -42,6 +46,7 @@ pub(super) fn run(
     let config = config.tls_config(roots.http().build());
     let agent = config.build().new_agent();
     let url = endpoint.to_string();
+
     let mut last_warning: Option<Instant> = None;
     while let Ok(first) = spans.recv() {
         let batch = collect_batch(first, spans);
@@ -52,7 +57,7 @@ pub(super) fn run(
             }
             Err(error) => {
                 counts.dropped.fetch_add(batch.len() as u64, Ordering::Relaxed);
-                if last_warning.is_none_or(|at| at.elapsed() > Duration::from_secs(60)) {
+                if last_warning.is_none_or(|time| time.elapsed() > WARNING_INTERVAL) {
                     last_warning = Some(Instant::now());
                     tracing::warn!(%error, %endpoint, "failed to export spans; dropping batch");
                 }
@@ -74,6 +79,7 @@ fn collect_batch(first: Span, spans: &Receiver<Span>) -> Vec<Span> {
     batch
 }
 
+/// Returns the body of an OTLP export request.
 fn encode(spans: &[Span], service: &Service) -> Value {
     let text = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let spans = spans.iter().map(|span| {
@@ -87,9 +93,10 @@ fn encode(spans: &[Span], service: &Service) -> Value {
             attributes.push(json!({ "key": "messaging.batch.message_count", "value": count }));
         }
         let status = match &span.error {
-            Some(why) => json!({ "code": 2, "message": why }),
+            Some(error) => json!({ "code": STATUS_ERROR, "message": error }),
             None => json!({}),
         };
+
         json!({
             "traceId": format!("{:032x}", span.context.trace),
             "spanId": format!("{:016x}", span.context.span),
@@ -102,6 +109,7 @@ fn encode(spans: &[Span], service: &Service) -> Value {
             "status": status,
         })
     });
+
     let resource = [
         text("service.name", "robustmq"),
         text("service.version", service.version),

@@ -121,12 +121,15 @@ impl Publisher {
     /// Updates the charged memory in `total`.
     fn recharge(&mut self, total: &mut usize) {
         let bytes = self.memory();
-        *total = *total - std::mem::replace(&mut self.bytes, bytes) + bytes;
+        debug_assert!(*total >= self.bytes, "the total includes every publisher");
+        *total = *total - self.bytes + bytes;
+        self.bytes = bytes;
     }
 
     /// Starts the pause before the next route.
     fn begin_pause(&mut self, now: Instant) {
-        (self.repeats, self.paused_until) = (0, now + self.pause);
+        self.repeats = 0;
+        self.paused_until = now + self.pause;
         self.pause = PAUSE_MAX.min(2 * self.pause);
     }
 }
@@ -151,6 +154,7 @@ fn live_subject(request: &Request) -> Option<&Subject> {
     else {
         return None;
     };
+
     // A reply address can need an alias, and its subscription must not be overtaken.
     let is_plain = !record.is_persistent()
         && !record.retain
@@ -161,8 +165,8 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         && extras.delay_ms == 0
         && extras.stream_write.is_none()
         && extras.extra_addresses.is_empty();
-    (is_plain && exchange.is_shared() && !subject.is_inbox() && !subject.is_private())
-        .then_some(subject)
+    let is_public = exchange.is_shared() && !subject.is_inbox() && !subject.is_private();
+    (is_plain && is_public).then_some(subject)
 }
 
 /// Returns `true` if a request needs no order with the connection's live messages.
@@ -185,6 +189,7 @@ impl ShardRouter {
         if self.direct.address.is_none() || is_independent(&outgoing.request) {
             return Some(outgoing);
         }
+
         let live_run = &mut self.connections.get_mut(conn)?.live_run;
         let Some(subject) = live_subject(&outgoing.request) else {
             live_run.messages = 0;
@@ -193,32 +198,40 @@ impl ShardRouter {
             }
             return Some(outgoing);
         };
+
         if !live_run.is_observed {
-            if live_run.extend(cx.now.instant) {
+            let is_busy = live_run.extend(cx.now.instant);
+            if is_busy {
                 self.add_publisher(cx.now.instant, conn);
             }
             return Some(outgoing);
         }
+
         let Some(publisher) = self.direct.publishers.get_mut(&conn) else { return Some(outgoing) };
         publisher.idle_reports = 0;
         if publisher.route.is_some() {
             return self.send_directly(cx, conn, outgoing);
         }
-        if cx.now.instant < publisher.paused_until || !self.observe(cx.now.instant, conn, subject) {
+        if cx.now.instant < publisher.paused_until {
             return Some(outgoing);
         }
-        self.open_route(cx, conn, outgoing)
+
+        let needs_route = self.observe(cx.now.instant, conn, subject);
+        if needs_route { self.open_route(cx, conn, outgoing) } else { Some(outgoing) }
     }
 
+    /// Begins to observe the subjects of a busy connection, if it could use a route.
     fn add_publisher(&mut self, now: Instant, conn: ConnId) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.live_run.messages = 0;
+
         // The home's leader would do the same work for its own connections.
         let is_remote =
             self.paths.get(connection.home()).is_some_and(|path| path.gateway.epoch().is_none());
         if !is_remote || connection.kind == ConnectionKind::Proxy || self.direct.bytes > BYTES_MAX {
             return;
         }
+
         connection.live_run.is_observed = true;
         let mut publisher = Publisher {
             subjects: HashMap::new(),
@@ -243,6 +256,7 @@ impl ShardRouter {
             publisher.repeats += 1;
             return publisher.repeats as usize >= RUN_MESSAGES as usize + count;
         }
+
         if count < DIRECT_SUBJECTS_MAX && self.direct.bytes <= BYTES_MAX {
             publisher.subjects.insert(subject.detached(), count);
             publisher.repeats = 0;
@@ -250,6 +264,7 @@ impl ShardRouter {
             publisher.bytes += bytes;
             self.direct.bytes += bytes;
         } else {
+            // The subjects exceed a limit, so the observation starts again after a pause.
             publisher.subjects = HashMap::new();
             publisher.begin_pause(now);
             publisher.recharge(&mut self.direct.bytes);
@@ -258,6 +273,7 @@ impl ShardRouter {
     }
 
     /// Asks the home for a route, and holds the connection's requests until it can be used.
+    /// Returns the request if no route can be opened now.
     fn open_route(
         &mut self,
         cx: &mut Context<'_>,
@@ -265,13 +281,15 @@ impl ShardRouter {
         outgoing: OutgoingRequest,
     ) -> Option<OutgoingRequest> {
         let now = cx.now.instant;
-        let connection = self.connections.get(conn)?;
+        let connection = self.connections.get_known(conn)?;
         let home = connection.home();
         let direct = &mut self.direct;
         let (Some(publisher), Some(source)) = (direct.publishers.get_mut(&conn), &direct.address)
         else {
             return Some(outgoing);
         };
+
+        // A gateway has an epoch only if this node leads the shard.
         let is_connected_to_leader = self
             .paths
             .get(home)
@@ -280,6 +298,7 @@ impl ShardRouter {
             publisher.begin_pause(now);
             return Some(outgoing);
         }
+
         direct.last_number = direct.last_number.wrapping_add(1);
         let id = DirectRouteId { source: source.clone(), number: direct.last_number };
         publisher.route = Some(Route { number: id.number, ..Route::default() });
@@ -288,16 +307,15 @@ impl ShardRouter {
         direct.by_number.insert(id.number, conn);
         self.set_publisher_timer(conn, now + OPEN_TIMEOUT);
         self.stats.direct_routes_requested += 1;
+
         self.hold_first(cx, conn, HoldReason::Route, outgoing);
         self.send_to_kernel(cx, conn, DirectRequest::Open(id, subjects));
         None
     }
 
     fn send_to_kernel(&mut self, cx: &mut Context<'_>, conn: ConnId, request: DirectRequest) {
-        if let Some(connection) = self
-            .connections
-            .get(conn)
-            .filter(|connection| connection.is_attached(connection.home()))
+        if let Some(connection) = self.connections.get(conn)
+            && connection.is_attached(connection.home())
         {
             self.send(cx, connection.home(), conn, OutgoingRequest::new(None, request.into()));
         }
@@ -305,7 +323,8 @@ impl ShardRouter {
 
     fn set_publisher_timer(&mut self, conn: ConnId, at: Instant) {
         if let Some(publisher) = self.direct.publishers.get_mut(&conn) {
-            self.direct.timers.remove(&(std::mem::replace(&mut publisher.timer, at), conn));
+            self.direct.timers.remove(&(publisher.timer, conn));
+            publisher.timer = at;
             self.direct.timers.insert((at, conn));
         }
     }
@@ -321,23 +340,37 @@ impl ShardRouter {
         }
     }
 
-    pub(super) fn on_join(&mut self, cx: &mut Context<'_>, number: u32, joined: (u16, Peer)) {
+    /// Adds a receiver to a route that is opening, or tells its worker that the route has ended.
+    pub(super) fn on_join(&mut self, cx: &mut Context<'_>, number: u32, receiver: u16, peer: Peer) {
         match self.route_of(number).filter(|route| route.peers.is_none()) {
             Some(route) => {
-                route.joined.insert(joined.0, joined.1);
+                route.joined.insert(receiver, peer);
                 self.start_if_complete(cx, number);
             }
-            None => self.send_to_peer(cx, joined.1, PeerFrame::End(number)),
+            None => self.send_to_peer(cx, peer, PeerFrame::End(number)),
         }
     }
 
+    /// Starts to use a route once the home has granted it and all its receivers have joined.
     fn start_if_complete(&mut self, cx: &mut Context<'_>, number: u32) {
-        let Some(&conn) = self.direct.by_number.get(&number) else { return };
-        let Some(publisher) = self.direct.publishers.get_mut(&conn) else { return };
-        let is_complete = |route: &&mut Route| {
-            route.grant.as_ref().is_some_and(|grant| route.joined.len() >= grant.receivers.into())
+        let Some(&conn) = self.direct.by_number.get(&number) else {
+            debug_assert!(false, "the caller has found the route by its number");
+            return;
         };
-        let Some(route) = publisher.route.as_mut().filter(is_complete) else { return };
+        let Some(publisher) = self.direct.publishers.get_mut(&conn) else {
+            debug_assert!(false, "the caller has found the route's publisher");
+            return;
+        };
+        let Some(route) = &mut publisher.route else {
+            debug_assert!(false, "the caller has found the route");
+            return;
+        };
+        let is_complete =
+            route.grant.as_ref().is_some_and(|grant| route.joined.len() >= grant.receivers.into());
+        if !is_complete {
+            return;
+        }
+
         route.peers = Some(distinct(&route.joined));
         publisher.recharge(&mut self.direct.bytes);
         self.stats.direct_routes_opened += 1;
@@ -361,29 +394,34 @@ impl ShardRouter {
         let Request::Publish(Publish { to: Address::Subject(_, subject), mut record, .. }) =
             request
         else {
+            debug_assert!(false, "only a publish to a subject has receivers");
             return None;
         };
         if record.timestamp_ms == 0 {
             record.timestamp_ms = cx.now.unix_ms;
         }
+
         let matched = u32::try_from(copies.len()).unwrap_or(u32::MAX);
         // This worker comes last, so that its receivers can take the message itself.
         copies.sort_by_key(|(peer, _)| std::cmp::Reverse(*peer));
         let mut frame = PeerFrame::Message(number, subject, record, Vec::new());
-        for of_peer in copies.chunk_by(|a, b| a.0 == b.0) {
+        // Each worker gets the same frame, with the list of its own receivers.
+        for of_peer in copies.chunk_by(|(peer, _), (next_peer, _)| peer == next_peer) {
             if let PeerFrame::Message(.., receivers) = &mut frame {
                 receivers.clear();
                 receivers.extend(of_peer.iter().map(|(_, receiver)| receiver.clone()));
             }
-            let Peer::Remote(shard_conn) = of_peer[0].0 else {
+            let (peer, _) = of_peer[0];
+            let Peer::Remote(shard_conn) = peer else {
                 self.send_to_peer(cx, Peer::Own, frame);
                 break;
             };
             self.direct.shard_conns.send(shard_conn, &frame);
-            if self.direct.shard_conns.backlog(Peer::Remote(shard_conn)) > SUSPEND_BYTES {
-                self.block(cx, conn, Peer::Remote(shard_conn));
+            if self.direct.shard_conns.backlog(peer) > SUSPEND_BYTES {
+                self.block(cx, conn, peer);
             }
         }
+
         self.stats.direct_messages += 1;
         if !matches!(waiter, Waiter::None) {
             let home = self.connections.get(conn)?.home();
@@ -394,6 +432,7 @@ impl ShardRouter {
     }
 
     /// Returns the number of the route and the receivers of a message, and counts the message.
+    /// Returns `None` if the route is not open or cannot carry this message.
     #[expect(clippy::type_complexity, reason = "the list has the form of a frame's")]
     fn choose_receivers(
         &mut self,
@@ -406,21 +445,29 @@ impl ShardRouter {
         };
         let publisher = self.direct.publishers.get_mut(&conn)?;
         let route = publisher.route.as_mut()?;
-        let (grant, peers) = route.grant.as_ref().zip(route.peers.as_ref())?;
-        let targets = grant.targets.get(*publisher.subjects.get(subject)?)?;
+        let grant = route.grant.as_ref()?;
+        let peers = route.peers.as_ref()?;
+        let subject_position = *publisher.subjects.get(subject)?;
+        let targets = grant.targets.get(subject_position)?;
         if record.value.as_ref().map_or(0, Bytes::len) > grant.max_message_bytes
             || record.headers.len() > grant.max_headers
             || peers.iter().any(|peer| self.direct.shard_conns.backlog(*peer) > CLOSE_BYTES)
         {
             return None;
         }
+
+        // Every subscriber gets a copy, and so does one member of each group.
         let members = targets.groups.iter().filter_map(|members| {
             let (receiver, number) = members.get(turn(route, members.len())?)?;
             Some((*receiver, Matched::One(*number)))
         });
-        let all = targets.subscribers.iter().cloned().chain(members);
-        let copies = all.map(|receiver| Some((*route.joined.get(&receiver.0)?, receiver)));
+        let receivers = targets.subscribers.iter().cloned().chain(members);
+        let copies = receivers.map(|(position, matched)| {
+            let peer = *route.joined.get(&position)?;
+            Some((peer, (position, matched)))
+        });
         let copies: Vec<_> = copies.collect::<Option<_>>()?;
+
         let traffic = &mut route.unreported;
         let bytes = record.size();
         traffic.messages += 1;
@@ -431,10 +478,12 @@ impl ShardRouter {
         Some((route.number, copies))
     }
 
+    /// Suspends a publisher until a peer connection has sent its backlog.
     fn block(&mut self, cx: &mut Context<'_>, conn: ConnId, peer: Peer) {
         if let Some(connection) = self.connections.get_mut(conn)
-            && !std::mem::replace(&mut connection.live_run.is_blocked, true)
+            && !connection.live_run.is_blocked
         {
+            connection.live_run.is_blocked = true;
             self.direct.blocked.entry(peer).or_default().push(conn);
             self.update_suspension(cx, conn);
         }
@@ -455,6 +504,7 @@ impl ShardRouter {
         let Some(publisher) = self.direct.publishers.get_mut(&conn) else { return false };
         publisher.repeats = 0;
         let Some(route) = publisher.route.take() else { return false };
+
         if route.messages >= USEFUL_MESSAGES {
             publisher.pause = PAUSE_MIN;
         }
@@ -464,10 +514,16 @@ impl ShardRouter {
         }
         publisher.begin_pause(cx.now.instant);
         publisher.recharge(&mut self.direct.bytes);
+
         self.direct.by_number.remove(&route.number);
-        let hold = self.connections.get_mut(conn).map(|connection| &mut connection.hold);
-        let was_held =
-            hold.and_then(|hold| hold.take_if(|hold| *hold == HoldReason::Route)).is_some();
+        let mut was_held = false;
+        if let Some(connection) = self.connections.get_mut(conn)
+            && connection.hold == Some(HoldReason::Route)
+        {
+            connection.hold = None;
+            was_held = true;
+        }
+
         for peer in distinct(&route.joined) {
             self.send_to_peer(cx, peer, PeerFrame::End(route.number));
         }
@@ -475,7 +531,7 @@ impl ShardRouter {
         was_held
     }
 
-    /// Stops observing a connection that has no route.
+    /// Stops observing a connection that has no route, if it is observed.
     pub(super) fn forget_publisher(&mut self, conn: ConnId) {
         let Some(publisher) = self.direct.publishers.remove(&conn) else { return };
         self.direct.timers.remove(&(publisher.timer, conn));
@@ -490,7 +546,7 @@ impl ShardRouter {
         let routes =
             self.direct.publishers.values().filter_map(|publisher| publisher.route.as_ref());
         routes
-            .filter(|route| route.joined.values().any(|it| *it == peer))
+            .filter(|route| route.joined.values().any(|joined| *joined == peer))
             .map(|route| route.number)
             .collect()
     }
@@ -503,42 +559,56 @@ impl ShardRouter {
             .any(|peer| self.direct.shard_conns.backlog(*peer) <= RESUME_BYTES)
     }
 
+    /// Resumes the publishers whose peer connections have drained or stalled, and runs the timers.
     pub(super) fn poll_publishers(&mut self, cx: &mut Context<'_>) {
         let shard_conns = &self.direct.shard_conns;
-        let is_free = |peer: &Peer, _: &mut _| {
+        let ends_wait = |peer: &Peer, _: &mut _| {
             shard_conns.backlog(*peer) <= RESUME_BYTES
                 || shard_conns.is_stalled(cx.now.instant, *peer)
         };
-        let free: Vec<_> = self.direct.blocked.extract_if(.., is_free).collect();
-        for (peer, conn) in
-            free.iter().flat_map(|(peer, all)| all.iter().map(|number| (*peer, *number)))
-        {
-            // The peer connection keeps its backlog, and the later messages take the way through
-            // the home.
-            if self.direct.shard_conns.backlog(peer) > RESUME_BYTES && self.close_route(cx, conn) {
-                self.release_held(cx, conn);
+        let unblocked: Vec<_> = self.direct.blocked.extract_if(.., ends_wait).collect();
+        for (peer, publishers) in unblocked {
+            for conn in publishers {
+                self.unblock(cx, conn, peer);
             }
-            if let Some(connection) = self.connections.get_mut(conn) {
-                connection.live_run.is_blocked = false;
-            }
-            self.update_suspension(cx, conn);
         }
-        while let Some(&(_, conn)) =
-            self.direct.timers.first().filter(|timer| timer.0 <= cx.now.instant)
+
+        while let Some(&(deadline, conn)) = self.direct.timers.first()
+            && deadline <= cx.now.instant
         {
             self.set_publisher_timer(conn, cx.now.instant + REPORT_INTERVAL);
             self.on_publisher_timer(cx, conn);
         }
     }
 
+    fn unblock(&mut self, cx: &mut Context<'_>, conn: ConnId, peer: Peer) {
+        // A stalled peer connection keeps its backlog, and the later messages go through the home.
+        if self.direct.shard_conns.backlog(peer) > RESUME_BYTES {
+            let was_held = self.close_route(cx, conn);
+            if was_held {
+                self.release_held(cx, conn);
+            }
+        }
+
+        if let Some(connection) = self.connections.get_mut(conn) {
+            connection.live_run.is_blocked = false;
+        }
+        self.update_suspension(cx, conn);
+    }
+
     /// Reports a route's traffic, or ends a route that is unused or has not opened in time.
     fn on_publisher_timer(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        let Some(publisher) = self.direct.publishers.get_mut(&conn) else { return };
+        let Some(publisher) = self.direct.publishers.get_mut(&conn) else {
+            debug_assert!(false, "a timer is removed with its publisher");
+            return;
+        };
         publisher.idle_reports += 1;
         if publisher.idle_reports > IDLE_REPORTS_MAX {
             self.close_route(cx, conn);
             return self.forget_publisher(conn);
         }
+
+        // A publisher that is only observed has nothing to report.
         let Some(route) = &mut publisher.route else { return };
         let number = route.number;
         let traffic = std::mem::take(&mut route.unreported);
@@ -554,9 +624,12 @@ impl ShardRouter {
 /// Returns the position of the group member whose turn it is. The count is scrambled for each round,
 /// because a publisher that alternates between subjects would otherwise always meet the same member.
 fn turn(route: &Route, members: usize) -> Option<usize> {
+    /// The multiplier of Fibonacci hashing, which is 2^64 divided by the golden ratio.
+    const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
     let members = u64::try_from(members).ok()?;
     let round = route.messages.checked_div(members)? + u64::from(route.number);
-    let shift = round.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let shift = round.wrapping_mul(HASH_MULTIPLIER) >> 32;
     usize::try_from((route.messages % members + shift) % members).ok()
 }
 

@@ -84,8 +84,11 @@ impl Receivers {
 
     /// Returns the routes of a connection, each with the connection's position in it.
     fn of(&self, conn: ConnId) -> Vec<(RouteKey, u16)> {
-        let all = self.by_conn.range((conn, (Peer::Own, 0), 0)..);
-        all.take_while(|(owner, ..)| *owner == conn).map(|(_, route, at)| (*route, *at)).collect()
+        self.by_conn
+            .range((conn, (Peer::Own, 0), 0)..)
+            .take_while(|(owner, ..)| *owner == conn)
+            .map(|(_, route, position)| (*route, *position))
+            .collect()
     }
 }
 
@@ -119,16 +122,15 @@ impl ShardRouter {
         conn: ConnId,
         invitation: &DirectInvitation,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_known(conn) else { return };
         let DirectInvitation { route, publisher, receiver: position, is_member } = invitation;
+
+        // Only the home can prefer the other members of a group to a paused one.
+        let is_paused_member = *is_member && connection.is_paused;
+        let can_join = connection.kind != ConnectionKind::Proxy && !is_paused_member;
         let peer = match &self.direct.address {
-            Some(_)
-                if connection.kind == ConnectionKind::Proxy
-                    || (*is_member && connection.is_paused) =>
-            {
-                None
-            }
-            Some(own) if *own == route.source => Some(Peer::Own),
+            Some(_) if !can_join => None,
+            Some(this_worker) if *this_worker == route.source => Some(Peer::Own),
             Some(_) => {
                 self.direct.shard_conns.open_to(cx.now.instant, &route.source).map(Peer::Remote)
             }
@@ -138,6 +140,7 @@ impl ShardRouter {
             let request = DirectRequest::Decline(*publisher, route.number).into();
             return self.paths.request(cx, connection.home(), conn, None, request);
         };
+
         let key = (peer, route.number);
         let receivers = &mut self.direct.receivers;
         let receiver = Receiver { conn, is_member: *is_member, is_waiting: false };
@@ -148,6 +151,7 @@ impl ShardRouter {
 
     /// Delays a connection's further output until a route has ended, unless that has happened.
     pub(super) fn on_route_closed(&mut self, conn: ConnId, route: &DirectRouteId) {
+        // Without a peer connection, no message of the route can be in flight.
         let Some(shard_conn) = self.direct.shard_conns.dialed(&route.source) else { return };
         let key = (Peer::Remote(shard_conn), route.number);
         let joined = self.direct.receivers.by_conn.range((conn, key, 0)..=(conn, key, u16::MAX));
@@ -158,34 +162,35 @@ impl ShardRouter {
 
     fn wait_for_end(&mut self, key: (RouteKey, u16)) {
         if let Some(receiver) = self.direct.receivers.by_route.get_mut(&key)
-            && !std::mem::replace(&mut receiver.is_waiting, true)
+            && !receiver.is_waiting
         {
+            receiver.is_waiting = true;
             self.paths.delayed.entry(receiver.conn).or_default().routes += 1;
         }
     }
 
-    /// Asks the publishers to close the routes to a connection, or only those on which it is a member
-    /// of a group.
-    pub(in crate::router) fn leave_incoming(
+    /// Asks the publishers to close all routes to a connection.
+    pub(super) fn leave_incoming(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        for (route, position) in self.direct.receivers.of(conn) {
+            // The home that would announce the end can be gone.
+            self.wait_for_end((route, position));
+            let (peer, number) = route;
+            self.send_to_peer(cx, peer, PeerFrame::Stop(number));
+        }
+    }
+
+    /// Asks the publishers to close the routes on which a connection is a member of a group.
+    pub(in crate::router) fn leave_incoming_as_member(
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
-        is_for_groups: bool,
     ) {
-        for key @ ((peer, number), _) in self.direct.receivers.of(conn) {
-            if !is_for_groups {
-                // The home that would announce the end can be gone.
-                self.wait_for_end(key);
-            } else if !self
-                .direct
-                .receivers
-                .by_route
-                .get(&key)
-                .is_some_and(|receiver| receiver.is_member)
-            {
-                continue;
+        for (route, position) in self.direct.receivers.of(conn) {
+            let receiver = self.direct.receivers.by_route.get(&(route, position));
+            if receiver.is_some_and(|receiver| receiver.is_member) {
+                let (peer, number) = route;
+                self.send_to_peer(cx, peer, PeerFrame::Stop(number));
             }
-            self.send_to_peer(cx, peer, PeerFrame::Stop(number));
         }
     }
 
@@ -202,25 +207,31 @@ impl ShardRouter {
         }
         let Some(delayed) = self.paths.delayed.get_mut(&conn) else { return Some(event) };
         let Event::Output(output) = event else { return Some(event) };
-        let message = if let Output::Delivery(delivery) = &output {
+
+        let message_bytes = if let Output::Delivery(delivery) = &output {
             delivery.message.record.size()
         } else {
             0
         };
         delayed.output.push_back((shard, output));
-        delayed.bytes += OUTPUT_BYTES + message;
-        let receivers = &mut self.direct.receivers;
-        receivers.delayed_bytes += OUTPUT_BYTES + message;
-        if receivers.delayed_bytes > DELAYED_BYTES_MAX && self.failed_peers.is_empty() {
-            for (((peer, _), _), _) in
-                receivers.by_route.iter().filter(|(_, receiver)| receiver.is_waiting)
-            {
-                if let Peer::Remote(shard_conn) = peer {
-                    self.failed_peers.push((*shard_conn, ShardConnectionError::Backlog));
-                }
-            }
+        delayed.bytes += OUTPUT_BYTES + message_bytes;
+        self.direct.receivers.delayed_bytes += OUTPUT_BYTES + message_bytes;
+
+        if self.direct.receivers.delayed_bytes > DELAYED_BYTES_MAX && self.failed_peers.is_empty() {
+            self.fail_awaited_peers();
         }
         None
+    }
+
+    /// Makes the next poll end the peer connections for whose routes output is delayed.
+    fn fail_awaited_peers(&mut self) {
+        for ((route, _), receiver) in &self.direct.receivers.by_route {
+            if receiver.is_waiting
+                && let (Peer::Remote(shard_conn), _) = route
+            {
+                self.failed_peers.push((*shard_conn, ShardConnectionError::Backlog));
+            }
+        }
     }
 
     /// Removes a route, and releases the output that has waited only for it.
@@ -230,8 +241,12 @@ impl ShardRouter {
         for ((_, position), receiver) in receivers.by_route.extract_if(range, |_, _| true) {
             let conn = receiver.conn;
             receivers.by_conn.remove(&(conn, route, position));
-            let Some(delayed) = self.paths.delayed.get_mut(&conn).filter(|_| receiver.is_waiting)
-            else {
+            if !receiver.is_waiting {
+                continue;
+            }
+
+            let Some(delayed) = self.paths.delayed.get_mut(&conn) else {
+                debug_assert!(false, "the output of a waiting receiver is delayed");
                 continue;
             };
             delayed.routes -= 1;

@@ -44,6 +44,7 @@ pub fn start_history(status: &Arc<ServerStatus>, config: &HistoryConfig) {
     if !config.enabled {
         return;
     }
+
     status.history.get_or_init(|| HistoryStore::new(config, &services.budget));
     let mut sources = vec![Source::Resources, Source::Consumers];
     // Shard 0 knows the connections and the figures of all nodes.
@@ -67,8 +68,9 @@ async fn estimate_queues(brokers: Vec<Arc<Broker>>) {
 
 async fn sample_regularly(status: Arc<ServerStatus>, source: Source) {
     let Some((services, store)) = status.services().zip(status.history.get()) else { return };
-    let [interval, longest] =
-        [store.retention.interval_ms, store.retention.coarse_ms()].map(Duration::from_millis);
+    let interval = Duration::from_millis(store.retention.interval_ms);
+    let longest = Duration::from_millis(store.retention.coarse_ms());
+
     let mut rest = interval;
     loop {
         tokio::time::sleep(rest).await;
@@ -95,10 +97,12 @@ pub(in crate::api) async fn sample_totals(
     if last_ms.is_some_and(|last_ms| now_ms - last_ms < fresh_ms) {
         return;
     }
+
     let totals = totals::current(status, services).await;
     *last_ms = Some(store.now_ms());
     let of_server = figures::server_values(services, &overview::view(status, services, &totals));
     store.record(Kind::Server, now_ms, [Measurement::new(Key::new(&[]), of_server)]);
+
     let nodes = totals.nodes.iter().filter_map(|(name, answer)| {
         let of_node = values(figures::NODE, &answer.as_ref().ok()?.metrics);
         Some(Measurement::new(Key::new(&[name.as_bytes()]), of_node))
@@ -111,8 +115,8 @@ pub(in crate::api) async fn sample_totals(
 async fn sample_connections(services: &Services, store: &HistoryStore) {
     let began_ms = store.now_ms();
     let mut scan = ConnectionScan::from(services, 0, 0);
-    let measure = |one: &ConnectionSnapshot| {
-        Measurement::new(Key::of_connection(one.conn), values(figures::CONNECTION, one))
+    let measure = |snapshot: &ConnectionSnapshot| {
+        Measurement::new(Key::of_connection(snapshot.conn), values(figures::CONNECTION, snapshot))
     };
     while let Some(page) = scan.next().await {
         store.record(Kind::Connection, store.now_ms(), page.iter().map(measure));
@@ -127,16 +131,18 @@ async fn sample_resources(services: &Services, store: &HistoryStore) {
         sample_streams(&broker, store).await;
         sample_queues(&broker, store).await;
     }
+
     let replication = &services.running.replication;
     // Of two sites with the same name, the first one is recorded, which `/sites/{name}` also shows.
-    let own = replication.own_site().map(|site| (Arc::<str>::default(), site));
-    let sites =
-        own.into_iter().chain(replication.hub.loaded_sites()).filter_map(|(tenant, site)| {
-            let key =
-                Key::in_tenant(services.tenants.broker(&tenant)?.tenant_id(), site.name.as_bytes());
-            Some(Measurement::new(key, values(figures::SITE, &site)))
-        });
-    store.record(Kind::Site, store.now_ms(), sites);
+    let own_site = replication.own_site().map(|site| (Arc::<str>::default(), site));
+    let sites = own_site.into_iter().chain(replication.hub.loaded_sites());
+    let measured = sites.filter_map(|(tenant, site)| {
+        let tenant_id = services.tenants.broker(&tenant)?.tenant_id();
+        let key = Key::in_tenant(tenant_id, site.name.as_bytes());
+        Some(Measurement::new(key, values(figures::SITE, &site)))
+    });
+    store.record(Kind::Site, store.now_ms(), measured);
+
     for kind in [Kind::Stream, Kind::Queue, Kind::Site] {
         store.forget(kind, began_ms);
     }
@@ -185,25 +191,31 @@ async fn sample_consumers(status: &Arc<ServerStatus>, services: &Services, store
         });
         is_complete &= sampled.await.unwrap_or(false);
     }
+
     store.forget(Kind::Session, began_ms);
+    // A consumer that is missing from an incomplete round can still exist.
     let grace_ms = if is_complete { 0 } else { store.retention.window_ms() };
     store.forget(Kind::Consumer, began_ms.saturating_sub(grace_ms));
 }
 
 /// Measures the groups and the shared consumers. Returns `false` if some are missing.
 fn sample_groups(broker: &Broker, store: &HistoryStore) -> bool {
-    let mut all = Vec::new();
+    let mut measurements = Vec::new();
     let is_complete = broker.backlogs(BacklogScope::default(), &mut |backlog| {
         if let (Kind::Consumer, key) = Key::of_consumer(broker.tenant_id(), &backlog.key) {
             let is_group = backlog.key.partition.is_none();
-            all.push((is_group, Measurement::new(key, values(figures::CONSUMER, &backlog))));
+            measurements
+                .push((is_group, Measurement::new(key, values(figures::CONSUMER, &backlog))));
         }
         ControlFlow::Continue(())
     });
+
     let now_ms = store.now_ms();
     // A group is a sum, which would seem to fall if a part of it were missing.
-    for (_, measured) in all.into_iter().filter(|(is_group, _)| is_complete || !is_group) {
-        store.record(Kind::Consumer, now_ms, [measured]);
+    for (is_group, measured) in measurements {
+        if is_complete || !is_group {
+            store.record(Kind::Consumer, now_ms, [measured]);
+        }
     }
     is_complete
 }

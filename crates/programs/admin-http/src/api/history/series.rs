@@ -48,11 +48,13 @@ impl Retention {
         let step = self.coarse_ms();
         while let Some(sample) = samples.next() {
             let time = sample[0];
-            let age = now_ms.saturating_sub(sample[0]);
+            let age = now_ms.saturating_sub(time);
+            let is_recent = age <= RECENT_INTERVALS * self.interval_ms;
             let is_last_of_step = kept.last().is_none_or(|newer| newer[0] / step != time / step);
             // Without the end of an idle period, the activity after it would be spread over it.
             let ends_gap = samples.peek().is_none_or(|older| time - older[0] > step);
-            if age <= RECENT_INTERVALS * self.interval_ms || is_last_of_step || ends_gap {
+
+            if is_recent || is_last_of_step || ends_gap {
                 kept.push(sample);
                 if age > self.window_ms() {
                     break;
@@ -123,19 +125,25 @@ impl Series {
         if sample[0] <= self.seen_ms {
             return;
         }
+
         let seen_ms = std::mem::replace(&mut self.seen_ms, sample[0]);
         if newest[1..] == sample[1..] {
             return;
         }
+
+        // The values were unchanged until `seen_ms`, so that idle period gets a final sample.
         if seen_ms > newest[0] {
             self.prepend(at_time(seen_ms, &newest), retention, can_grow);
         }
         self.prepend(sample, retention, can_grow);
     }
 
+    /// Makes `sample` the newest one, and thins out the older ones if the buffer is full.
     fn prepend(&mut self, sample: Sample, retention: Retention, can_grow: bool) {
         let length = sample.len();
         let capacity = self.encoded.capacity();
+
+        // The sample that was the newest is encoded again, as a difference. The rest stays valid.
         let mut rest = &self.encoded[..];
         let mut newest = vec![0; length];
         let mut bytes = Vec::new();
@@ -147,6 +155,7 @@ impl Series {
             self.encoded.splice(..replaced, bytes);
             return;
         }
+
         // The buffer is full, which happens after about ten samples.
         let samples = retention.thin(sample[0], once(sample).chain(self.decode(length)));
         let mut newer: &[u64] = &[];
@@ -160,6 +169,7 @@ impl Series {
             }
             newer = sample;
         }
+
         let capacity = if can_grow { bytes.len() + bytes.len() / 8 } else { capacity };
         self.encoded = Vec::with_capacity(capacity.max(bytes.len()));
         self.encoded.extend(bytes);
@@ -169,20 +179,22 @@ impl Series {
     pub(super) fn samples(&self, length: usize, now_ms: u64, retention: Retention) -> Vec<Sample> {
         let step = retention.interval_ms;
         let start_ms = now_ms.saturating_sub(retention.window_ms());
-        let mut all = Vec::<Sample>::new();
+        let mut newest_first = Vec::<Sample>::new();
         for sample in self.decode(length) {
-            let mut idle_until_ms = match all.last() {
+            // Unchanged measurements were not stored, so the sample is repeated for each of them.
+            let mut idle_until_ms = match newest_first.last() {
                 None => self.seen_ms,
                 Some(newer) if newer[1..] == sample[1..] => newer[0].saturating_sub(step),
                 Some(_) => 0,
             };
             while idle_until_ms > sample[0] + step / 2 && idle_until_ms + step >= start_ms {
-                all.push(at_time(idle_until_ms, &sample));
+                newest_first.push(at_time(idle_until_ms, &sample));
                 idle_until_ms = idle_until_ms.saturating_sub(step);
             }
-            all.push(sample);
+            newest_first.push(sample);
         }
-        let mut samples = retention.thin(now_ms, all.into_iter());
+
+        let mut samples = retention.thin(now_ms, newest_first.into_iter());
         samples.reverse();
         samples
     }

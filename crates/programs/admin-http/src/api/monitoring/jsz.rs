@@ -15,6 +15,9 @@ use crate::api::routes::consumers;
 use crate::api::{ApiContext, ApiResult, HttpError};
 use node::registry::protocols;
 
+/// The number of consumers that one broker request lists.
+const CONSUMER_BATCH: usize = 256;
+
 /// The query of `/jsz`. The other parameters of nats-server are rejected.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -83,8 +86,11 @@ struct StreamState {
 impl Jsz {
     fn add(&mut self, details: &StreamDetails) {
         let contents = &details.contents;
-        let in_memory = details.declaration.durability == Durability::Memory;
-        *if in_memory { &mut self.usage.memory } else { &mut self.usage.storage } += contents.bytes;
+        if details.declaration.durability == Durability::Memory {
+            self.usage.memory += contents.bytes;
+        } else {
+            self.usage.storage += contents.bytes;
+        }
         self.streams += 1;
         self.consumers += contents.consumers;
         self.messages += contents.records;
@@ -117,7 +123,7 @@ impl Stream {
         details: &StreamDetails,
         room: &mut usize,
     ) -> ApiResult<Self> {
-        let mut take = |value: Value| {
+        let mut charge = |value: Value| {
             // A parsed value takes several times the memory of its text.
             *room = room.checked_sub(4 * value.to_string().len()).ok_or_else(|| {
                 HttpError::invalid("the consumers and configurations do not fit in one response")
@@ -125,31 +131,36 @@ impl Stream {
             })?;
             ApiResult::Ok(value)
         };
+
         if is_set(&query.config) {
             let mut config = protocols::monitoring::stream_config(details);
             config["num_replicas"] = cx.services()?.config.node().replica_count().into();
-            self.config = Some(take(config)?);
+            self.config = Some(charge(config)?);
         }
+
         let stream = details.declaration.name.clone();
         let consumer_name =
             ConsumerName { stream, partition: details.partition, ..ConsumerName::default() };
         let mut has_more = is_set(&query.consumers) && details.contents.consumers > 0;
         while has_more {
             let skip = self.consumer_detail.len();
-            let list = |partition| Call::list_consumers(partition, skip, 256, true);
+            let list = |partition| Call::list_consumers(partition, skip, CONSUMER_BATCH, true);
             let page = match consumers::call_consumer(cx, consumer_name.clone(), list).await {
                 // The stream was deleted meanwhile.
                 Err(error) if error.is(Code::NotFound) => break,
                 other => other?,
             };
             has_more = !page.consumers.is_empty() && skip + page.consumers.len() < page.total;
+
             for status in &page.consumers {
                 let now_ms = read_clocks().unix_ms;
                 let mut info = protocols::monitoring::consumer_info(details, status, now_ms);
-                if let Some(fields) = info.as_object_mut().filter(|_| self.config.is_none()) {
+                if self.config.is_none()
+                    && let Some(fields) = info.as_object_mut()
+                {
                     fields.remove("config");
                 }
-                self.consumer_detail.push(take(info)?);
+                self.consumer_detail.push(charge(info)?);
             }
         }
         Ok(self)
@@ -162,6 +173,7 @@ pub(super) async fn show(
 ) -> ApiResult<Response> {
     let server_id = cx.require_describe("metrics")?.cluster_id.clone();
     let permit = cx.page_permit().await;
+
     let mut jsz = Jsz { server_id, now: timestamp(read_clocks().unix_ms), ..Jsz::default() };
     let with_streams = is_set(&query.streams) || is_set(&query.consumers);
     let mut stream_detail = Vec::new();
@@ -174,6 +186,7 @@ pub(super) async fn show(
             let text = format!("cannot list more than {LISTED_MAX} streams");
             return Err(HttpError::invalid(text).hint("GET /api/v1/streams lists all streams"));
         }
+
         for details in &page.partitions {
             jsz.add(details);
             if with_streams {
@@ -185,6 +198,7 @@ pub(super) async fn show(
             break;
         }
     }
+
     if with_streams || is_set(&query.accounts) {
         let name = protocols::account_name(cx.broker().tenant()).to_owned();
         jsz.account_details =

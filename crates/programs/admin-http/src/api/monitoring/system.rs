@@ -64,12 +64,15 @@ impl Options {
     fn parse(body: &[u8], server: &Value) -> Result<Self, Failure> {
         if body.len() > OPTIONS_BYTES_MAX {
             return Err((400, format!("the options exceed {OPTIONS_BYTES_MAX} bytes")));
-        } else if body.trim_ascii().is_empty() {
+        }
+        if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
+
         model::json_memory::check_keys(body).map_err(|error| (400, error.to_string()))?;
         let options = serde_json::from_slice::<Option<Self>>(body);
         let options = options.map_err(|error| (400, error.to_string()))?.unwrap_or_default();
+
         // Clients send every option with its zero value. The account is always that of the caller.
         let zero = [json!(null), json!(false), json!(0), json!(""), json!([])];
         let without_effect = ["acc", "accounts", "include_unused", "exact_match"];
@@ -78,7 +81,8 @@ impl Options {
         });
         if let Some((name, _)) = unsupported {
             return Err((400, format!("the option {name} is not supported by RobustMQ")));
-        } else if !options.domain.is_empty() && server["domain"] != options.domain {
+        }
+        if !options.domain.is_empty() && server["domain"] != options.domain {
             return Err((400, format!("this server is not in the domain {}", options.domain)));
         }
         Ok(options)
@@ -106,15 +110,21 @@ impl SystemService {
         let system::Call { operation, address, context, body } = system::Call::of(call)?;
         let Address::Subject(exchange, subject) = address else { return None };
         let is_allowed = authorize(services, caller, subject);
+
         let mut response = json!({ "server": context["server"] });
         let data = match operation {
             Operation::Trace => {
-                let turn = match is_allowed {
-                    true => self.turn().await.map_err(|(_, text)| text),
-                    false => Err("a trace needs the publish grant for its subject".to_owned()),
+                // A denied trace is answered too, with the reason in its first event.
+                let permit = if is_allowed {
+                    self.scan_permit().await.map_err(|(_, text)| text)
+                } else {
+                    Err("a trace needs the publish grant for its subject".to_owned())
                 };
-                let to = turn.as_ref().map(|_| (exchange, subject)).map_err(String::as_str);
-                response["events"] = trace::events(services, caller, &context, to).await.into();
+                let target = match &permit {
+                    Ok(_) => Ok((exchange, subject)),
+                    Err(reason) => Err(reason.as_str()),
+                };
+                response["events"] = trace::events(services, caller, &context, target).await.into();
                 response["request"] = context["request"].clone();
                 return Some(response);
             }
@@ -124,6 +134,7 @@ impl SystemService {
                 self.scan(services, caller, operation, body, &context["server"]).await
             }
         };
+
         match data {
             Ok(data) => response["data"] = data,
             Err((code, text)) => response["error"] = json!({ "code": code, "description": text }),
@@ -131,9 +142,11 @@ impl SystemService {
         Some(response)
     }
 
-    async fn turn(&self) -> Result<MutexGuard<'_, ()>, Failure> {
-        let turn = tokio::time::timeout(SCAN_WAIT, self.scanning.lock()).await;
-        turn.map_err(|_| (429, "too many monitoring requests are waiting; retry later".to_owned()))
+    /// Waits until no other request scans the connections.
+    async fn scan_permit(&self) -> Result<MutexGuard<'_, ()>, Failure> {
+        let permit = tokio::time::timeout(SCAN_WAIT, self.scanning.lock()).await;
+        permit
+            .map_err(|_| (429, "too many monitoring requests are waiting; retry later".to_owned()))
     }
 
     /// Answers a request that examines the connections.
@@ -146,7 +159,7 @@ impl SystemService {
         server: &Value,
     ) -> Result<Value, Failure> {
         let options = Options::parse(body, server)?;
-        let _turn = self.turn().await?;
+        let _permit = self.scan_permit().await?;
         let mut data = match operation == Operation::Connections {
             true => connections(services, caller, &options).await?,
             false => statistics(services, caller).await,
@@ -188,15 +201,18 @@ async fn connections(
         subs: options.subscriptions.to_string(),
     };
     query.check().map_err(|text| (400, text))?;
+
     let includes = |(tenant, client): &PerTenant<ClientInfo>| {
         *tenant == caller.tenant && (options.user.is_empty() || client.user == options.user)
     };
     let mut connz = list_connections(services, &query, includes, SUBJECT_BYTES_MAX).await;
     // Clients advance by the limit, so they would skip the rest of a short page.
-    if connz.num_connections < connz.total.saturating_sub(connz.offset).min(connz.limit) {
+    let full_page = connz.total.saturating_sub(connz.offset).min(connz.limit);
+    if connz.num_connections < full_page {
         let text = "the subscriptions do not fit in one response; use a lower limit";
         return Err((400, text.to_owned()));
     }
+
     for connection in &mut connz.connections {
         // Whoever knows the name of an inbox can reply to it.
         connection.subscriptions_list.retain(|subject| !subject.starts_with("_INBOX."));
@@ -204,23 +220,35 @@ async fn connections(
     Ok(json!(connz))
 }
 
+/// Returns the connection counts and the traffic of the caller's tenant.
 async fn statistics(services: &Services, caller: &Caller) -> Value {
-    let clients = protocol_index(services);
-    let links = services.protocols.iter().position(|name| *name == protocols::MONITORED_LINKS);
+    let client_protocol = protocol_index(services);
+    let link_protocol =
+        services.protocols.iter().position(|name| *name == protocols::MONITORED_LINKS);
+
     let mut conns = 0_usize;
     let mut leafnodes = 0_usize;
     let mut subscriptions = 0;
     let mut scan = ConnectionScan::from(services, 0, 0);
-    while let Some(mut seen) = scan.next().await {
-        seen.retain(|one| [Some(clients), links].contains(&Some(one.protocol.into())));
-        for (one, (tenant, _)) in seen.iter().zip(client_infos(services, &seen)) {
-            let Some(stats) = one.stats.as_ref().filter(|_| tenant == caller.tenant) else {
+    while let Some(mut snapshots) = scan.next().await {
+        snapshots.retain(|snapshot| {
+            let protocol = usize::from(snapshot.protocol);
+            protocol == client_protocol || Some(protocol) == link_protocol
+        });
+        for (snapshot, (tenant, _)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
+            let Some(stats) = &snapshot.stats else { continue };
+            if tenant != caller.tenant {
                 continue;
-            };
-            *if usize::from(one.protocol) == clients { &mut conns } else { &mut leafnodes } += 1;
+            }
+            if usize::from(snapshot.protocol) == client_protocol {
+                conns += 1;
+            } else {
+                leafnodes += 1;
+            }
             subscriptions += stats.subscriptions;
         }
     }
+
     let totals = services.tenants.broker(&caller.tenant).map(|broker| broker.stats());
     let totals = totals.unwrap_or_default();
     let name = account_name(&caller.tenant);

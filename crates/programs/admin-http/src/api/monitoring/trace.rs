@@ -46,21 +46,23 @@ pub(super) async fn events(
             return events;
         }
     };
+
     let broker = services.tenants.broker(&caller.tenant);
-    let found = broker.map(|broker| broker.receivers(exchange, subject, RECEIVERS_MAX));
-    let found = found.unwrap_or_default();
-    if let Some(stream) = found.stream {
+    let route = broker.map(|broker| broker.receivers(exchange, subject, RECEIVERS_MAX));
+    let route = route.unwrap_or_default();
+    if let Some(stream) = route.stream {
         let stream = protocols::monitoring::stream_name(stream);
         events.push(json!({ "type": "js", "ts": now, "stream": stream }));
     }
+
     let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
     let egress = json!({ "type": "eg", "ts": now, "kind": CLIENT, "cid": 0 });
-    let mut page = Vec::new();
-    for receiver in found.receivers {
+    let mut snapshots = Vec::new();
+    for receiver in route.receivers {
         let mut event = egress.clone();
         match receiver {
             MessageReceiver::Subscription { conn, filter, no_local } => {
-                describe(services, conn, &mut page, &mut event).await;
+                describe(services, conn, &mut snapshots, &mut event).await;
                 event["sub"] = filter_text(&filter).into();
                 if no_local && event["cid"] == context["cid"] {
                     event["error"] = "not delivered, because the client has turned echo off".into();
@@ -68,9 +70,10 @@ pub(super) async fn events(
             }
             MessageReceiver::Group { name, filter, only_member } => {
                 if let Some(conn) = only_member {
-                    describe(services, conn, &mut page, &mut event).await;
+                    describe(services, conn, &mut snapshots, &mut event).await;
                 }
-                (event["sub"], event["queue"]) = (filter_text(&filter).into(), text(&name).into());
+                event["sub"] = filter_text(&filter).into();
+                event["queue"] = text(&name).into();
             }
             MessageReceiver::Session(name) => {
                 event["name"] = format!("session {}", text(&name)).into()
@@ -79,7 +82,8 @@ pub(super) async fn events(
         }
         events.push(event);
     }
-    if found.has_more {
+
+    if route.has_more {
         let mut event = egress;
         event["error"] = format!("the trace lists only {RECEIVERS_MAX} of the receivers").into();
         events.push(event);
@@ -95,16 +99,20 @@ async fn describe(
     page: &mut Vec<ConnectionSnapshot>,
     event: &mut Value,
 ) {
-    if !page.iter().any(|one| one.conn == conn) {
-        (*page, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
+    if !page.iter().any(|snapshot| snapshot.conn == conn) {
+        let (snapshots, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
+        *page = snapshots;
     }
-    let Some(found) = page.iter().find(|one| one.conn == conn) else { return };
-    if services.protocols.get(usize::from(found.protocol)) == Some(&protocols::MONITORED_LINKS) {
+    // The connection can have closed since the route was read.
+    let Some(snapshot) = page.iter().find(|snapshot| snapshot.conn == conn) else { return };
+
+    if services.protocols.get(usize::from(snapshot.protocol)) == Some(&protocols::MONITORED_LINKS) {
         event["kind"] = LEAF.into();
     }
-    if let Some(stats) = &found.stats {
-        (event["cid"], event["name"]) = (stats.id.into(), stats.name.as_str().into());
-    } else if let Some((_, info)) = client_infos(services, std::slice::from_ref(found)).pop() {
+    if let Some(stats) = &snapshot.stats {
+        event["cid"] = stats.id.into();
+        event["name"] = stats.name.as_str().into();
+    } else if let Some((_, info)) = client_infos(services, std::slice::from_ref(snapshot)).pop() {
         event["name"] = info.client.into();
     }
 }

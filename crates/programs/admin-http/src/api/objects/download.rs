@@ -92,28 +92,35 @@ impl Download {
     async fn seek(&mut self) -> ApiResult<()> {
         self.offset = self.check_complete().await?;
         let chunk_bytes = self.meta.options.as_ref().and_then(|options| options.max_chunk_size);
-        let Some(chunk_bytes) = chunk_bytes.filter(|bytes| (1..=self.wanted.start).contains(bytes))
-        else {
+        let Some(chunk_bytes) = chunk_bytes else { return Ok(()) };
+        if chunk_bytes == 0 || self.wanted.start < chunk_bytes {
             return Ok(());
-        };
+        }
+
+        // The sizes add up only if every chunk before the last one is full.
         let last = self.store.records(RecordSelector::Last(self.chunks.clone()), None).await?;
         let last = last.records.first().ok_or_else(|| self.incomplete())?;
         let before_last = (self.meta.chunks - 1).saturating_mul(chunk_bytes);
         if before_last.saturating_add(length(last)) != self.meta.size {
             return Ok(());
         }
+
         let index = (self.wanted.start / chunk_bytes).min(self.meta.chunks - 1);
-        let after = self.meta.chunks - 1 - index;
-        // The bounds are equal unless other records lie between the chunks.
+        let chunks_after = self.meta.chunks - 1 - index;
+        // A binary search finds the chunk that has this many after it. The bounds are equal unless
+        // other records lie between the chunks.
         let mut low = self.offset + index;
-        let mut high = last.offset.saturating_sub(after);
+        let mut high = last.offset.saturating_sub(chunks_after);
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.probe(middle).await? {
-                (chunk, remaining) if remaining > after => low = chunk.offset + 1,
-                _ => high = middle,
+            let (chunk, remaining) = self.probe(middle).await?;
+            if remaining > chunks_after {
+                low = chunk.offset + 1;
+            } else {
+                high = middle;
             }
         }
+
         self.offset = low;
         self.position = index * chunk_bytes;
         Ok(())
@@ -126,16 +133,19 @@ impl Download {
             let chunk = self.store.records(from, None).await?.records.pop();
             let chunk = chunk.ok_or_else(|| self.incomplete())?;
             let start = self.position;
-            (self.offset, self.position) = (chunk.offset + 1, start + length(&chunk));
+            self.offset = chunk.offset + 1;
+            self.position = start + length(&chunk);
             if self.position <= self.wanted.start {
                 continue;
             }
+
             let part = self.wanted.start..self.wanted.end.min(self.position);
             self.wanted.start = part.end;
             if self.wanted.is_empty() {
                 // A chunk that was removed meanwhile would have shifted the later bytes.
                 self.check_complete().await?;
             }
+
             self.status.objects.downloaded_bytes.add(part.end - part.start);
             let within = |at: u64| usize::try_from(at - start).unwrap_or(usize::MAX);
             let value = chunk.record.value.unwrap_or_default();
@@ -188,12 +198,16 @@ pub(in crate::api) async fn respond(
     let value = |text: String| HeaderValue::try_from(text).map_err(|_| malformed());
     let size = meta.size;
     let tag = value(format!("\"{}\"", meta.nuid))?;
+
     let is_current = request.get(header::IF_RANGE).is_none_or(|known| *known == tag);
     let range = request.get(header::RANGE).and_then(|range| range.to_str().ok());
-    let range = range.filter(|_| is_current);
+    let selection = match range {
+        Some(range) if is_current => parse_range(range, size),
+        _ => Selection::Whole,
+    };
 
     let mut headers = HeaderMap::new();
-    let (code, wanted) = match range.map_or(Selection::Whole, |range| parse_range(range, size)) {
+    let (code, wanted) = match selection {
         Selection::Whole => (StatusCode::OK, 0..size),
         Selection::Part(part) => {
             let text = format!("bytes {}-{}/{size}", part.start, part.end - 1);

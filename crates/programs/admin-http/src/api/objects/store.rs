@@ -160,15 +160,17 @@ impl ObjectStore {
                     return Ok(view(meta, now_ms));
                 }
                 Err(error) => {
-                    let is_race = |cause: &RequestError| {
-                        matches!(cause, RequestError::Stream(StreamViolation::WrongEnd(_)))
-                    };
-                    if !error.cause().is_some_and(is_race) {
+                    let is_race = matches!(
+                        error.cause(),
+                        Some(RequestError::Stream(StreamViolation::WrongEnd(_)))
+                    );
+                    if !is_race {
                         return Err(self.name_bucket(error));
                     }
                 }
             }
         }
+
         let text = format!("other clients keep replacing object {:?}; retry later", meta.name);
         Err(HttpError::conflict(text))
     }

@@ -82,9 +82,11 @@ impl Upload {
             return Err(HttpError::invalid(text));
         }
         let meta_subject = store.meta_subject(&self.name)?;
+        // To replace an object, the caller must be able to remove the chunks of the old version.
         if store.latest(&meta_subject).await?.is_some_and(|version| version.meta.is_some()) {
             store.check_purge(&meta_subject).await?;
         }
+
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(|_| HttpError::internal())?;
         let nuid = format!("{:032X}", u128::from_be_bytes(random));
@@ -98,16 +100,19 @@ impl Upload {
             nuid: nuid.clone(),
             ..ObjectMeta::default()
         };
+
         self.limits.reserve(chunk_bytes)?;
         self.limits.stream_body();
         let body = body.into_data_stream();
         let reader = ChunkReader { body, rest: Bytes::new(), is_ended: false, chunk_bytes };
         if let Err(error) = self.store_chunks(reader, &subject, &mut meta).await {
+            // After `Unavailable`, even the first chunk may have been stored.
             if meta.chunks > 0 || error.is(Code::Unavailable) {
                 store.remove_chunks(&nuid).await;
             }
             return Err(error);
         }
+
         let result = store.replace(meta).await;
         // After a timeout or a failed fsync, the metadata may have been stored with its chunks.
         let is_rejected =
@@ -144,6 +149,7 @@ impl Upload {
             let has_room = meta.chunks > 0 && requests.has_room(&user, 4 * WINDOW * CHUNK_BYTES);
             let window = if has_room { WINDOW } else { 1 };
             let _charge = has_room.then(|| requests.charge(&user, WINDOW * reader.chunk_bytes));
+
             let mut chunks = Vec::with_capacity(window);
             while chunks.len() < window
                 && let Some(chunk) = reader.next().await?
@@ -151,16 +157,20 @@ impl Upload {
                 hash.update(&chunk);
                 chunks.push(chunk);
             }
+
             let bytes: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
             let appends = chunks.into_iter().map(|chunk| self.store.append_chunk(subject, chunk));
             let offsets = join_all(appends).await.into_iter().collect::<ApiResult<Vec<_>>>()?;
+            // A download joins the chunks in the order of their offsets.
             if !offsets.is_sorted() {
                 return Err(HttpError::internal());
             }
+
             meta.chunks += offsets.len() as u64;
             meta.size += bytes;
             self.status.objects.uploaded_bytes.add(bytes);
         }
+
         meta.digest = Some(objects::digest(&hash.finalize()));
         Ok(())
     }

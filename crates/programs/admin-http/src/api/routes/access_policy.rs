@@ -61,8 +61,10 @@ pub(super) async fn commit_change<T: Send + 'static>(
     let actor = cx.actor();
     let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now)).await?;
+
     cx.prune_login_sessions()?;
     crate::shards::await_applied(&cx.services()?.broker).await;
+
     changed.map_err(|error| {
         let code = match &error {
             ChangeError::NotFound(..) => Code::NotFound,
@@ -84,18 +86,22 @@ async fn check(
 ) -> ApiResult<Json<admin_api::AccessCheckResult>> {
     let policy = cx.describe_policy("users")?;
     let broker = cx.broker();
-    let wrong = |error: security::GrantError| HttpError::invalid(error.to_string());
-    let action = request.action.parse().map_err(wrong)?;
-    let kind = request.kind.parse().map_err(wrong)?;
+
+    let invalid = |error: security::GrantError| HttpError::invalid(error.to_string());
+    let action = request.action.parse().map_err(invalid)?;
+    let kind = request.kind.parse().map_err(invalid)?;
     let identity = match &*request.user {
         "" => Identity::anonymous(),
         user if policy.user(user).is_some() => Identity::builtin(user),
         user => return Err(HttpError::not_found("user", user)),
     };
-    let (canonical, name) = match kind == ResourceKind::Subject {
-        true => filter(&request.name).map(|filter| (filter.to_string(), spelled(&filter)))?,
-        false => (request.name.clone(), request.name),
+    let (canonical, name) = if kind == ResourceKind::Subject {
+        let parsed = filter(&request.name)?;
+        (parsed.to_string(), spelled(&parsed))
+    } else {
+        (request.name.clone(), request.name)
     };
+
     let area = canonical.split('.').next().unwrap_or_default();
     if kind == ResourceKind::Admin
         && !policy.tenant(&identity).is_empty()
@@ -104,6 +110,7 @@ async fn check(
         let reason = "this area needs a user of the default tenant".to_owned();
         return Ok(Json(admin_api::AccessCheckResult { name, verdict: Verdict::Denied, reason }));
     }
+
     let explained = broker.explain(&identity, request.client.as_bytes(), action, kind, &canonical);
     let verdict = match explained.decision {
         security::Decision::Allowed => Verdict::Allowed,

@@ -162,6 +162,7 @@ async fn list_tasks(
 ) -> ApiResult<Json<Page<AgentTask>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
+
     let AgentTaskFilter { state, agent, context_id, run_id, details } = request.filter;
     let limit = u32::try_from(paginator.limit.min(TASKS_MAX)).ok();
     let after = Some(paginator.after.clone()).filter(|after| !after.is_empty());
@@ -175,6 +176,7 @@ async fn list_tasks(
         after,
         ..TaskQuery::default()
     };
+
     let Json(mut page) = respond(&cx, agents.list_tasks(&caller, query).await)?;
     page.tasks.retain(|task| {
         let requested = task.target.split_once(' ').map_or("", |(_, name)| name);

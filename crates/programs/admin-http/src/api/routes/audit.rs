@@ -28,12 +28,14 @@ async fn list(
     };
     let tenant_id = cx.broker().tenant_id();
     let is_match = |event: &broker::AuditEvent| {
+        // The default tenant has the id 0, and sees the events of all tenants.
         (tenant_id == 0 || tenant_id == event.tenant_id)
             && user.as_ref().is_none_or(|user| *user == event.user)
             && result.as_ref().is_none_or(|result| result == event.kind.result())
             && kind.as_ref().is_none_or(|kind| kind == event.kind.as_str())
             && paginator.matches(&event.action)
     };
+
     let mut items = Vec::new();
     let mut budget = paginator.budget();
     loop {
@@ -41,13 +43,15 @@ async fn list(
             if is_reverse { broker.audit_before(cursor, STEP) } else { broker.audit(cursor, STEP) };
         let next = events.get(STEP - 1).map(|event| event.number);
         items.extend(events.into_iter().filter(is_match).map(view));
+
         if items.len() > paginator.limit {
             return Ok(Json(paginator.first(items.into_iter(), |event| event.number.to_string())));
         }
-        match next {
-            Some(next) if !budget.spend(STEP) => cursor = next,
-            _ => return Ok(Json(Page { items, next: next.map(|next| next.to_string()) })),
+        let Some(next) = next else { return Ok(Json(Page { items, next: None })) };
+        if budget.spend(STEP) {
+            return Ok(Json(Page { items, next: Some(next.to_string()) }));
         }
+        cursor = next;
         tokio::task::yield_now().await;
     }
 }

@@ -32,6 +32,7 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Backup>> {
     let listed = listed.map_err(|_| HttpError::internal())?.map_err(|error| {
         HttpError::new(Code::Unavailable, format!("failed to list the backups: {error}"))
     })?;
+
     let items = listed.into_iter().map(|(id, summary)| {
         let known = summary.as_ref().ok();
         Backup {

@@ -46,11 +46,13 @@ async fn put(
     let now = read_clocks().unix_ms;
     let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let until_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
+
     let who = read(&id)?;
     if cx.is_banned_by(&who) {
         return Err(HttpError::conflict(format!("ban {id} would also ban the caller"))
             .hint("send the request as another user or from another address"));
     }
+
     let ban = broker::Ban { who, until_ms, reason: request.reason };
     let shown = view(&ban);
     commit_change(&cx, move |broker, actor, now| broker.ban(ban, actor, now)).await?;

@@ -57,7 +57,12 @@ impl ObjectPath {
 fn view(summary: &StreamSummary) -> Option<Bucket> {
     let stream = text(&summary.name);
     let name = BucketName::parse(stream.strip_prefix(STREAM_PREFIX)?)?.as_str().to_owned();
-    let bounds = summary.partitions.first().filter(|_| summary.durability.is_some())?;
+    let is_view = summary.durability.is_none();
+    if is_view {
+        return None;
+    }
+
+    let bounds = summary.partitions.first()?;
     Some(Bucket {
         name,
         stream,
@@ -130,6 +135,7 @@ async fn list_objects(
     let store = ObjectStore::new(cx, &bucket)?;
     let filter = store.bucket.meta_filter().ok_or_else(HttpError::internal)?;
     let permit = store.cx.page_permit().await;
+
     let mut offset = paginator.number_after()?;
     let mut budget = paginator.budget();
     let mut items = Vec::new();
@@ -143,15 +149,18 @@ async fn list_objects(
                 return permit.respond(&Page { items, next: Some(offset.to_string()) });
             }
             offset = record.offset + 1;
+
             // A replaced record can still be stored for a moment, or after a crash.
-            let latest = store.latest(&record.subject).await?;
-            let object = latest.filter(|latest| latest.offset == record.offset);
-            let object = object.and_then(|latest| latest.into_view());
-            if let Some(object) = object.filter(|object| paginator.matches(&object.name)) {
+            if let Some(latest) = store.latest(&record.subject).await?
+                && latest.offset == record.offset
+                && let Some(object) = latest.into_view()
+                && paginator.matches(&object.name)
+            {
                 bytes += record.record.value.as_ref().map_or(0, |value| value.len());
                 items.push(object);
             }
         }
+
         if found.remaining == 0 || found.records.is_empty() {
             return permit.respond(&Page { items, next: None });
         }

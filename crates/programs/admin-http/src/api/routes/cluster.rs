@@ -46,12 +46,14 @@ async fn show(Caller { status, mut parts }: Caller) -> ApiResult<Json<Cluster>> 
         let id = Some(node.cluster_id.clone());
         return Ok(Json(Cluster { id, node: node.name.clone(), ..Cluster::default() }));
     };
+
     authorize_read(front, &parts, AREA).await?;
     let view = front.node.view().borrow().clone();
     let id = Some(front.services.config.node().cluster_id.clone()).filter(|id| !id.is_empty());
     Ok(Json(describe(&view, front.node.name(), id)))
 }
 
+/// Authorizes and runs an operation. `change` describes it for the audit log.
 async fn execute(caller: Caller, change: String, operation: Operation) -> ApiResult<StatusCode> {
     let Caller { status, mut parts } = caller;
     let Some(front) = status.cluster.get() else {
@@ -59,8 +61,10 @@ async fn execute(caller: Caller, change: String, operation: Operation) -> ApiRes
         return Err(HttpError::conflict("this server is a single node")
             .hint("set cluster.listen, cluster.secret and node.name, and restart it"));
     };
+
     let is_bootstrap = matches!(operation, Operation::Initialize | Operation::Join { .. });
     authorize_change(front, &parts, change, is_bootstrap).await?;
+
     front.node.execute(operation).await.map_err(|error| {
         let code = match error {
             OperationError::NoLeader => Code::Unavailable,

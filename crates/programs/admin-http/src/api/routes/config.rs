@@ -38,6 +38,7 @@ async fn alter(
 ) -> ApiResult<Json<Vec<ConfigChange>>> {
     let manager = cx.require_alter(AREA)?.config.clone();
     let audited = cx.begin_server_audit(action)?.with_details(details);
+
     let actor = cx.user().to_owned();
     let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || {
@@ -46,6 +47,7 @@ async fn alter(
     });
     let changed = changed.await?;
     audited.end(changed.is_err());
+
     let last = changed.map_err(|error: ChangeError| {
         let code = match &error {
             ChangeError::Invalid(_) | ChangeError::NoSuchKey(_) => Code::Invalid,

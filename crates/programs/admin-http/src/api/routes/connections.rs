@@ -77,7 +77,7 @@ impl<'a> ConnectionScan<'a> {
         if self.worker >= self.services.local_clients.workers() {
             return None;
         }
-        let (seen, next) =
+        let (snapshots, next) =
             self.services.local_clients.list_connections(self.worker, self.slot).await;
         match next {
             Some(slot) => self.slot = slot,
@@ -86,7 +86,7 @@ impl<'a> ConnectionScan<'a> {
                 self.slot = 0;
             }
         }
-        Some(seen)
+        Some(snapshots)
     }
 
     /// Returns the id after which the scan continues, or `None` at the end.
@@ -115,60 +115,75 @@ async fn list(
     let with_channels = request.filter.channels == Some(true) || request.filter.each.is_some();
     let SortedPage { items: rows, next, total, matched } =
         scan_page(&cx, &paginator, request.filter).await?;
+
     // Each connection is described once, however many of its parts are on the page.
-    let groups: Vec<_> = rows.chunk_by(|one, other| Arc::ptr_eq(&one.of, &other.of)).collect();
-    let mut whole = Vec::new();
+    let groups: Vec<_> =
+        rows.chunk_by(|one, other| Arc::ptr_eq(&one.connection, &other.connection)).collect();
+    let mut described = Vec::new();
     for group in &groups {
-        let (one, client) = &*group[0].of;
-        let channels = with_channels.then(|| channels(services, one, &client.0)).flatten();
-        whole.push(Connection { channels, ..view(services, one, client.clone()) });
+        let ScannedConnection { snapshot, client } = &*group[0].connection;
+        let (tenant, _) = client;
+        let channels = if with_channels { channels(services, snapshot, tenant) } else { None };
+        described.push(Connection { channels, ..view(services, snapshot, client.clone()) });
     }
     #[cfg(feature = "standard")]
-    let whole = home::add_consumers(&cx, whole).await?;
+    let described = home::add_consumers(&cx, described).await?;
+
     let mut items = Vec::new();
-    for (group, connection) in groups.into_iter().zip(whole) {
+    for (group, connection) in groups.into_iter().zip(described) {
         items.extend(split(connection, group));
     }
     Ok(Json(SortedPage { items, next, total, matched }))
 }
 
+/// A connection that the scan has selected.
+struct ScannedConnection {
+    snapshot: ConnectionSnapshot,
+    client: PerTenant<ClientInfo>,
+}
+
 /// An item of the list: a connection, or the part of it with these indexes.
 struct Row {
-    of: Arc<(ConnectionSnapshot, PerTenant<ClientInfo>)>,
+    connection: Arc<ScannedConnection>,
     channel: Option<usize>,
     consumer: Option<usize>,
 }
 
 const FIELDS: Fields<Row> = Fields {
     name: |row| {
-        let (_, (_, info)) = &*row.of;
+        let (_, info) = &row.connection.client;
         info.client.as_str().into()
     },
-    figure: |Row { of, .. }, field| match field {
-        "connected_at_ms" => Some(of.0.connected_at_ms.cast_unsigned()),
-        "received_bytes" => Some(of.0.received),
-        "sent_bytes" => Some(of.0.sent),
-        "pending_bytes" => Some(of.0.pending_bytes as u64),
+    figure: |Row { connection, .. }, field| match field {
+        "connected_at_ms" => Some(connection.snapshot.connected_at_ms.cast_unsigned()),
+        "received_bytes" => Some(connection.snapshot.received),
+        "sent_bytes" => Some(connection.snapshot.sent),
+        "pending_bytes" => Some(connection.snapshot.pending_bytes as u64),
         _ => None,
     },
     bytes: |_| 0,
 };
 
+/// Adds one row for a connection, or one for each of its parts. With `each`, a connection whose
+/// session does not report channels gets none.
 fn add_rows(
     rows: &mut Vec<Row>,
-    of: &Arc<(ConnectionSnapshot, PerTenant<ClientInfo>)>,
+    connection: &Arc<ScannedConnection>,
     each: Option<ConnectionPart>,
 ) {
-    let row = |channel, consumer| Row { of: of.clone(), channel, consumer };
-    match (each, of.0.stats.as_ref().and_then(|stats| stats.channels.as_ref())) {
+    let row = |channel, consumer| Row { connection: connection.clone(), channel, consumer };
+    let details = connection.snapshot.stats.as_ref().and_then(|stats| stats.channels.as_ref());
+    match (each, details) {
         (None, _) | (Some(ConnectionPart::Connection), Some(_)) => rows.push(row(None, None)),
         (Some(_), None) => {}
         (Some(ConnectionPart::Channel), Some(details)) => {
-            rows.extend((0..details.channels.len()).map(|at| row(Some(at), None)));
+            rows.extend((0..details.channels.len()).map(|channel| row(Some(channel), None)));
         }
         (Some(ConnectionPart::Consumer), Some(details)) => {
-            for (at, channel) in details.channels.iter().enumerate() {
-                rows.extend((0..channel.consumers.len()).map(|index| row(Some(at), Some(index))));
+            for (channel, stats) in details.channels.iter().enumerate() {
+                for consumer in 0..stats.consumers.len() {
+                    rows.push(row(Some(channel), Some(consumer)));
+                }
             }
         }
     }
@@ -176,14 +191,15 @@ fn add_rows(
 
 /// Returns a copy of a connection for each of its rows, with only the part of that row.
 fn split(mut connection: Connection, rows: &[Row]) -> Vec<Connection> {
-    let Some(details) = connection.channels.as_mut().filter(|_| rows[0].channel.is_some()) else {
-        return vec![connection; rows.len()];
+    let all_channels = match &mut connection.channels {
+        Some(details) if rows[0].channel.is_some() => std::mem::take(&mut details.items),
+        _ => return vec![connection; rows.len()],
     };
-    let all = std::mem::take(&mut details.items);
+
     let part = |row: &Row| {
-        let channel = all.get(row.channel?)?;
+        let channel = all_channels.get(row.channel?)?;
         let consumers = match row.consumer {
-            Some(at) => vec![channel.consumers.get(at)?.clone()],
+            Some(index) => vec![channel.consumers.get(index)?.clone()],
             None => channel.consumers.clone(),
         };
         let mut copy = connection.clone();
@@ -205,6 +221,7 @@ async fn scan_page(
         return Err(HttpError::invalid("each requires sort; add sort=key"));
     }
     let matcher = ConnectionMatcher::new(services, filter)?;
+
     let (worker, slot) = match &*paginator.after {
         "" => (0, 0),
         id => {
@@ -212,41 +229,50 @@ async fn scan_page(
             (after.worker, after.slot.saturating_add(1))
         }
     };
+
     let mut scan = ConnectionScan::from(services, worker, slot);
     let mut pager = paginator.pager(FIELDS);
     let mut budget = paginator.budget();
-    let mut scanned = None;
+    let mut scan_cursor = None;
     while !pager.is_full()
-        && let Some(mut seen) = scan.next().await
+        && let Some(mut snapshots) = scan.next().await
     {
-        seen.retain(|one| matcher.matches(one));
-        let clients = client_infos(services, &seen);
+        snapshots.retain(|snapshot| matcher.matches(snapshot));
+        let clients = client_infos(services, &snapshots);
         let mut rows = Vec::new();
-        for (one, (tenant, info)) in seen.into_iter().zip(clients) {
-            let of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
-            if of_user && cx.includes_tenant(&tenant) {
-                add_rows(&mut rows, &Arc::new((one, (tenant, info))), each);
+        for (snapshot, client) in snapshots.into_iter().zip(clients) {
+            let (tenant, info) = &client;
+            let is_of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
+            if is_of_user && cx.includes_tenant(tenant) {
+                add_rows(&mut rows, &Arc::new(ScannedConnection { snapshot, client }), each);
             }
         }
+
         paginator.offer(&mut pager, rows).await?;
+        // A sorted page depends on all connections, so its scan cannot end early.
         if !paginator.is_sorted() && budget.spend(driver::QUERY_PAGE_SIZE) {
-            scanned = scan.cursor();
+            scan_cursor = scan.cursor();
             break;
         }
     }
-    Ok(paginator.finish(pager, |last| id_of(last.of.0.conn), scanned))
+
+    Ok(paginator.finish(pager, |last| id_of(last.connection.snapshot.conn), scan_cursor))
 }
 
 /// Returns a connection, with its channels if it has any.
 #[route(get, "/connections/{id}", AnsweredBy::ShardOfConnection)]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Connection>> {
     let services = cx.require_describe(AREA)?;
-    let own = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
-    let found = find(services, own.into_iter().map(|(_, conn)| conn).collect()).await;
-    let found = found.into_iter().filter(|(_, it)| cx.includes_tenant(&it.tenant));
-    let items =
-        found.map(|(one, it)| Connection { channels: channels(services, &one, &it.tenant), ..it });
-    let items: Vec<_> = items.collect();
+    let local_id = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
+    let wanted = local_id.into_iter().map(|(_, conn)| conn).collect();
+
+    let mut items = Vec::new();
+    for (snapshot, connection) in find(services, wanted).await {
+        if cx.includes_tenant(&connection.tenant) {
+            let channels = channels(services, &snapshot, &connection.tenant);
+            items.push(Connection { channels, ..connection });
+        }
+    }
     #[cfg(feature = "standard")]
     let items = home::add_consumers(&cx, items).await?;
     items.into_iter().next().map(Json).ok_or_else(|| HttpError::not_found("connection", &id))
@@ -260,16 +286,23 @@ pub(super) async fn find(
     let mut found = Vec::new();
     wanted.retain(|conn| conn.worker < services.local_clients.workers());
     while let Some(&first) = wanted.first() {
-        let (seen, next) = services.local_clients.list_connections(first.worker, first.slot).await;
-        found.extend(seen.into_iter().filter(|one| wanted.remove(&one.conn)));
+        let (batch, next) = services.local_clients.list_connections(first.worker, first.slot).await;
+        for snapshot in batch {
+            if wanted.remove(&snapshot.conn) {
+                found.push(snapshot);
+            }
+        }
+
+        // A wanted connection that this batch should have contained is closed.
         let is_later =
             |conn: &ConnId| next.is_some_and(|next| conn.slot >= next && conn.slot > first.slot);
         wanted.retain(|conn| conn.worker != first.worker || is_later(conn));
     }
+
     let clients = client_infos(services, &found);
-    let describe = |(one, client)| {
-        let connection = view(services, &one, client);
-        (one, connection)
+    let describe = |(snapshot, client)| {
+        let connection = view(services, &snapshot, client);
+        (snapshot, connection)
     };
     found.into_iter().zip(clients).map(describe).collect()
 }
@@ -283,19 +316,38 @@ pub(super) async fn find(
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let services = cx.require_alter(AREA)?;
-    let none = || HttpError::not_found("connection", &id);
-    let own = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
-    let (_, conn) = own.ok_or_else(none)?;
-    let (seen, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
-    let found = seen.get(..1).filter(|found| found[0].conn == conn).ok_or_else(none)?;
+    let not_found = || HttpError::not_found("connection", &id);
+    let local_id = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
+    let (_, conn) = local_id.ok_or_else(not_found)?;
+
+    let (snapshots, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
+    let found = snapshots.get(..1).filter(|found| found[0].conn == conn).ok_or_else(not_found)?;
     let client = client_infos(services, found).pop();
-    let (_, info) = client.filter(|(tenant, _)| cx.includes_tenant(tenant)).ok_or_else(none)?;
+    let (_, info) =
+        client.filter(|(tenant, _)| cx.includes_tenant(tenant)).ok_or_else(not_found)?;
+
     cx.audit(
         broker::AuditKind::Change,
         format!("kick connection {id} of client {:?}", info.client),
     );
     services.broker.kick(conn);
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Returns the indexes of the listeners of a protocol.
+fn listener_indexes(services: &Services, protocol: &str) -> ApiResult<Vec<u16>> {
+    let mut indexes = Vec::new();
+    for (index, listener) in (0..).zip(&services.protocols) {
+        if *listener == protocol || public_name(listener) == protocol {
+            indexes.push(index);
+        }
+    }
+
+    if indexes.is_empty() {
+        let text = format!("protocol {protocol:?} is unknown or not included in this build");
+        return Err(HttpError::invalid(text));
+    }
+    Ok(indexes)
 }
 
 /// A parsed connection filter.
@@ -311,20 +363,7 @@ impl ConnectionMatcher {
     fn new(services: &Services, filter: ConnectionFilter) -> ApiResult<Self> {
         let ConnectionFilter { protocol, user, address, min_pending_bytes, channels: _, each: _ } =
             filter;
-        let protocol = protocol
-            .map(|name| {
-                let known = (0..).zip(&services.protocols);
-                let known =
-                    known.filter(|(_, known)| **known == name || public_name(known) == name);
-                let numbers: Vec<u16> = known.map(|(number, _)| number).collect();
-                let unknown = || {
-                    HttpError::invalid(format!(
-                        "protocol {name:?} is unknown or not included in this build"
-                    ))
-                };
-                Some(numbers).filter(|numbers| !numbers.is_empty()).ok_or_else(unknown)
-            })
-            .transpose()?;
+        let protocol = protocol.map(|name| listener_indexes(services, &name)).transpose()?;
         let address = address
             .map(|text| {
                 text.parse()
@@ -334,11 +373,11 @@ impl ConnectionMatcher {
         Ok(Self { protocol, address, user, min_pending_bytes: min_pending_bytes.unwrap_or(0) })
     }
 
-    fn matches(&self, one: &ConnectionSnapshot) -> bool {
-        one.pending_bytes as u64 >= self.min_pending_bytes
-            && self.protocol.as_ref().is_none_or(|numbers| numbers.contains(&one.protocol))
+    fn matches(&self, snapshot: &ConnectionSnapshot) -> bool {
+        snapshot.pending_bytes as u64 >= self.min_pending_bytes
+            && self.protocol.as_ref().is_none_or(|numbers| numbers.contains(&snapshot.protocol))
             && self.address.is_none_or(|address| {
-                one.remote.is_some_and(|remote| remote.ip().to_canonical() == address)
+                snapshot.remote.is_some_and(|remote| remote.ip().to_canonical() == address)
             })
     }
 }
@@ -347,12 +386,12 @@ impl ConnectionMatcher {
 /// has logged in with it or has a session.
 pub(in crate::api) fn client_infos(
     services: &Services,
-    seen: &[ConnectionSnapshot],
+    snapshots: &[ConnectionSnapshot],
 ) -> Vec<PerTenant<ClientInfo>> {
-    let conns: Vec<_> = seen.iter().map(|one| (one.tenant, one.conn)).collect();
+    let conns: Vec<_> = snapshots.iter().map(|snapshot| (snapshot.tenant, snapshot.conn)).collect();
     let mut clients = services.tenants.client_infos(&conns);
-    for (one, (_, info)) in seen.iter().zip(&mut clients) {
-        if let Some(stats) = one.stats.as_ref().filter(|stats| !stats.name.is_empty()) {
+    for (snapshot, (_, info)) in snapshots.iter().zip(&mut clients) {
+        if let Some(stats) = snapshot.stats.as_ref().filter(|stats| !stats.name.is_empty()) {
             info.client.clone_from(&stats.name);
         }
     }
@@ -361,14 +400,15 @@ pub(in crate::api) fn client_infos(
 
 fn view(
     services: &Services,
-    one: &ConnectionSnapshot,
+    snapshot: &ConnectionSnapshot,
     (tenant, info): PerTenant<ClientInfo>,
 ) -> Connection {
-    let protocol = services.protocols.get(usize::from(one.protocol)).copied();
-    let library = one.stats.as_ref().map(|stats| format!("{} {}", stats.language, stats.version));
+    let protocol = services.protocols.get(usize::from(snapshot.protocol)).copied();
+    let library =
+        snapshot.stats.as_ref().map(|stats| format!("{} {}", stats.language, stats.version));
     Connection {
-        id: id_on(services.tenants.shard(), one.conn),
-        node: one
+        id: id_on(services.tenants.shard(), snapshot.conn),
+        node: snapshot
             .node
             .as_deref()
             .map_or_else(|| services.config.node().name.clone(), str::to_owned),
@@ -377,22 +417,23 @@ fn view(
         user: info.user,
         client: info.client,
         library: library.unwrap_or_default().trim().to_owned(),
-        address: one.remote.map(|remote| remote.to_string()),
-        encrypted: one.encrypted,
-        connected_at_ms: one.connected_at_ms,
-        received_bytes: one.received,
-        sent_bytes: one.sent,
-        pending_bytes: one.pending_bytes as u64,
+        address: snapshot.remote.map(|remote| remote.to_string()),
+        encrypted: snapshot.encrypted,
+        connected_at_ms: snapshot.connected_at_ms,
+        received_bytes: snapshot.received,
+        sent_bytes: snapshot.sent,
+        pending_bytes: snapshot.pending_bytes as u64,
         channels: None,
     }
 }
 
 /// Combines the channels that a session reports with the queues of its consumers.
-fn channels(services: &Services, one: &ConnectionSnapshot, tenant: &str) -> Option<Channels> {
-    let stats = one.stats.as_ref()?;
+fn channels(services: &Services, snapshot: &ConnectionSnapshot, tenant: &str) -> Option<Channels> {
+    let stats = snapshot.stats.as_ref()?;
     let details = stats.channels.as_ref()?;
     let queues: HashMap<_, _> =
-        services.tenants.broker(tenant)?.consumed_queues(one.conn).into_iter().collect();
+        services.tenants.broker(tenant)?.consumed_queues(snapshot.conn).into_iter().collect();
+
     let consumer = |consumer: &broker_api::ConsumerStats| {
         let queue = queues.get(&consumer.number)?;
         Some(ChannelConsumer {
@@ -414,6 +455,7 @@ fn channels(services: &Services, one: &ConnectionSnapshot, tenant: &str) -> Opti
         message_stats: super::tenant::message_stats(&channel.meter),
         consumers: channel.consumers.iter().filter_map(consumer).collect(),
     };
+
     Some(Channels {
         platform: stats.language.clone(),
         version: stats.version.clone(),

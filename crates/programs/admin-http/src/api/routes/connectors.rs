@@ -119,6 +119,7 @@ async fn execute_command(
         let Some(remote) = definition.as_deref().and_then(registry_of) else { return Ok(()) };
         Box::pin(connectors::copy_schemas(remote, &CallerRegistry(&cx))).await
     });
+
     match command {
         CopyCommand::CopySchemas => schemas.await?,
         CopyCommand::Promote => {
@@ -197,24 +198,27 @@ async fn test(
     if recent as usize > SAMPLES_MAX {
         return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
     }
+
     let rules = rules::rules(&cx)?;
     let key = rules::key(&cx, KIND, &name);
     let running = rules.all().await.into_iter().find(|rule| rule.key == key);
-    let definition =
-        match running.and_then(|rule| rule.connector()).filter(|_| definition.is_none()) {
-            Some(running) => running,
-            None => {
-                let text = read_definition(&cx, &key, definition.as_deref()).await?;
-                let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
-                rules::authorize(&cx, &compiled).await?;
-                let Compiled::Connector(draft) = compiled else {
-                    return Err(HttpError::internal());
-                };
-                Arc::from(draft)
-            }
-        };
+    let definition = match running.and_then(|rule| rule.connector()) {
+        Some(running) if definition.is_none() => running,
+        _ => {
+            let text = read_definition(&cx, &key, definition.as_deref()).await?;
+            let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
+            rules::authorize(&cx, &compiled).await?;
+            let Compiled::Connector(draft) = compiled else {
+                return Err(HttpError::internal());
+            };
+            Arc::from(draft)
+        }
+    };
+
     let mut records = Vec::new();
-    if let Some(input) = definition.input().filter(|_| recent > 0) {
+    if recent > 0
+        && let Some(input) = definition.input()
+    {
         for message in rules::recent(&cx, input, recent as usize).await? {
             let Some(subject) = message.subject().cloned() else { continue };
             let record = message.record.clone();
@@ -223,6 +227,7 @@ async fn test(
             tokio::task::consume_budget().await;
         }
     }
+
     cx.audit(broker::AuditKind::Change, format!("test {key} at {}", definition.remote));
     let connection_error = connectors::probe(&definition).await.err().map(|error| error.0);
     Ok(Json(ConnectorTestResult { connection_error, records }))

@@ -40,12 +40,14 @@ async fn create(
         let message = format!("{:?} is a view, which cannot have consumers", text(&name.stream));
         return Err(HttpError::conflict(message));
     }
+
     let partitions = u32::try_from(stream.partitions.len()).unwrap_or(u32::MAX);
     if partitions > 1 && query.partition.is_none() {
         let message = format!("stream {:?} has {partitions} partitions", text(&name.stream));
         return Err(HttpError::invalid(message).hint("name the partition that the consumer reads"));
     }
     let consumer = JetStreamConsumer::new(&name, partitions)?;
+
     config.0.retain(|_, value| !value.is_null());
     for (field, default) in [("durable_name", consumer.name.as_str()), ("ack_policy", "explicit")] {
         config.0.entry(field.to_owned()).or_insert_with(|| default.into());

@@ -137,6 +137,7 @@ impl PageBuilder<'_> {
         Ok(false)
     }
 
+    /// Adds the consumers of a partition. Returns `true` if one more does not fit.
     async fn add_partition(&mut self, partition: &ConsumerName) -> ApiResult<bool> {
         let mut skip = 0;
         loop {
@@ -145,6 +146,7 @@ impl PageBuilder<'_> {
             let page = call_consumer(self.cx, partition.clone(), list).await?;
             skip += page.consumers.len();
             let is_last = page.consumers.is_empty() || skip >= page.total;
+
             for ConsumerStatus { consumer, config, .. } in page.consumers {
                 if consumer <= self.last
                     || !is_jetstream_consumer(&config.metadata)
@@ -155,6 +157,7 @@ impl PageBuilder<'_> {
                 if self.items.len() == self.paginator.limit {
                     return Ok(true);
                 }
+
                 match describe(self.cx, consumer.clone()).await {
                     Ok(item) => self.items.push(item),
                     Err(error) if error.is(Code::NotFound) => {}
@@ -162,6 +165,7 @@ impl PageBuilder<'_> {
                 }
                 self.last = consumer;
             }
+
             if is_last {
                 return Ok(false);
             }
@@ -170,31 +174,38 @@ impl PageBuilder<'_> {
     }
 
     /// Fills the page and returns the cursor of the next one.
-    async fn fill(&mut self, only: Option<String>) -> ApiResult<Option<String>> {
-        let first = only.clone().map_or_else(|| self.last.stream.clone(), Bytes::from);
+    async fn fill(&mut self, only_stream: Option<String>) -> ApiResult<Option<String>> {
+        // The stream in which the previous page has ended can have more consumers.
+        let first = only_stream.clone().map_or_else(|| self.last.stream.clone(), Bytes::from);
         let stream = self.cx.with_handle(|handle, conn| handle.stream(conn, &first));
-        match (&stream, &only) {
-            (Some(stream), _) => {
-                if self.add_stream(stream).await? {
-                    return Ok(Some(cursor_of(&self.last)));
-                }
+        if let Some(stream) = &stream {
+            let is_full = self.add_stream(stream).await?;
+            if is_full {
+                return Ok(Some(cursor_of(&self.last)));
             }
-            (None, Some(name)) => return Err(HttpError::not_found("stream", name)),
-            (None, None) => {}
+        } else if let Some(name) = &only_stream {
+            return Err(HttpError::not_found("stream", name));
         }
-        let mut after = only.is_none().then_some(first);
+        if only_stream.is_some() {
+            return Ok(None);
+        }
+
+        let mut after = Some(first);
         let mut budget = self.paginator.budget();
         while let Some(from) = after {
             if budget.spend(STREAMS_PER_STEP) {
+                // This cursor lies after all partitions of the last examined stream.
                 let end = ConsumerName { stream: from, partition: u32::MAX, name: Bytes::new() };
                 return Ok(Some(self.paginator.opaque(cursor_of(&end))));
             }
+
             let step = |handle: &mut broker::BrokerHandle, conn| {
                 handle.streams_after(conn, &from, STREAMS_PER_STEP)
             };
             let streams = self.cx.with_handle(step);
             for stream in &streams.items {
-                if self.add_stream(stream).await? {
+                let is_full = self.add_stream(stream).await?;
+                if is_full {
                     return Ok(Some(cursor_of(&self.last)));
                 }
             }

@@ -26,12 +26,13 @@ fn parse_day(text: &str) -> ApiResult<u32> {
 /// Returns the rows of one kernel. It can block.
 pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<DailyUsage> {
     let includes = |day, tenant: &str, id: u32| {
+        // The default tenant has the id 0, and sees the usage of all tenants.
         day <= range.last_day
             && (range.tenant == 0 || range.tenant == id)
             && range
                 .pattern
                 .as_ref()
-                .is_none_or(|it| broker::matches_glob(it.as_bytes(), tenant.as_bytes()))
+                .is_none_or(|pattern| broker::matches_glob(pattern.as_bytes(), tenant.as_bytes()))
     };
     let view = |((day, tenant), row): ((u32, String), broker::DailyUsage)| {
         let start = UNIX_EPOCH + Duration::from_secs(u64::from(day) * DAY_SECONDS);
@@ -50,8 +51,10 @@ pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<Daily
             object_byte_hours,
         }
     };
+
     tenants.sample_usage(driver::read_clocks());
-    let rows = tenants.daily_usage((range.from.0, &range.from.1), &includes, range.limit);
+    let (first_day, first_tenant) = &range.from;
+    let rows = tenants.daily_usage((*first_day, first_tenant), &includes, range.limit);
     rows.into_iter().map(view).collect()
 }
 
@@ -63,17 +66,21 @@ async fn list(cx: ApiContext, request: ListQuery<DayRange>) -> ApiResult<Json<Pa
     let pattern = request.page.query.pattern.clone();
     let mut paginator = Paginator::of(request.page)?;
     paginator.limit = paginator.limit.min(PAGE_ROWS_MAX);
+
     let mut from = (request.filter.from.as_deref().map_or(Ok(0), parse_day)?, String::new());
     if let Some((day, tenant)) = paginator.after.split_once('/') {
+        // The suffix makes the range start just after the last row of the previous page.
         from = from.max((parse_day(day)?, format!("{tenant}\x01")));
     }
     let last_day = request.filter.to.as_deref().map_or(Ok(u32::MAX), parse_day)?;
     let tenant = cx.broker().tenant_id();
     let range = UsageRange { from, last_day, tenant, pattern, limit: paginator.limit + 1 };
+
     let mut rows: Vec<DailyUsage> =
         ask_data_shards(cx.status(), &AdminRequest::DailyUsage(range.clone())).await?;
-    let own = tokio::task::spawn_blocking(move || daily_usage_of(&tenants, &range)).await?;
-    rows.extend(own);
+    let local_rows = tokio::task::spawn_blocking(move || daily_usage_of(&tenants, &range)).await?;
+    rows.extend(local_rows);
+
     let position = |row: &DailyUsage| format!("{}/{}", row.day, row.tenant);
     rows.sort_by_cached_key(position);
     let sums = rows.chunk_by(|one, other| position(one) == position(other)).map(sum);
@@ -86,13 +93,13 @@ fn sum(parts: &[DailyUsage]) -> DailyUsage {
     let hours =
         |field: fn(&DailyUsage) -> f64| (parts.iter().map(field).sum::<f64>() * 1e4).round() / 1e4;
     DailyUsage {
-        messages_in: count(|it| it.messages_in),
-        bytes_in: count(|it| it.bytes_in),
-        messages_out: count(|it| it.messages_out),
-        bytes_out: count(|it| it.bytes_out),
-        connection_hours: hours(|it| it.connection_hours),
-        local_byte_hours: hours(|it| it.local_byte_hours),
-        object_byte_hours: hours(|it| it.object_byte_hours),
+        messages_in: count(|row| row.messages_in),
+        bytes_in: count(|row| row.bytes_in),
+        messages_out: count(|row| row.messages_out),
+        bytes_out: count(|row| row.bytes_out),
+        connection_hours: hours(|row| row.connection_hours),
+        local_byte_hours: hours(|row| row.local_byte_hours),
+        object_byte_hours: hours(|row| row.object_byte_hours),
         ..parts[0].clone()
     }
 }

@@ -4,6 +4,7 @@
 //! messages were dropped.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use admin_api::{Event, EventQuery, RATE, RATE_MAX};
@@ -55,6 +56,7 @@ async fn events(
 ) -> ApiResult<Response> {
     let rate = up_to("rate", request.rate.unwrap_or(RATE), RATE_MAX)?;
     cx.select_tenant(request.tenant.as_deref().unwrap_or_default()).await?;
+
     // The events of connections cover all tenants, as the metrics do.
     if request.metrics || (request.connections && cx.confined_to().is_some()) {
         cx.require_describe("metrics")?;
@@ -63,6 +65,7 @@ async fn events(
         let text = "in a cluster, the shard that has the messages has no events of connections";
         return Err(HttpError::invalid(text).hint("ask for them on a WebSocket without tail"));
     }
+
     if request.tail.is_some() || request.connections {
         cx.reserve_events()?;
     }
@@ -73,12 +76,14 @@ async fn events(
             cx.request(Request::Session(SessionRequest::Subscribe(tail(filter)))).await;
         subscribed.map_err(|error| error.for_resource("filter", &name))?;
     }
+
     // This check comes last, because a browser repeats a failed upgrade as a plain request to read
     // the error.
     let upgrade = upgrade.map_err(|error| {
         HttpError::invalid(error.body_text())
             .hint("this path is a WebSocket; connect with ws:// or wss://")
     })?;
+
     cx.client().watch(request.connections);
     let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
     // A browser that offers subprotocols requires the server to select one.
@@ -111,8 +116,8 @@ impl EventStream {
         loop {
             let frames: Vec<Event> = tokio::select! {
                 event = self.cx.next() => match self.on_event(event) {
-                    Some(frame) => frame.into_iter().collect(),
-                    None => break,
+                    ControlFlow::Continue(frame) => frame.into_iter().collect(),
+                    ControlFlow::Break(()) => break,
                 },
                 _ = second.tick() => {
                     seconds += 1;
@@ -131,6 +136,7 @@ impl EventStream {
                     Some(Ok(_)) => continue,
                 },
             };
+
             for frame in frames {
                 let Ok(text) = serde_json::to_string(&frame) else { continue };
                 drop(frame);
@@ -145,45 +151,49 @@ impl EventStream {
                 }
             }
         }
+
         // The peer may already have disconnected.
         let _ = socket.send(Message::Close(None)).await;
     }
 
-    /// Converts an event to an optional frame. The outer `None` closes the WebSocket.
-    fn on_event(&mut self, event: driver::LocalEvent) -> Option<Option<Event>> {
-        match event {
+    /// Returns the frame for an event, if it has one. `Break` closes the WebSocket.
+    fn on_event(&mut self, event: driver::LocalEvent) -> ControlFlow<(), Option<Event>> {
+        let frame = match event {
+            driver::LocalEvent::Delivery(_) if self.remaining == 0 => {
+                self.dropped += 1;
+                None
+            }
             driver::LocalEvent::Delivery(delivery) => {
-                if self.remaining == 0 {
-                    self.dropped += 1;
-                    return Some(None);
-                }
                 self.remaining -= 1;
-                Some(message(&delivery))
+                message(&delivery)
             }
             driver::LocalEvent::Dropped(messages) => {
                 self.dropped += messages;
-                Some(None)
+                None
             }
-            driver::LocalEvent::Connected(seen) => {
-                let services = self.cx.services().ok()?;
-                let protocol = services.protocols.get(usize::from(seen.protocol));
-                Some(Some(Event::Connected {
-                    connection: id_of(seen.conn),
+
+            driver::LocalEvent::Connected(opened) => {
+                let Ok(services) = self.cx.services() else { return ControlFlow::Break(()) };
+                let protocol = services.protocols.get(usize::from(opened.protocol));
+                Some(Event::Connected {
+                    connection: id_of(opened.conn),
                     protocol: public_name(protocol.copied().unwrap_or_default()).to_owned(),
-                    address: seen.remote.map(|remote| remote.to_string()),
-                }))
+                    address: opened.remote.map(|remote| remote.to_string()),
+                })
             }
             driver::LocalEvent::Disconnected(conn) => {
-                Some(Some(Event::Disconnected { connection: id_of(conn) }))
+                Some(Event::Disconnected { connection: id_of(conn) })
             }
+
             driver::LocalEvent::Notice(
                 Notice::Kicked
                 | Notice::BrokerClosed
                 | Notice::Draining
                 | Notice::ConsumerCancelled(_),
-            ) => None,
-            driver::LocalEvent::Notice(_) | driver::LocalEvent::Trace(_) => Some(None),
-        }
+            ) => return ControlFlow::Break(()),
+            driver::LocalEvent::Notice(_) | driver::LocalEvent::Trace(_) => None,
+        };
+        ControlFlow::Continue(frame)
     }
 
     /// Returns the frames that are due each second, or `None` if the caller has lost a required
@@ -237,6 +247,7 @@ fn metrics(totals: &Totals) -> Event {
     for entry in totals.tenants.stats.entries() {
         values.insert(broker_metric_name(&entry), entry.value as f64);
     }
+
     values.insert("missing_nodes".to_owned(), totals.missing_nodes().len() as f64);
     values.insert("missing_shards".to_owned(), totals.missing_shards.len() as f64);
     Event::Metrics { time_ms: read_clocks().unix_ms, values }

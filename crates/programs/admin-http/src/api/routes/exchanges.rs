@@ -79,12 +79,15 @@ async fn list(
     request: ListQuery<NoFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Exchange>>> {
     let paginator = Paginator::sortable(request.page, request.order)?;
-    let look = |after: &[u8], limit| {
+    let next_batch = |after: &[u8], limit| {
         let BrokerPage { items, next } =
             cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit));
-        BrokerPage { items: items.into_iter().map(|it| (meter(&cx, &it), it)).collect(), next }
+        BrokerPage {
+            items: items.into_iter().map(|exchange| (meter(&cx, &exchange), exchange)).collect(),
+            next,
+        }
     };
-    Ok(Json(paginator.scan(FIELDS, look).await?.map(|(_, exchange)| view(&cx, &exchange))))
+    Ok(Json(paginator.scan(FIELDS, next_batch).await?.map(|(_, exchange)| view(&cx, &exchange))))
 }
 
 /// Returns an exchange.
@@ -100,9 +103,9 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchan
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
-    Body(to): Body<ExchangeSpec>,
+    Body(spec): Body<ExchangeSpec>,
 ) -> ApiResult<Json<Exchange>> {
-    Declarations::new(&cx)?.exchange(&name, &to).await?;
+    Declarations::new(&cx)?.exchange(&name, &spec).await?;
     describe(&cx, &name).await.map(Json)
 }
 
@@ -134,16 +137,20 @@ async fn bindings(
     let queue = request.filter.queue.as_deref().map(queue_key);
     let is_from_source = |binding: &broker_api::Binding| {
         request.filter.source.as_deref().is_none_or(|source| {
-            let own = broker::exchange_name(&binding.source).filter(|_| !is_private(binding));
-            source == own.unwrap_or(protocols::SHARED_EXCHANGE)
+            let name =
+                if is_private(binding) { None } else { broker::exchange_name(&binding.source) };
+            source == name.unwrap_or(protocols::SHARED_EXCHANGE)
         })
     };
+
     let mut after =
         if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
-    let look = |_: &[u8], limit| {
+    // The broker continues after a binding instead of a key, so the scan keeps its own position.
+    let next_batch = |_: &[u8], limit| {
         cx.with_handle(|handle, conn| {
             let mut page = handle.bindings_after(conn, after.as_ref(), queue.as_ref(), limit);
             page.items.retain(|binding| {
+                // A private binding is hidden if the shared exchange has the same one.
                 let shared = || broker_api::Binding {
                     source: model::record::Exchange::SHARED,
                     ..binding.clone()
@@ -155,7 +162,9 @@ async fn bindings(
             BrokerPage { items: page.items, next: after.as_ref().map(|last| id(last).into()) }
         })
     };
-    let page = paginator.scan_by(BINDING_FIELDS, look, |last| paginator.opaque(id(last))).await?;
+
+    let page =
+        paginator.scan_by(BINDING_FIELDS, next_batch, |last| paginator.opaque(id(last))).await?;
     Ok(Json(page.map(|binding| binding_view(&binding))))
 }
 
@@ -164,22 +173,25 @@ async fn bindings(
 #[route(post, "/bindings", AnsweredBy::Home, status = 201)]
 async fn bind(
     cx: ApiContext,
-    Body(to): Body<BindingSpec>,
+    Body(spec): Body<BindingSpec>,
 ) -> ApiResult<(StatusCode, Json<Binding>)> {
     #[cfg(feature = "standard")]
-    if let Some(source) = &to.source
-        && to.filter.is_none()
+    if let Some(source) = &spec.source
+        && spec.filter.is_none()
     {
-        let binding = Declarations::new(&cx)?.binding(source, &to).await?;
+        let binding = Declarations::new(&cx)?.binding(source, &spec).await?;
         return Ok((StatusCode::CREATED, Json(binding_view(&binding))));
     }
-    let has_source_fields = to.source.is_some()
-        || to.exchange.is_some()
-        || !(to.key.is_empty() && to.arguments.is_empty());
-    let (Some(queue), Some(given), false) = (to.queue, to.filter, has_source_fields) else {
+
+    let has_source_fields = spec.source.is_some()
+        || spec.exchange.is_some()
+        || !spec.key.is_empty()
+        || !spec.arguments.is_empty();
+    let (Some(queue), Some(given), false) = (spec.queue, spec.filter, has_source_fields) else {
         let reason = "specify either a queue and a filter, or a source and its destination";
         return Err(HttpError::invalid(reason));
     };
+
     let filter = binding_filter(&given)?;
     let identity = protocols::binding_identity(&filter).ok_or_else(|| {
         HttpError::invalid(format!("filter {given:?} cannot be expressed as an AMQP binding key"))
@@ -193,6 +205,7 @@ async fn bind(
         durable: true,
         weight: 1,
     };
+
     let created = cx.request(Request::Queue(QueueRequest::Bind(binding.clone()))).await;
     created.map_err(|error| error.for_resource("queue", &queue))?;
     Ok((StatusCode::CREATED, Json(binding_view(&binding))))
@@ -204,9 +217,15 @@ async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let key = parse_id(&id)?;
     let found = cx.with_handle(|handle, conn| handle.binding(conn, &key));
     let binding = found.ok_or_else(|| HttpError::not_found("binding", &id))?;
-    let source = model::record::Exchange::named(protocols::PRIVATE_KEY_EXCHANGE);
-    let second = binding.source.is_shared().then_some(broker_api::Binding { source, ..key });
-    let second = second.and_then(|key| cx.with_handle(|handle, conn| handle.binding(conn, &key)));
+
+    // The API shows a binding of the shared exchange and its private counterpart as one.
+    let second = if binding.source.is_shared() {
+        let source = model::record::Exchange::named(protocols::PRIVATE_KEY_EXCHANGE);
+        let private_key = broker_api::Binding { source, ..key };
+        cx.with_handle(|handle, conn| handle.binding(conn, &private_key))
+    } else {
+        None
+    };
     for binding in std::iter::once(binding).chain(second) {
         let deleted = cx.request(Request::Queue(QueueRequest::Unbind(binding))).await;
         deleted.map_err(|error| error.for_resource("binding", &id))?;
@@ -228,6 +247,7 @@ fn binding_view(binding: &broker_api::Binding) -> Binding {
         }
         BindTarget::Exchange(name) => (None, Some(text(name))),
     };
+
     let (key, arguments) = protocols::binding_json(binding);
     let filter = filter_text(binding);
     Binding {
@@ -275,6 +295,7 @@ fn parse_id(id: &str) -> ApiResult<broker_api::Binding> {
         let kind = bytes.try_get_u8().ok()?;
         let target = part(&mut bytes)??;
         let source = part(&mut bytes)?;
+
         let target = match kind {
             b'q' => BindTarget::Queue(target),
             b's' => BindTarget::Exchange(target),
@@ -284,6 +305,7 @@ fn parse_id(id: &str) -> ApiResult<broker_api::Binding> {
             Some(name) => model::record::Exchange::named(std::str::from_utf8(&name).ok()?),
             None => model::record::Exchange::SHARED,
         };
+
         let filter = Filter::everything(WildcardScope::All);
         Some(broker_api::Binding {
             source,

@@ -56,6 +56,7 @@ pub(in crate::api) async fn page(cx: &ApiContext, paginator: &Paginator) -> ApiR
         call_coordinator(cx, admin.list(), |response| admin.decode_list(response)).await?;
     names.sort_unstable();
     let Page { items: names, next } = paginator.page(names.into_iter(), |name| name);
+
     let mut items = Vec::with_capacity(names.len());
     for name in names {
         match describe(cx, admin, &name).await {
@@ -94,22 +95,29 @@ pub(super) async fn describe(
         admin.decode_fetch_offsets(response)
     })
     .await?;
+
     let mut cache = BoundsCache::default();
-    let mut offsets: Vec<_> = (committed.iter().zip(count_lags(cx, &committed).await?))
-        .map(|(at, lag)| {
-            let end_offset = cache.of(cx, at).map(|bounds| bounds.end);
-            // The caller sees no end offset, or 0, for a stream whose figures are hidden from it.
-            let Lag { records: lag, is_upper_bound: lag_is_upper_bound } =
-                if end_offset > Some(at.offset) { lag } else { Lag::default() };
-            let stream = text(&at.stream);
-            let partition = at.partition;
-            let offset = at.offset;
-            GroupOffset { stream, partition, offset, end_offset, lag, lag_is_upper_bound }
-        })
-        .collect();
-    for consumer in status.consumers {
-        offsets.extend(shared_offset(cx, &mut cache, consumer).await?);
+    let lags = count_lags(cx, &committed).await?;
+    let mut offsets = Vec::new();
+    for (position, lag) in committed.iter().zip(lags) {
+        let end_offset = cache.of(cx, position).map(|bounds| bounds.end);
+        // The caller sees no end offset, or 0, for a stream whose figures are hidden from it.
+        let lag = if end_offset > Some(position.offset) { lag } else { Lag::default() };
+        offsets.push(GroupOffset {
+            stream: text(&position.stream),
+            partition: position.partition,
+            offset: position.offset,
+            end_offset,
+            lag: lag.records,
+            lag_is_upper_bound: lag.is_upper_bound,
+        });
     }
+    for consumer in status.consumers {
+        if let Some(offset) = shared_offset(cx, &mut cache, consumer).await? {
+            offsets.push(offset);
+        }
+    }
+
     Ok(Group {
         name: status.name,
         kind: status.kind,
@@ -145,23 +153,25 @@ async fn shared_offset(
     let stream = consumer.stream.clone();
     let partition = consumer.partition;
     let status = match call_consumer(cx, consumer, Call::describe_consumer).await {
-        Ok(status) => status.config.metadata.is_empty().then_some(status),
-        Err(error) if is_hidden(&error) => None,
+        Ok(status) => status,
+        Err(error) if is_hidden(&error) => return Ok(None),
         Err(error) => return Err(error),
     };
-    Ok(status.map(|status| {
-        let offset = if status.pending == 0 { status.delivered } else { status.ack_floor }.offset;
-        let at = GroupPosition { stream, partition, offset };
-        let end_offset = cache.of(cx, &at).map(|bounds| bounds.end);
-        let lag = status.backlog + status.pending;
-        GroupOffset {
-            stream: text(&at.stream),
-            partition,
-            offset,
-            end_offset,
-            lag,
-            lag_is_upper_bound: false,
-        }
+    // The consumers of a share group have no metadata, so this one only has the same name.
+    if !status.config.metadata.is_empty() {
+        return Ok(None);
+    }
+
+    let offset =
+        if status.pending == 0 { status.delivered.offset } else { status.ack_floor.offset };
+    let position = GroupPosition { stream, partition, offset };
+    Ok(Some(GroupOffset {
+        stream: text(&position.stream),
+        partition,
+        offset,
+        end_offset: cache.of(cx, &position).map(|bounds| bounds.end),
+        lag: status.backlog + status.pending,
+        lag_is_upper_bound: false,
     }))
 }
 
@@ -170,12 +180,12 @@ async fn shared_offset(
 pub(super) struct BoundsCache(BTreeMap<Bytes, Vec<Bounds>>);
 
 impl BoundsCache {
-    pub(super) fn of(&mut self, cx: &ApiContext, at: &GroupPosition) -> Option<Bounds> {
-        let partitions = self.0.entry(at.stream.clone()).or_insert_with(|| {
-            let found = cx.with_handle(|handle, conn| handle.stream(conn, &at.stream));
+    pub(super) fn of(&mut self, cx: &ApiContext, position: &GroupPosition) -> Option<Bounds> {
+        let partitions = self.0.entry(position.stream.clone()).or_insert_with(|| {
+            let found = cx.with_handle(|handle, conn| handle.stream(conn, &position.stream));
             found.map(|stream| stream.partitions).unwrap_or_default()
         });
-        partitions.get(at.partition as usize).copied()
+        partitions.get(position.partition as usize).copied()
     }
 }
 

@@ -107,13 +107,15 @@ fn read_consumer(cx: &ApiContext, consumer: &ConsumerRef) -> ApiResult<Json<Hist
         let text = format!("shared subscription {name:?} has no queue, and so no history");
         return Err(HttpError::conflict(text));
     }
+
     // The samples of a group are sums over all its streams.
     let is_group = kind == Kind::Consumer && identity.partition.is_none();
-    let whole = is_group.then(|| find_backlog(cx, &identity, None)).flatten();
+    let whole = if is_group { find_backlog(cx, &identity, None) } else { None };
     if whole.is_some_and(|whole| whole.streams != visible.streams) {
         let text = format!("permission denied: cannot describe all streams of group {name:?}");
         return Err(cx.explain(HttpError::new(Code::PermissionDenied, text)));
     }
+
     read(cx, kind, &key)
 }
 
@@ -128,6 +130,7 @@ fn find_backlog(cx: &ApiContext, key: &ConsumerKey, viewer: Option<ConnId>) -> O
         name,
         sessions: None,
     };
+
     let mut found = None;
     cx.broker().backlogs(scope, &mut |backlog| {
         if backlog.key != *key {

@@ -17,7 +17,8 @@ async fn list_exports(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page
     let paginator = Paginator::of(request.page)?;
     // A tenant can export the same subject several times.
     let numbered = services.state.imports.describe_exports().into_iter().enumerate();
-    let mut all: Vec<_> = numbered.map(|(at, it)| (format!("{} {at:08}", it.tenant), it)).collect();
+    let mut all: Vec<_> =
+        numbered.map(|(index, export)| (format!("{} {index:08}", export.tenant), export)).collect();
     all.retain(|(key, export)| {
         *key > after && paginator.matches(&export.subject) && cx.includes_tenant(&export.tenant)
     });

@@ -117,6 +117,7 @@ async fn subjects_after(
     let Some(log) = logs.into_iter().find(|log| log.stream == stream) else {
         return Ok(Vec::new());
     };
+
     let search = move || index.subjects(&log, &all, after.as_ref(), KEY_BATCH);
     let found = tokio::task::spawn_blocking(search).await?;
     let found = found.map_err(|error| store.failed(error.into()))?;
@@ -133,21 +134,24 @@ async fn list_keys(
     let paginator = Paginator::of(request.page)?;
     let store = KeyValueStore::open(cx, &bucket).await?;
     store.require_readable().await?;
-    let all = store.bucket.filter(">").ok_or_else(HttpError::internal)?;
-    let after = Some(&paginator.after).filter(|key| !key.is_empty());
-    let mut after = after.map(|key| store.subject(key)).transpose()?;
+    let all_keys = store.bucket.filter(">").ok_or_else(HttpError::internal)?;
+    let mut after =
+        if paginator.after.is_empty() { None } else { Some(store.subject(&paginator.after)?) };
+
     let permit = store.cx.page_permit().await;
     let mut items = Vec::new();
     let mut bytes = 0;
     let mut budget = paginator.budget();
     let mut is_full = false;
     loop {
-        let subjects = subjects_after(&store, &all, after.clone()).await?;
+        let subjects = subjects_after(&store, &all_keys, after.clone()).await?;
         let is_last = subjects.len() < KEY_BATCH;
         for subject in subjects {
+            // A full page gets a cursor only once another subject is known to follow.
             if is_full {
                 return permit.respond(&Page { items, next: after.as_ref().map(Bucket::key) });
             }
+
             let mut cost = 1;
             if paginator.matches(&Bucket::key(&subject))
                 && let Some(found) = store.latest(&subject).await?
@@ -160,6 +164,7 @@ async fn list_keys(
                     items.push(latest);
                 }
             }
+
             is_full =
                 items.len() == paginator.limit || bytes >= permit.max_bytes() || budget.spend(cost);
             after = Some(subject);
@@ -224,14 +229,18 @@ async fn list_revisions(
     up_to("limit", limit, LIMIT_MAX)?;
     let store = KeyValueStore::open(cx, &bucket).await?;
     let filter = store.bucket.filter(keys).ok_or_else(|| invalid_key(keys))?;
+
+    // A revision is the offset plus one.
     let offset = query.from.unwrap_or(0).saturating_sub(1);
     if let Some(wait_ms) = query.wait.filter(|wait_ms| *wait_ms > 0) {
         store.await_offset(offset, wait_ms.min(WAIT_MS_MAX)).await?;
     }
+
     let permit = store.cx.page_permit().await;
     let from = RecordSelector::From(filter, RecordBound::Offset(offset));
     let found = store.records(from, Some(limit), permit.max_bytes()).await?;
     let items: Vec<_> = found.records.iter().map(|found| entry(found, usize::MAX)).collect();
+
     let last = items.last().map_or(0, |last| last.revision);
     let searched = if found.remaining == 0 { found.end.max(last) } else { last };
     permit.respond(&KvRevisions { items, next: searched + 1, remaining: found.remaining })

@@ -24,7 +24,8 @@ pub(in crate::api) fn key_of(consumer: &ConsumerRef) -> ConsumerKey {
 /// Reverses [`key_of`]. Returns `None` for a kind that the API does not know.
 pub(in crate::api) fn ref_of(key: &ConsumerKey) -> Option<ConsumerRef> {
     let kind = ConsumerKind::ALL.into_iter().find(|kind| kind.as_str() == key.kind)?;
-    let (stream, partition) = key.partition.as_ref().map(|(it, at)| (text(it), *at)).unzip();
+    let (stream, partition) =
+        key.partition.as_ref().map(|(stream, partition)| (text(stream), *partition)).unzip();
     Some(ConsumerRef { kind, name: text(&key.name), stream, partition })
 }
 
@@ -41,30 +42,37 @@ async fn list(cx: ApiContext, request: ListQuery<LagFilter>) -> ApiResult<Json<C
 
 fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<ConsumerLags> {
     let LagFilter { kind, name, stream, min_lag } = filter;
+    // The cursor is the number of consumers that rank before the page.
     let skipped = usize::try_from(paginator.number_after()?).unwrap_or(usize::MAX);
     if skipped >= LIMIT_MAX as usize {
         return Err(HttpError::invalid(format!("the ranking ends after {LIMIT_MAX} consumers")));
     }
     let end = (skipped + paginator.limit).min(LIMIT_MAX as usize);
+
     let has_sessions = stream.is_none() && cx.can_describe("connections");
     let ranks_sessions =
         has_sessions && name.is_none() && kind.is_none_or(|kind| kind == ConsumerKind::Session);
-    let sessions =
-        ranks_sessions.then(|| super::sessions::slowest(cx.broker(), paginator, end + 1));
+    let sessions = if ranks_sessions {
+        Some(super::sessions::slowest(cx.broker(), paginator, end + 1)?)
+    } else {
+        None
+    };
     let scope = BacklogScope {
         viewer: Some(cx.with_handle(|_, conn| conn)),
         has_sessions,
-        sessions: sessions.transpose()?,
+        sessions,
         kind: kind.map(ConsumerKind::as_str),
         name: name.map(Bytes::from),
     };
+
+    // One more entry than the page needs shows whether another page follows.
     let mut ranking = Ranking::new(end + 1);
     let mut position = 0_usize;
     let is_complete = cx.broker().backlogs(scope, &mut |backlog| {
+        let reads_stream =
+            |wanted: &String| backlog.streams.iter().any(|name| name == wanted.as_bytes());
         if backlog.lag.records >= min_lag.unwrap_or(0)
-            && stream
-                .as_ref()
-                .is_none_or(|it| backlog.streams.iter().any(|own| own == it.as_bytes()))
+            && stream.as_ref().is_none_or(reads_stream)
             && paginator.matches(&text(&backlog.key.name))
         {
             position += 1;
@@ -72,13 +80,14 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
         }
         ControlFlow::Continue(())
     });
-    let all = ranking.into_items();
-    let has_more = all.len() > end;
-    let is_last = end == LIMIT_MAX as usize;
+
+    let ranked = ranking.into_items();
+    let has_more = ranked.len() > end;
+    let is_at_limit = end == LIMIT_MAX as usize;
     Ok(ConsumerLags {
-        items: all.iter().take(end).skip(skipped).filter_map(view).collect(),
-        next: (has_more && !is_last).then(|| end.to_string()),
-        is_partial: !is_complete || (has_more && is_last),
+        items: ranked.iter().take(end).skip(skipped).filter_map(view).collect(),
+        next: (has_more && !is_at_limit).then(|| end.to_string()),
+        is_partial: !is_complete || (has_more && is_at_limit),
     })
 }
 

@@ -89,6 +89,7 @@ pub(super) async fn start_session(
     if let Some(previous) = find_session(status, peer, &parts.headers) {
         previous.end();
     }
+
     let now = read_clocks();
     status.logins.prune(&services.broker.policy(), now);
     let started = status.logins.start(
@@ -99,6 +100,7 @@ pub(super) async fn start_session(
         now,
     );
     let (cookie, session) = started.map_err(|_| HttpError::internal())?;
+
     cx.audit(broker::AuditKind::Login, action);
     let cookie = SESSION_COOKIE.set(services, peer, &parts.headers, Some(&cookie));
     Ok((cookie, Json(view(services, peer, parts, Some(&session)))).into_response())

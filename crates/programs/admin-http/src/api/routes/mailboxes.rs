@@ -83,6 +83,7 @@ async fn find_owner(
                 .hint("`robust-ctl cluster status` shows its state")
         });
     }
+
     services.running.mq9.find_owner(tenant, users).await.map_err(|error| failed(cx, error))
 }
 
@@ -125,6 +126,7 @@ async fn create(
         max_deliveries,
         dead_letter,
     };
+
     let address = mailboxes.create(&caller, new).await.map_err(|error| failed(&cx, error))?.address;
     cx.audit(broker::AuditKind::Change, format!("create mailbox {address}"));
     let created = mailboxes.describe(mailboxes.system(), &address);
@@ -157,6 +159,7 @@ fn view(message: Message) -> MailboxMessage {
         reason: None,
         attempts: None,
     });
+
     MailboxMessage {
         failure,
         id: message.id,
@@ -204,6 +207,7 @@ async fn send(
         ttl: request.ttl_ms.map(Duration::from_millis),
         headers: Vec::new(),
     };
+
     cx.admit_message(message.payload.len()).await?;
     let id =
         mailboxes.send(&caller, &address, message).await.map_err(|error| failed(&cx, error))?;
@@ -222,40 +226,46 @@ async fn republish(
     let (mailboxes, caller) = open(&cx).await?;
     // Without this permission, the copy would be stored and the original would stay.
     mailboxes.check(&caller, Action::Purge, &address).map_err(|error| failed(&cx, error))?;
+
     let _turn = republish_turn(&cx).await;
     let count = if id.is_some() { 1 } else { PULL_MAX };
     let query = Query { from_id: id, limit: Some(count), ..Query::default() };
-    let mut found =
+    let mut messages =
         mailboxes.query(&caller, &address, query).await.map_err(|error| failed(&cx, error))?;
-    found.retain(|message| id.is_none_or(|id| id == message.id));
+    messages.retain(|message| id.is_none_or(|id| id == message.id));
+
     let audited = cx.begin_audit(format!("republish mailbox {address}"));
     let began = Instant::now();
     let mut result = Republished::default();
-    let owner_of = |it: &str| mailboxes.describe(mailboxes.system(), it).ok().map(|it| it.owner);
+    let owner_of = |address: &str| {
+        mailboxes.describe(mailboxes.system(), address).ok().map(|mailbox| mailbox.owner)
+    };
     let owner = owner_of(address.as_str());
     let moving = async {
-        for message in found {
+        for message in messages {
             if result.republished == limit || began.elapsed() >= REPUBLISH_TIME {
                 break;
             }
+
             let id = message.id;
             let source = message.source().map(|(from, _)| from.to_owned());
             // Another user may have taken the address since.
-            let sent = match source.filter(|from| owner_of(from.as_str()) == owner) {
-                Some(source) => Some(mailboxes.send(&caller, &source, message.into_retry()).await),
-                None => None,
+            let Some(source) = source.filter(|from| owner_of(from.as_str()) == owner) else {
+                result.skipped += 1;
+                continue;
             };
-            match sent {
-                Some(Ok(_)) => {
+            match mailboxes.send(&caller, &source, message.into_retry()).await {
+                Ok(_) => {
                     result.republished += 1;
                     mailboxes.delete_message(&caller, &address, id).await?;
                 }
-                Some(Err(error)) if error.kind != ErrorKind::NotFound => return Err(error),
-                Some(Err(_)) | None => result.skipped += 1,
+                Err(error) if error.kind == ErrorKind::NotFound => result.skipped += 1,
+                Err(error) => return Err(error),
             }
         }
         mailboxes.describe(mailboxes.system(), &address).map(|mailbox| mailbox.messages)
     };
+
     let remaining = moving.await;
     audited.end(result.republished == 0);
     result.remaining =

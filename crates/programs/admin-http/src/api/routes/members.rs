@@ -38,6 +38,7 @@ async fn list(
             "the kind consumer needs a stream, and only this kind has a stream and a partition";
         return Err(HttpError::invalid(reason));
     }
+
     let members = match (kind, name, connection) {
         (Some(kind), Some(name), None) => {
             let key = key_of(&ConsumerRef { kind, name, stream, partition });
@@ -93,31 +94,39 @@ pub(super) async fn of_group(
 async fn ids_of(cx: &ApiContext, id: &str) -> ApiResult<BTreeMap<ShardId, ConnId>> {
     let (shard, conn) = read_id_on(id).ok_or_else(|| HttpError::not_found("connection", id))?;
     // A connection that does not use the tenant's home has no id here.
-    let own = (shard == cx.services()?.tenants.shard()).then_some((shard, conn));
+    if shard != cx.services()?.tenants.shard() {
+        return Ok(BTreeMap::new());
+    }
+
+    let mut ids = BTreeMap::new();
+    ids.insert(shard, conn);
     #[cfg(feature = "standard")]
-    let own = {
-        let mut all: Vec<_> = own.into_iter().collect();
-        for host in cx.broker().hosts().into_iter().filter(|_| own.is_some()) {
-            let id = home::id_at(cx, host, conn).await.ok().flatten();
-            all.extend(id.as_deref().and_then(read_id_on));
+    for host in cx.broker().hosts() {
+        let id = home::id_at(cx, host, conn).await.ok().flatten();
+        if let Some((shard, conn)) = id.as_deref().and_then(read_id_on) {
+            ids.insert(shard, conn);
         }
-        all
-    };
-    Ok(own.into_iter().collect())
+    }
+    Ok(ids)
 }
 
+/// Returns the members in a scope with their connections, highest lag first.
 async fn find(cx: &ApiContext, scope: MemberScope) -> ApiResult<Members> {
     let broker = cx.broker().clone();
     let viewer = cx.with_handle(|_, conn| conn);
-    let found = tokio::task::spawn_blocking(move || broker.members(viewer, &scope)).await?;
+    let memberships = tokio::task::spawn_blocking(move || broker.members(viewer, &scope)).await?;
+
     let services = cx.services()?;
-    let ids = found.all.iter().filter_map(|one| Some((one.shard, one.member.conn?)));
-    let (own, others): (BTreeSet<_>, BTreeSet<_>) =
+    let ids = memberships
+        .all
+        .iter()
+        .filter_map(|membership| Some((membership.shard, membership.member.conn?)));
+    let (local, others): (BTreeSet<_>, BTreeSet<_>) =
         ids.partition(|(shard, _)| *shard == services.tenants.shard());
     let mut snapshots = BTreeMap::new();
     let mut open = BTreeMap::new();
     for (snapshot, connection) in
-        connections::find(services, own.iter().map(|it| it.1).collect()).await
+        connections::find(services, local.iter().map(|(_, conn)| *conn).collect()).await
     {
         open.insert((services.tenants.shard(), snapshot.conn), connection);
         snapshots.insert(snapshot.conn, snapshot);
@@ -127,38 +136,57 @@ async fn find(cx: &ApiContext, scope: MemberScope) -> ApiResult<Members> {
     #[cfg(not(feature = "standard"))]
     drop(others);
 
-    let (receivers, listed): (Vec<_>, Vec<_>) = found.all.iter().partition(|one| one.is_receiver);
-    let connection_of = |one: &Membership| open.get(&(one.shard, one.member.conn?));
-    let mut all: Vec<(u32, Member)> = Vec::new();
-    for one in listed.into_iter().chain(receivers) {
-        let snapshot = one.member.conn.and_then(|conn| snapshots.get(&conn));
-        let Some(member) = view(one, connection_of(one), snapshot) else { continue };
-        let is_same = |(token, known): &&mut (u32, Member)| {
-            known.consumer == member.consumer
-                && *token == one.member.token
-                && (*token != 0 || known.connection == member.connection)
-        };
-        match one.is_receiver.then(|| all.iter_mut().find(is_same)).flatten() {
-            Some((_, known)) => {
-                known.unacked =
-                    known.unacked.into_iter().chain(member.unacked).reduce(|a, b| a + b);
-                known.prefetch = known.prefetch.max(member.prefetch);
-            }
-            None if one.is_receiver && member.connection.is_none() => {}
-            None => all.push((one.member.token, member)),
-        }
-    }
-    let mut items: Vec<_> = all.into_iter().map(|(_, member)| member).collect();
+    let mut items = merge_members(&memberships.all, &open, &snapshots);
     items.sort_by_key(|member| Reverse((member.lag, member.unacked)));
-    Ok(Members { items, is_partial: !found.is_complete })
+    Ok(Members { items, is_partial: !memberships.is_complete })
 }
 
+/// Describes each member once. A receiver is a client that has taken records from the shared
+/// consumers of a group. The coordinator can list it too, with the same token or connection.
+fn merge_members(
+    memberships: &[Membership],
+    open: &BTreeMap<(ShardId, ConnId), Connection>,
+    snapshots: &BTreeMap<ConnId, ConnectionSnapshot>,
+) -> Vec<Member> {
+    let (receivers, listed): (Vec<_>, Vec<_>) =
+        memberships.iter().partition(|membership| membership.is_receiver);
+
+    let mut merged: Vec<(u32, Member)> = Vec::new();
+    for membership in listed.into_iter().chain(receivers) {
+        let conn = membership.member.conn;
+        let connection = conn.and_then(|conn| open.get(&(membership.shard, conn)));
+        let snapshot = conn.and_then(|conn| snapshots.get(&conn));
+        let Some(member) = view(membership, connection, snapshot) else { continue };
+        let token = membership.member.token;
+        if !membership.is_receiver {
+            merged.push((token, member));
+            continue;
+        }
+
+        // The token 0 stands for none, so the connection identifies such a client.
+        let same_client = merged.iter_mut().find(|(known_token, known)| {
+            known.consumer == member.consumer
+                && *known_token == token
+                && (token != 0 || known.connection == member.connection)
+        });
+        if let Some((_, known)) = same_client {
+            if let Some(unacked) = member.unacked {
+                known.unacked = Some(known.unacked.unwrap_or(0) + unacked);
+            }
+            known.prefetch = known.prefetch.max(member.prefetch);
+        } else if member.connection.is_some() {
+            merged.push((token, member));
+        }
+    }
+    merged.into_iter().map(|(_, member)| member).collect()
+}
+
+/// Describes a member. Returns `None` for a kind of consumer that the API does not know.
 fn view(
     Membership { key, member, lag, .. }: &Membership,
     connection: Option<&Connection>,
     snapshot: Option<&ConnectionSnapshot>,
 ) -> Option<Member> {
-    let known = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let mut streams = BTreeMap::<_, BTreeSet<u32>>::new();
     for (stream, partition) in &member.assignment {
         streams.entry(stream).or_default().insert(*partition);
@@ -167,14 +195,20 @@ fn view(
         stream: text(stream),
         partitions: partitions.into_iter().collect(),
     });
+
+    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     Some(Member {
         consumer: ref_of(key)?,
-        client: known(&member.client).or_else(|| known(&connection?.client)).unwrap_or_default(),
-        connection: connection.map(|it| it.id.clone()),
-        protocol: connection.map(|it| it.protocol.clone()),
-        address: connection.and_then(|it| it.address.clone()).or_else(|| known(&member.host)),
-        user: connection.map(|it| it.user.clone()),
-        id: known(&member.id).or_else(|| consumer_tag(member.number?, snapshot?)),
+        client: non_empty(&member.client)
+            .or_else(|| non_empty(&connection?.client))
+            .unwrap_or_default(),
+        connection: connection.map(|connection| connection.id.clone()),
+        protocol: connection.map(|connection| connection.protocol.clone()),
+        address: connection
+            .and_then(|connection| connection.address.clone())
+            .or_else(|| non_empty(&member.host)),
+        user: connection.map(|connection| connection.user.clone()),
+        id: non_empty(&member.id).or_else(|| consumer_tag(member.number?, snapshot?)),
         assignment: assignment.collect(),
         prefetch: member.prefetch,
         unacked: member.unacked,

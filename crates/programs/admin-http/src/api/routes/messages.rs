@@ -40,6 +40,7 @@ async fn send(
         _ => return Err(HttpError::invalid("specify exactly one of subject and queue")),
     };
     let is_for_queue = request.queue.is_some();
+
     let mut record = Record {
         key: request.key.map(from_content).transpose()?,
         value: request.value.map(from_content).transpose()?,
@@ -52,12 +53,13 @@ async fn send(
         retain: request.retain,
         ..Record::default()
     };
-    if let Some(kind) = request.content_type {
-        record.properties_mut().content_type = Some(kind.into());
+    if let Some(content_type) = request.content_type {
+        record.properties_mut().content_type = Some(content_type.into());
     }
     if reply_to.is_some() {
         record.properties_mut().reply_to = reply_to;
     }
+
     let mut publish = broker_api::Publish::new(to, record);
     publish.ack_level = AckLevel::Stored;
     publish.mandatory = is_for_queue;
@@ -82,14 +84,18 @@ async fn request_reply(
         let text = format!("wait must be between 1 and {REPLY_WAIT_MS_MAX} ms");
         return Err(HttpError::invalid(text));
     }
+
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|_| HttpError::internal())?;
     let inbox = subject(&format!("_INBOX/{:032x}", u128::from_be_bytes(random)))?;
     subscribe(&cx, Filter::literal(&inbox), SendRetained::Never).await?;
+
     let name = request.subject.clone().or_else(|| request.queue.clone()).unwrap_or_default();
-    if send(&cx, request, Some(Address::shared(inbox))).await?.matched == 0 {
+    let published = send(&cx, request, Some(Address::shared(inbox))).await?;
+    if published.matched == 0 {
         return Err(HttpError::new(Code::NotFound, format!("{name:?} has no responders")));
     }
+
     let reply = tokio::time::timeout(Duration::from_millis(wait_ms), next_reply(&cx)).await;
     let late = |_| {
         let text = format!("no reply from {name:?} within {wait_ms} ms");
@@ -147,6 +153,7 @@ async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
         let Ok(event) = tokio::time::timeout(ndjson::HEARTBEAT_INTERVAL, cx.next()).await else {
             return Some((ndjson::HEARTBEAT, dropped));
         };
+
         match event {
             LocalEvent::Dropped(more) => dropped += more,
             LocalEvent::Connected(_) | LocalEvent::Disconnected(_) | LocalEvent::Trace(_) => {}

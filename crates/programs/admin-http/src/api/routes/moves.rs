@@ -22,6 +22,7 @@ async fn list_moves(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<P
         remaining,
         problem,
     };
+
     let paginator = Paginator::of(request.page)?;
     let cursor = |moving: &PartitionMove| format!("{}/{:010}", moving.stream, moving.partition);
     let mut moves: Vec<_> = moves.into_iter().map(view).collect();

@@ -46,9 +46,9 @@ async fn reset_offsets(
     Body(to): Body<ResetOffsets>,
 ) -> ApiResult<Json<ResetOffsetsResult>> {
     let (store, mut positions) = read_positions(&cx, &name, &to).await?;
-    positions.retain(|at| {
-        to.stream.as_ref().is_none_or(|stream| stream.as_bytes() == at.stream)
-            && to.partition.is_none_or(|partition| partition == at.partition)
+    positions.retain(|position| {
+        to.stream.as_ref().is_none_or(|stream| stream.as_bytes() == position.stream)
+            && to.partition.is_none_or(|partition| partition == position.partition)
     });
     if positions.is_empty() {
         let message = format!(
@@ -59,22 +59,32 @@ async fn reset_offsets(
                     rocketmq_group";
         return Err(if to.kind.is_none() { error.hint(hint) } else { error });
     }
+
     let mut cache = BoundsCache::default();
     let mut items = Vec::new();
-    for at in &mut positions {
-        let stream = text(&at.stream);
-        let bounds = cache.of(&cx, at).ok_or_else(|| HttpError::not_found("stream", &stream))?;
+    for position in &mut positions {
+        let stream = text(&position.stream);
+        let bounds =
+            cache.of(&cx, position).ok_or_else(|| HttpError::not_found("stream", &stream))?;
         let offset = match to.to {
             OffsetSpec::Earliest => bounds.first,
             OffsetSpec::Latest => bounds.end,
             OffsetSpec::Offset(offset) => offset,
-            OffsetSpec::By(records) => at.offset.saturating_add_signed(records),
-            OffsetSpec::Time(ms) => locate(&cx, &stream, at.partition, Position::Time(ms)).await?,
+            OffsetSpec::By(records) => position.offset.saturating_add_signed(records),
+            OffsetSpec::Time(ms) => {
+                locate(&cx, &stream, position.partition, Position::Time(ms)).await?
+            }
         };
         let offset = offset.clamp(bounds.first, bounds.end);
-        items.push(OffsetChange { stream, partition: at.partition, from: at.offset, to: offset });
-        at.offset = offset;
+        items.push(OffsetChange {
+            stream,
+            partition: position.partition,
+            from: position.offset,
+            to: offset,
+        });
+        position.offset = offset;
     }
+
     if !to.dry_run {
         store.write(&cx, &name, positions).await?;
     }
@@ -114,15 +124,16 @@ async fn coordinator_positions(
     if !committed.is_empty() {
         return Ok((OffsetStore::Committed, committed));
     }
+
     // A group without committed offsets can have its positions in shared consumers.
     let group = match describe(cx, admin, name).await {
         Err(error) if is_hidden(&error) => return Ok((OffsetStore::Committed, committed)),
         group => group?,
     };
-    let positions = group.offsets.into_iter().map(|at| GroupPosition {
-        stream: at.stream.into(),
-        partition: at.partition,
-        offset: at.offset,
+    let positions = group.offsets.into_iter().map(|position| GroupPosition {
+        stream: position.stream.into(),
+        partition: position.partition,
+        offset: position.offset,
     });
     Ok((OffsetStore::ShareGroup { members: group.members }, positions.collect()))
 }
@@ -138,16 +149,22 @@ async fn consumer_positions(
     let summary = cx.with_handle(|handle, conn| handle.stream(conn, &stream));
     let summary = summary.ok_or_else(|| HttpError::not_found("stream", &text(&stream)))?;
     let partitions = u32::try_from(summary.partitions.len()).unwrap_or(u32::MAX);
+
     let mut positions = Vec::new();
-    for partition in (0..partitions).filter(|own| to.partition.is_none_or(|only| only == *own)) {
+    for partition in 0..partitions {
+        if to.partition.is_some_and(|selected| selected != partition) {
+            continue;
+        }
         let consumer = consumer_at(&stream, partition, name);
-        let status = match JetStreamConsumer::find(cx, consumer).await {
+        let (_, status) = match JetStreamConsumer::find(cx, consumer).await {
             Err(error) if error.is(Code::NotFound) => continue,
-            found => found?.1,
+            found => found?,
         };
-        let offset = if status.pending == 0 { status.delivered } else { status.ack_floor }.offset;
+        let offset =
+            if status.pending == 0 { status.delivered.offset } else { status.ack_floor.offset };
         positions.push(GroupPosition { stream: stream.clone(), partition, offset });
     }
+
     if positions.is_empty() {
         return Err(HttpError::not_found("consumer", &format!("{}/{name}", text(&stream))));
     }
@@ -166,12 +183,14 @@ impl OffsetStore {
             }
             false => error,
         };
+
         match self {
             Self::Committed => {
                 require_readable(cx, &to).await?;
                 let admin = group_admin()?;
                 let command = admin.reset_offsets(name, &to);
-                let stored = call_coordinator(cx, command, |it| admin.decode_reset_offsets(it));
+                let stored =
+                    call_coordinator(cx, command, |reply| admin.decode_reset_offsets(reply));
                 stored.await.map_err(with_hint)
             }
             Self::ShareGroup { members: 0 } => move_consumers(cx, name, to).await,
@@ -195,7 +214,7 @@ impl OffsetStore {
 
 /// Checks that the caller can consume the streams in which it moves a group.
 async fn require_readable(cx: &ApiContext, positions: &[GroupPosition]) -> ApiResult<()> {
-    let streams: BTreeSet<_> = positions.iter().map(|at| at.stream.clone()).collect();
+    let streams: BTreeSet<_> = positions.iter().map(|position| position.stream.clone()).collect();
     let read = Read::permission_check(streams.into_iter().map(StreamRef::Name));
     let outcomes = cx.request(Call::read(read)).await?;
     Ok(outcomes.into_iter().try_for_each(|outcome| outcome.authorization())?)

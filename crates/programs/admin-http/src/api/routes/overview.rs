@@ -104,11 +104,13 @@ pub(in crate::api) fn view(
     });
     let protocols: Vec<_> =
         shown.chain([LOCAL_PROTOCOL]).map(|name| traffic(services, name, totals)).collect();
+
     let tenants = &totals.tenants;
     let stats = &totals.tenants.stats;
     let load = &totals.load;
     let not_ready_reason = status.readiness().err().map(crate::health::NotReady::into_reason);
     let sent = |one: &ProtocolTraffic| one.from_live + one.from_streams + one.from_queues;
+
     Overview {
         time_ms: read_clocks().unix_ms,
         started_ms: status.started_ms,

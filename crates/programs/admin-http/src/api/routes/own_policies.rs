@@ -9,7 +9,7 @@ use security::{Action, NameRegex};
 use sha2::{Digest as _, Sha256};
 
 use super::prelude::*;
-use super::resource_policies::{AREA, applied, change, require, setting};
+use super::resource_policies::{AREA, PolicyKind, applied, change, require, setting};
 use node::registry::protocols;
 
 define_routes!(change_queue, change_exchange);
@@ -47,8 +47,10 @@ async fn edit(
     let own_name = policy_name(kind, name);
     let current = applied(cx, declared);
     let policies = || all.iter().map(|policy| &**policy);
+
     // Only one policy applies to a resource, so its own one takes the settings of that policy over.
-    let base = policies().find(|it| !it.is_operator && Some(&it.name) == current.policy.as_ref());
+    let base = policies()
+        .find(|policy| !policy.is_operator && Some(&policy.name) == current.policy.as_ref());
     let mut definition = base.map(|base| base.definition.clone()).unwrap_or_default();
     let mut changed = Vec::new();
     for (key, value) in changes {
@@ -59,20 +61,28 @@ async fn edit(
             definition.extend([setting((key, value))?]);
         }
     }
-    let other = base.filter(|base| base.name != own_name);
+
+    let inherited = base.filter(|base| base.name != own_name);
     let conflict =
         |reason: String| HttpError::conflict(format!("cannot change {kind} {name:?}: {reason}"));
     if definition.is_empty() {
-        if let Some(other) = other {
-            return Err(conflict(format!("it has these settings from policy {}", other.name)));
-        } else if base.is_some() {
-            change(cx, own_name, false, None).await?;
+        if let Some(inherited) = inherited {
+            return Err(conflict(format!("it has these settings from policy {}", inherited.name)));
+        }
+        if base.is_some() {
+            change(cx, own_name, PolicyKind::User, None).await?;
         }
         return Ok(Json(applied(cx, declared)));
     }
-    let priority = base.map_or(Some(0), |base| base.priority.checked_add(other.is_some().into()));
-    let priority =
-        priority.ok_or_else(|| conflict("its policy has the top priority".to_owned()))?;
+
+    let priority = match inherited {
+        // The own policy applies only if it outranks the one that applies now.
+        Some(inherited) => inherited
+            .priority
+            .checked_add(1)
+            .ok_or_else(|| conflict("its policy has the top priority".to_owned()))?,
+        None => base.map_or(0, |base| base.priority),
+    };
     let own = ResourcePolicy {
         name: own_name.clone(),
         is_operator: false,
@@ -81,15 +91,18 @@ async fn edit(
         priority,
         definition,
     };
+
     protocols::check_policy(&own).map_err(HttpError::invalid)?;
-    let operator =
-        policies().find(|it| it.is_operator && Some(&it.name) == current.operator_policy.as_ref());
+    let operator = policies().find(|policy| {
+        policy.is_operator && Some(&policy.name) == current.operator_policy.as_ref()
+    });
     let matching: Vec<_> = std::iter::once(&own).chain(operator).collect();
     for key in changed {
         protocols::check_policy_effect(declared, &matching, &key).map_err(conflict)?;
     }
+
     if base.is_none_or(|base| base.definition != own.definition) {
-        change(cx, own_name, false, Some(own)).await?;
+        change(cx, own_name, PolicyKind::User, Some(own)).await?;
     }
     Ok(Json(applied(cx, declared)))
 }

@@ -94,7 +94,12 @@ pub(super) async fn compile_in_sandbox(text: &RuleText, slot: &SandboxSlot) -> A
 /// except for the local caller of a server that has no user yet.
 pub(in crate::api) fn authorize_test(cx: &ApiContext) -> ApiResult<()> {
     let is_first_use = cx.user().is_empty() && !cx.services()?.has_users();
-    if is_first_use { cx.require_describe(AREA) } else { cx.require_alter(AREA) }.map(drop)
+    if is_first_use {
+        cx.require_describe(AREA)?;
+    } else {
+        cx.require_alter(AREA)?;
+    }
+    Ok(())
 }
 
 /// Runs a pipeline on sample records and recent messages, and returns its output. Nothing is published.
@@ -113,6 +118,7 @@ async fn test(
     if records.len().saturating_add(recent as usize) > SAMPLES_MAX {
         return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
     }
+
     let definition = match definition {
         Some(text) => text,
         None => {
@@ -122,12 +128,14 @@ async fn test(
     };
     let tenant = (recent > 0).then(|| &**cx.broker().tenant());
     let text = RuleText::of_draft(&name, tenant, &definition).map_err(HttpError::invalid)?;
+
     let mut messages = Vec::new();
     if recent > 0 {
         let input = text.pipeline_input().map_err(HttpError::invalid)?;
         messages = rules::recent(&cx, &input, recent as usize).await?;
     }
     let recent = messages.iter().map(|message| Candidate::of(message)).collect();
+
     let job = TestJob { definition: text.public, recent, samples: records };
     job.run(&sandbox::slot(&cx).await).await.map(Json)
 }
@@ -172,10 +180,11 @@ fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> Result<InputRe
         ..Record::default()
     };
     if sample.client_id.is_some() || sample.user.is_some() {
-        let [client, user] =
-            [sample.client_id, sample.user].map(|text| text.unwrap_or_default().into());
+        let client = sample.client_id.unwrap_or_default().into();
+        let user = sample.user.unwrap_or_default().into();
         record.properties_mut().sender = Some(Arc::new(Sender { client, user }));
     }
+
     let subject = spelling::subject(&sample.subject)?;
     Ok(InputRecord { partition: 0, epoch: 0, offset, subject, record })
 }

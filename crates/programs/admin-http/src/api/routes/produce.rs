@@ -76,7 +76,7 @@ async fn place(
     given: ProduceRecord,
     turn: u32,
 ) -> ApiResult<(TargetPartition, NewRecord)> {
-    let here = |error: HttpError| error.for_resource("stream", &text(&stream.name));
+    let name_stream = |error: HttpError| error.for_resource("stream", &text(&stream.name));
     let record = Record {
         key: given.key.map(from_content).transpose()?,
         value: given.value.map(from_content).transpose()?,
@@ -86,18 +86,25 @@ async fn place(
     };
     let to = Address::shared(subject_in(stream, given.subject.as_deref())?);
     let new = NewRecord::new(to, record);
-    let found = find_partition(cx, &new).await.map_err(here)?;
-    let can_choose = found.name == stream.name && only_subject(stream).is_some();
+
+    let selected = find_partition(cx, &new).await.map_err(name_stream)?;
+    // The partition is free to choose only in a stream that stores a single subject itself.
+    let can_choose = selected.name == stream.name && only_subject(stream).is_some();
     let partition = match given.partition {
-        Some(partition) if partition >= found.partitions => {
-            return Err(here(HttpError::new(Code::NotFound, format!("no partition {partition}"))));
+        Some(partition) if partition >= selected.partitions => {
+            return Err(name_stream(HttpError::new(
+                Code::NotFound,
+                format!("no partition {partition}"),
+            )));
         }
-        Some(partition) if can_choose || partition == found.partition => partition,
-        Some(_) => return Err(here(HttpError::invalid("the subject selects the partition"))),
-        None if can_choose && new.record.key.is_none() => turn % found.partitions.max(1),
-        None => found.partition,
+        Some(partition) if can_choose || partition == selected.partition => partition,
+        Some(_) => {
+            return Err(name_stream(HttpError::invalid("the subject selects the partition")));
+        }
+        None if can_choose && new.record.key.is_none() => turn % selected.partitions.max(1),
+        None => selected.partition,
     };
-    Ok((TargetPartition { partition, ..found }, new))
+    Ok((TargetPartition { partition, ..selected }, new))
 }
 
 /// Writes records to the partitions of a stream. They are also delivered to the subscribers and
@@ -112,7 +119,8 @@ async fn produce(
         return Err(HttpError::invalid(format!("specify 1 to {PRODUCE_RECORDS_MAX} records")));
     }
     let stream = find(&cx, &name)?;
-    let mut items = vec![ProducedRecord::default(); records.len()];
+    let count = records.len();
+
     // Requests with a single record must not all select the same partition.
     let first_turn = getrandom::u32().unwrap_or_default() / 2;
     let mut batches = BTreeMap::<_, (Vec<usize>, Vec<NewRecord>)>::new();
@@ -122,6 +130,8 @@ async fn produce(
         indexes.push(index);
         batch.push(new);
     }
+
+    let mut items = vec![ProducedRecord::default(); count];
     let mut stored = 0;
     for ((id, partition), (indexes, batch)) in batches {
         let target = PartitionRef { stream: StreamRef::Id(id), partition };
@@ -133,11 +143,12 @@ async fn produce(
             }
         })?;
         stored += indexes.len();
-        for (index, at) in indexes.into_iter().zip(written.records) {
+        for (index, record) in indexes.into_iter().zip(written.records) {
             let stream = text(&written.partition.name);
-            items[index] = ProducedRecord { stream, partition, offset: at.offset };
+            items[index] = ProducedRecord { stream, partition, offset: record.offset };
         }
     }
+
     Ok(Json(Produced { items }))
 }
 
@@ -177,6 +188,7 @@ async fn send_again(cx: &ApiContext, message: &Message, to: Option<&Subject>) ->
             (subject, Record { timestamp_ms: 0, ..rejected.record })
         }
     };
+
     let name = spelled(&subject);
     let written = write(cx, None, vec![NewRecord::new(Address::shared(subject), record)]).await;
     written.map(|_| true).map_err(|error| error.for_resource("subject", &name))
@@ -196,22 +208,25 @@ async fn republish(
         return Err(HttpError::invalid("last_offset must not be less than offset"));
     }
     let to = request.to_subject.as_deref().map(subject).transpose()?;
+
     let reader = open_partition(&cx, &name, request.partition.unwrap_or(0), from, 0).await?;
     let _turn = republish_turn(&cx).await;
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
     let count = (last - from).saturating_add(1).min(PULL_MAX.into()) as usize;
+    // The read keeps the permit even if the caller disconnects.
     let read = move || (reader.read(from, count), reader.bounds(), permit);
-    let (found, (_, end), permit) = tokio::task::spawn_blocking(read).await?;
+    let (page, (_, end), permit) = tokio::task::spawn_blocking(read).await?;
     drop(permit);
-    let (found, next) =
-        found.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;
-    let next = Some(next).filter(|next| *next <= last && *next < end);
+    let (messages, next) =
+        page.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;
+
+    let next = if next <= last && next < end { Some(next) } else { None };
     let mut result = RepublishedRecords { next, ..RepublishedRecords::default() };
     let audited = cx.begin_audit(format!("republish stream {name}"));
     let began = Instant::now();
     let mut outcome = Ok(());
-    for (offset, message) in found.into_iter().take_while(|(offset, _)| *offset <= last) {
+    for (offset, message) in messages.into_iter().take_while(|(offset, _)| *offset <= last) {
         if began.elapsed() >= REPUBLISH_TIME {
             result.next = Some(offset);
             break;
@@ -226,6 +241,7 @@ async fn republish(
             }
         }
     }
+
     audited.end(result.republished == 0);
     outcome.map(|()| Json(result))
 }

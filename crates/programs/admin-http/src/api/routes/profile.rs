@@ -29,6 +29,7 @@ async fn profile(
     let seconds =
         up_to("seconds", request.seconds.unwrap_or(PROFILE_SECONDS), PROFILE_SECONDS_MAX)?;
     cx.audit_server("profile the server".to_owned())?;
+
     let profiler = ProfilerGuard::new(RATE).map_err(|error| {
         let text = format!("failed to start the profiler: {error}");
         HttpError::conflict(text).hint("only one profile can run at a time")
@@ -39,6 +40,8 @@ async fn profile(
         let report = tokio::task::spawn_blocking(move || profiler.report().build());
         report.await.ok()?.ok().as_ref().map(stacks)
     });
+
+    // The response has heartbeats until the task ends, and then the profile unless it has failed.
     let answer = futures_util::stream::unfold(Some(profile), |profile| async {
         let mut profile = profile?;
         match timeout(ndjson::HEARTBEAT_INTERVAL, &mut profile).await {

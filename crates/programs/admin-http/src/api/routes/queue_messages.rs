@@ -19,7 +19,7 @@ use node::os::user_semaphore::UserSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::prelude::*;
-use super::search::{STEP_TIME, Step, denied};
+use super::search::{MatchedMessage, STEP_TIME, Step, denied};
 use crate::api::dead_letters::{deaths, failed_at, history};
 use crate::api::encoding::{
     Spelling, content_type_of, headers_of, properties_of, queue_key, queue_name, to_content,
@@ -57,31 +57,45 @@ impl<'a> PulledMessages<'a> {
         let pull = Pull { queue: queue_key(self.queue), no_ack: false };
         let pulled = self.request(Call::pull(pull)).await?;
         self.remaining = pulled.as_ref().map_or(0, |pulled| pulled.remaining);
-        let delivery = pulled.map(|pulled| pulled.delivery);
-        self.held.extend(delivery.as_ref().and_then(|delivery| delivery.tag));
-        Ok(delivery.map(|delivery| delivery.message))
+        let Some(pulled) = pulled else { return Ok(None) };
+
+        if let Some(tag) = pulled.delivery.tag {
+            self.held.push(tag);
+        }
+        Ok(Some(pulled.delivery.message))
     }
 
     /// Takes the message with an id from any place in the queue, if it is still ready.
     async fn take(&mut self, id: &str) -> ApiResult<Option<Arc<Message>>> {
-        let [position, source, offset] = parse_numbers(id).unwrap_or([u64::MAX; 3]);
         let cx = self.cx;
         let name = self.queue;
-        let tag = DeliveryTag { source, offset };
-        let offsets = Some((position, position.saturating_add(1)));
-        let all = Search::default();
-        let failed = |error| search_error(cx, name, error);
-        cx.with_handle(|it, conn| it.check_queue_search(conn, &queue_key(name))).map_err(failed)?;
-        let step = Step::begin(cx, name, &all).await?;
         let queue = queue_key(name);
-        let request = step.request(offsets);
+        let failed = |error| search_error(cx, name, error);
+        cx.with_handle(|handle, conn| handle.check_queue_search(conn, &queue)).map_err(failed)?;
+
+        // A malformed id is treated like that of a message which is no longer ready.
+        let [position, source, offset] = parse_numbers(id).unwrap_or([u64::MAX; 3]);
+        let unconditional = Search::default();
+        let step = Step::begin(cx, name, &unconditional).await?;
+        let request = step.request(Some((position, position.saturating_add(1))));
         let scan = cx.with_handle(|handle, conn| handle.search_queue(conn, &queue, request));
-        let mut found = step.run(scan.map_err(failed)?).await?.map_err(failed)?;
-        let is_held = found.states.get(&position).is_some_and(|state| state.0 == tag)
-            && cx.with_handle(|handle, conn| handle.hold_queued(conn, position, tag));
-        self.held.extend(is_held.then_some(tag));
-        self.remaining = found.ready - u64::from(is_held);
-        Ok(found.page.matches.pop().filter(|_| is_held).map(|(_, message)| message))
+        let QueuePage { mut page, states, ready } =
+            step.run(scan.map_err(failed)?).await?.map_err(failed)?;
+        self.remaining = ready;
+
+        let tag = DeliveryTag { source, offset };
+        if states.get(&position).is_none_or(|(current, _)| *current != tag) {
+            return Ok(None);
+        }
+        // A consumer can have received the message since the scan.
+        let is_held = cx.with_handle(|handle, conn| handle.hold_queued(conn, position, tag));
+        if !is_held {
+            return Ok(None);
+        }
+
+        self.held.push(tag);
+        self.remaining -= 1;
+        Ok(page.matches.pop().map(|(_, message)| message))
     }
 
     /// Removes the message that was pulled last from the queue.
@@ -148,7 +162,8 @@ async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMe
     let name = step.name;
     let began = Instant::now();
     let failed = |error| search_error(cx, name, error);
-    let (mut offsets, examined) = cursor.map(|[next, end, count]| ((next, end), count)).unzip();
+
+    let mut offsets = cursor.map(|[next, end, _]| (next, end));
     let mut items = Vec::new();
     let ready = loop {
         let queue = queue_key(name);
@@ -156,17 +171,20 @@ async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMe
         let scan = cx.with_handle(|handle, conn| handle.search_queue(conn, &queue, request));
         let QueuePage { page, states, ready } =
             step.run(scan.map_err(failed)?).await?.map_err(failed)?;
+
         offsets = step.add(0, page).await?;
-        for (_, position, message) in &step.matches[items.len()..] {
+        for MatchedMessage { offset: position, message, .. } in &step.matches[items.len()..] {
             items.push(view(message, *position, states[position]));
         }
         if offsets.is_none() || step.is_full() || began.elapsed() >= STEP_TIME {
             break ready;
         }
     };
+
     let mut progress = step.progress;
     if let Some((next, end)) = offsets {
-        let examined = progress.scanned.saturating_add(examined.unwrap_or(0));
+        let examined_before = cursor.map_or(0, |[_, _, count]| count);
+        let examined = progress.scanned.saturating_add(examined_before);
         progress.next = Some(format!("{next:x}-{end:x}-{examined:x}"));
         progress.remaining = ready.saturating_sub(examined);
     }
@@ -202,12 +220,14 @@ async fn republish(
 ) -> ApiResult<Json<Republished>> {
     let default = if request.ids.is_some() { PULL_MAX } else { REPUBLISH_DEFAULT };
     let limit = up_to("limit", request.limit.unwrap_or(default), PULL_MAX)?;
+
     let audited = cx.begin_audit(format!("republish queue {name}"));
     let mut pulled = PulledMessages::new(&cx, &name);
     let mut result = Republished::default();
     let moved = move_messages(&mut pulled, request, limit, &mut result).await;
     result.remaining = pulled.remaining + pulled.held.len() as u64;
     audited.end(result.republished == 0);
+
     pulled.release().await?;
     moved.map_err(|error| after_republishing(result.republished, error))?;
     Ok(Json(result))
@@ -234,6 +254,8 @@ pub(super) fn after_republishing(republished: u64, error: HttpError) -> HttpErro
     }
 }
 
+/// Moves the messages with the given ids, or else the first ones. `result` has the counts also
+/// after an error.
 async fn move_messages(
     pulled: &mut PulledMessages<'_>,
     Republish { ids, to_queue, .. }: Republish,
@@ -242,9 +264,10 @@ async fn move_messages(
 ) -> ApiResult<()> {
     let began = Instant::now();
     let to_queue = to_queue.as_deref().map(queue_key);
-    let mut pulls = u64::from(PULL_MAX);
+    let mut pulls_left = u64::from(PULL_MAX);
     let mut ids = ids.map(Vec::into_iter);
-    while pulls > 0
+
+    while pulls_left > 0
         && result.republished + result.skipped < u64::from(limit)
         && began.elapsed() < REPUBLISH_TIME
     {
@@ -254,10 +277,11 @@ async fn move_messages(
         } else {
             let first = pulled.pull().await?;
             // A message that dies again returns to the end of this queue and must not be moved twice.
-            pulls = (pulls - 1).min(pulled.remaining);
+            pulls_left = (pulls_left - 1).min(pulled.remaining);
             first
         };
         let Some(message) = message else { continue };
+
         let is_moved = match copy_of(&message, to_queue.as_ref()) {
             Some(copy) => publish(pulled.cx, copy).await?,
             None => false,
@@ -277,7 +301,7 @@ async fn move_messages(
 /// Returns `true` if the queue would discard its oldest message to store the record. Publishing
 /// reports the errors of a queue that cannot be described.
 fn would_discard(cx: &ApiContext, name: &Bytes, record: &Record) -> bool {
-    let Some(queue) = cx.with_handle(|it, conn| it.queue(conn, name)) else {
+    let Some(queue) = cx.with_handle(|handle, conn| handle.queue(conn, name)) else {
         return false;
     };
     let options = queue.status.declaration.options();
@@ -302,12 +326,17 @@ fn copy_of(message: &Message, to_queue: Option<&Bytes>) -> Option<MessageCopy> {
         Some(queue) => history.iter().position(|death| death.queue == *queue),
         None => failed_at(history),
     };
-    let death = returns_to.or_else(|| failed_at(history)).map(|at| &history[at]);
-    let queue = to_queue.or(death.map(|death| &death.queue))?.clone();
+    // A queue in which the message never died gets it with the address that it had when it failed.
+    let death = returns_to.or_else(|| failed_at(history)).map(|index| &history[index]);
+    let queue = match to_queue {
+        Some(queue) => queue.clone(),
+        None => death?.queue.clone(),
+    };
     let address = match death.map_or(&message.address, |death| &death.address) {
         subject @ Address::Subject(..) => subject.clone(),
         Address::Queue(_) => Address::Queue(queue.clone()),
     };
+
     let mut record = message.record.clone();
     record.retain = false;
     if let Some(properties) = &mut record.properties {
@@ -327,6 +356,7 @@ async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
     if would_discard(cx, &queue, &record) {
         return Err(failed(RequestError::Limit(Limit::MessagesPerQueue).into()));
     }
+
     let mut publish = broker_api::Publish::new(address, record);
     if matches!(publish.to, Address::Subject(..)) {
         // The other queues and the subscribers of the subject have already got the message.
@@ -335,6 +365,7 @@ async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
     publish.ack_level = AckLevel::Stored;
     publish.mandatory = true;
     publish.report_queue_drops = true;
+
     match cx.request(Call::publish(publish)).await {
         // A transient message is not rejected if it has no receiver.
         Ok(published) => Ok(published.matched > 0),

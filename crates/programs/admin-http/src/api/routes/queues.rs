@@ -88,14 +88,14 @@ async fn list(
     request: ListQuery<NoFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Queue>>> {
     let paginator = Paginator::sortable(request.page, request.order)?;
-    let look = |after: &[u8], limit| {
+    let next_batch = |after: &[u8], limit| {
         let after = broker::queue_key(after);
         let BrokerPage { items, next } =
             cx.with_handle(|handle, conn| handle.queues_after(conn, &after, limit));
         let next = next.map(|key| broker::queue_label(&key).into_owned().into());
         BrokerPage { items, next }
     };
-    Ok(Json(paginator.scan(FIELDS, look).await?.map(|queue| view(&cx, &queue))))
+    Ok(Json(paginator.scan(FIELDS, next_batch).await?.map(|queue| view(&cx, &queue))))
 }
 
 /// Returns a queue.
@@ -115,8 +115,14 @@ pub(super) async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
     // The request tells a missing queue from a missing permission, and audits the latter.
     let answer = cx.request(Call::describe_queue(queue_key(name))).await;
     let status = answer.map_err(|error| error.for_resource("queue", name))?;
-    let (ready_bytes, unacked, memory_bytes, meter) = Default::default();
-    Ok(view(cx, &QueueSummary { status, ready_bytes, unacked, memory_bytes, meter }))
+    let summary = QueueSummary {
+        status,
+        ready_bytes: 0,
+        unacked: 0,
+        memory_bytes: 0,
+        meter: Default::default(),
+    };
+    Ok(view(cx, &summary))
 }
 
 /// Creates a queue. An existing queue is left unchanged if its settings are equal, and is a
@@ -125,27 +131,29 @@ pub(super) async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
-    Body(mut to): Body<QueueSpec>,
+    Body(mut spec): Body<QueueSpec>,
 ) -> ApiResult<Json<Queue>> {
-    if to.discard == Discard::New && to.max_messages.is_none() && to.max_bytes.is_none() {
+    if spec.discard == Discard::New && spec.max_messages.is_none() && spec.max_bytes.is_none() {
         let reason = "discard \"new\" requires max_messages or max_bytes";
         return Err(HttpError::invalid(reason));
     }
+
     let options = QueueOptions {
-        max_messages: to.max_messages,
-        max_bytes: to.max_bytes,
-        message_ttl_ms: to.message_ttl_ms,
-        dead_letter: to
+        max_messages: spec.max_messages,
+        max_bytes: spec.max_bytes,
+        message_ttl_ms: spec.message_ttl_ms,
+        dead_letter: spec
             .dead_letter_queue
             .take()
             .map(|name| DeadLetter::To(Address::Queue(name.into()))),
-        overflow: match to.discard {
+        overflow: match spec.discard {
             Discard::Old => Overflow::DropHead,
             Discard::New => Overflow::RejectPublish,
         },
         ..QueueOptions::default()
     };
-    declare(&cx, &name, to, options).await?;
+
+    declare(&cx, &name, spec, options).await?;
     describe(&cx, &name).await.map(Json)
 }
 
@@ -154,15 +162,15 @@ async fn put(
 async fn declare(
     cx: &ApiContext,
     name: &str,
-    mut to: QueueSpec,
+    mut spec: QueueSpec,
     options: QueueOptions,
 ) -> ApiResult<()> {
     for (argument, value) in protocols::arguments_json(&protocols::queue_arguments(&options)) {
-        if to.arguments.insert(argument.clone(), value).is_some() {
+        if spec.arguments.insert(argument.clone(), value).is_some() {
             return Err(HttpError::invalid(format!("another field already sets {argument}")));
         }
     }
-    crate::api::declarations::Declarations::new(cx)?.queue(name, &to).await
+    crate::api::declarations::Declarations::new(cx)?.queue(name, &spec).await
 }
 
 /// Declares a queue in a build that has no protocol with arguments.
@@ -170,25 +178,27 @@ async fn declare(
 async fn declare(
     cx: &ApiContext,
     name: &str,
-    to: QueueSpec,
+    spec: QueueSpec,
     options: QueueOptions,
 ) -> ApiResult<()> {
-    if !to.arguments.is_empty() {
+    if !spec.arguments.is_empty() {
         return Err(HttpError::invalid("this build does not support the arguments of queues"));
     }
+
     let mut declaration = broker_api::QueueDeclaration {
         name: name.to_owned().into(),
-        durable: to.durable,
+        durable: spec.durable,
         exclusive: false,
-        auto_delete: to.auto_delete,
+        auto_delete: spec.auto_delete,
         arguments: protocols::queue_arguments(&options),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
         default_type: None,
     };
-    if to.durable && !to.auto_delete {
+    if spec.durable && !spec.auto_delete {
         let kind = cx.broker().settings().default_queue_type;
         protocols::set_queue_type(&mut declaration, kind).map_err(HttpError::invalid)?;
     }
+
     let created =
         cx.request(Request::Queue(QueueRequest::Declare(Declare::Queue(declaration)))).await;
     created.map(drop).map_err(|error| error.for_resource("queue", name))

@@ -89,6 +89,7 @@ async fn put(
         let text = "memory_bytes applies only to a tenant; set it in the quota tenant:NAME";
         return Err(HttpError::invalid(text));
     }
+
     let quota = to_quota(&limits);
     change(&cx, Change::PutQuota(grantee.clone(), quota)).await?;
     Ok(Json(view(&grantee, quota)))

@@ -39,6 +39,7 @@ async fn list(
         has_sessions: cx.can_describe("connections"),
         unix_ms: driver::read_clocks().unix_ms,
     };
+
     let broker = cx.broker().clone();
     let conn = cx.with_handle(|_, conn| conn);
     let permit = ScanPermit::acquire(&cx).await;
@@ -55,6 +56,7 @@ async fn list(
         }
         Err(error) => return Err(read_error(&cx, &name, partition, error)),
     };
+
     let items = found.consumers.iter().filter_map(|(key, status)| {
         let state = state_of(status.state);
         let deliveries = status.deliveries;

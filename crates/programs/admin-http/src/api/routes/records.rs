@@ -14,6 +14,14 @@ const WAIT_MAX: u64 = 18_000;
 
 define_routes!(list);
 
+/// The records of one read, with their raw payloads for decoding by schema.
+struct ReadRecords {
+    items: Vec<admin_api::Record>,
+    payloads: Vec<Option<bytes::Bytes>>,
+    /// The offset at which the next read continues.
+    next: u64,
+}
+
 /// Reads records from one partition of a stream or view.
 #[route(get, "/streams/{name}/records", AnsweredBy::Home, body = Records)]
 async fn list(
@@ -22,18 +30,14 @@ async fn list(
     PlainQuery(request): PlainQuery<RecordQuery>,
 ) -> ApiResult<Response> {
     let partition = request.partition.unwrap_or(0);
-    if [request.offset.is_some(), request.time.is_some(), request.last.is_some()]
-        .iter()
-        .filter(|given| **given)
-        .count()
-        > 1
-    {
+    let starts = [request.offset.is_some(), request.time.is_some(), request.last.is_some()];
+    if starts.into_iter().filter(|is_given| *is_given).count() > 1 {
         return Err(HttpError::invalid("specify at most one of offset, time and last"));
     }
     let is_last = request.offset.is_none() && request.time.is_none();
     let limit = request.last.or(request.limit).unwrap_or(if is_last { LAST } else { LIMIT });
     up_to("limit and last", limit, LIMIT_MAX)?;
-    let here = |error: HttpError| partition_error(&cx, &name, partition, error);
+
     let from = match (request.offset, request.time) {
         (Some(offset), _) => offset,
         (None, Some(time)) => locate(&cx, &name, partition, Position::Time(time)).await?,
@@ -41,20 +45,28 @@ async fn list(
     };
     let reader = open_partition(&cx, &name, partition, from, request.wait.unwrap_or(0)).await?;
     let spelling = find(&cx, &name).as_ref().map_or(Spelling::Slashed, Spelling::of_stream);
+
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = limit as usize;
-        let found = if is_last { reader.last(count) } else { reader.read(from, count) };
-        let convert = |(offset, message): (u64, std::sync::Arc<broker_api::Message>)| {
-            (record_in(spelling, offset, &message), message.record.value.clone())
-        };
-        let found = found.map(|(found, next)| (found.into_iter().map(convert).unzip(), next));
-        (reader.bounds(), found, permit)
+        let page = if is_last { reader.last(count) } else { reader.read(from, count) };
+        let page = page.map(|(messages, next)| {
+            let mut items = Vec::with_capacity(messages.len());
+            let mut payloads = Vec::with_capacity(messages.len());
+            for (offset, message) in messages {
+                items.push(record_in(spelling, offset, &message));
+                payloads.push(message.record.value.clone());
+            }
+            ReadRecords { items, payloads, next }
+        });
+        (reader.bounds(), page, permit)
     });
-    let ((start_offset, end_offset), found, permit) = read.await?;
-    let ((items, payloads), next) = found.map_err(|error| here(error.into()))?;
+    let ((start_offset, end_offset), page, permit) = read.await?;
+    let ReadRecords { items, payloads, next } =
+        page.map_err(|error| partition_error(&cx, &name, partition, error.into()))?;
+
     let items = with_decoded(&cx, &name, items, payloads).await;
     permit.respond(&Records { items, next, start_offset, end_offset })
 }
@@ -68,7 +80,8 @@ pub(super) async fn open_partition(
     wait_ms: u64,
 ) -> ApiResult<broker::PartitionReader> {
     let stream = named(name);
-    let here = |error: HttpError| partition_error(cx, name, partition, error);
+    let name_partition = |error: HttpError| partition_error(cx, name, partition, error);
+
     // This minimal read makes the broker check the permission and perform the long poll.
     let item = ReadItem {
         isolation: broker_api::Isolation::Committed,
@@ -79,15 +92,16 @@ pub(super) async fn open_partition(
     };
     let wait_ms = wait_ms.min(WAIT_MAX);
     let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
-    let outcomes = cx.request(Call::read(read)).await.map_err(here)?;
+    let outcomes = cx.request(Call::read(read)).await.map_err(name_partition)?;
     let read_error = outcomes.into_iter().find_map(|outcome| outcome.error);
     match read_error {
         // The response contains the valid offset range.
         None | Some(broker_api::RequestError::OutOfRange) => {}
-        Some(error) => return Err(here(error.into())),
+        Some(error) => return Err(name_partition(error.into())),
     }
+
     let reader = cx.with_handle(|handle, conn| handle.partition_reader(conn, &stream, partition));
-    reader.ok_or_else(|| here(broker_api::RequestError::NotFound.into()))
+    reader.ok_or_else(|| name_partition(broker_api::RequestError::NotFound.into()))
 }
 
 /// Adds the JSON form to the records whose payloads have a schema.

@@ -41,10 +41,28 @@ fn denied(cx: &ApiContext, caller: &broker::CallerInfo, required: &str, hint: St
     cx.explain(error.hint(hint))
 }
 
-fn is_operator(kind: &str) -> ApiResult<bool> {
-    match kind {
-        "user" | "operator" => Ok(kind == "operator"),
-        _ => Err(HttpError::invalid("the kind of a policy must be user or operator")),
+/// Distinguishes the policies of users from those with which an operator limits them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PolicyKind {
+    User,
+    Operator,
+}
+
+impl PolicyKind {
+    fn parse(text: &str) -> ApiResult<Self> {
+        match text {
+            "user" => Ok(Self::User),
+            "operator" => Ok(Self::Operator),
+            _ => Err(HttpError::invalid("the kind of a policy must be user or operator")),
+        }
+    }
+
+    /// Returns the area of the grant that a change needs.
+    fn area(self) -> &'static str {
+        match self {
+            Self::User => AREA,
+            Self::Operator => OPERATOR_AREA,
+        }
     }
 }
 
@@ -90,7 +108,8 @@ pub(super) fn applied(cx: &ApiContext, declared: &Declare) -> AppliedPolicies {
 #[route(get, "/policies", AnsweredBy::Home)]
 async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Policy>>> {
     require(&cx, Action::Describe, AREA)?;
-    let mut all: Vec<_> = cx.broker().resource_policies().iter().map(|it| view(it)).collect();
+    let mut all: Vec<_> =
+        cx.broker().resource_policies().iter().map(|policy| view(policy)).collect();
     all.sort_unstable_by(|one, other| one.id.cmp(&other.id));
     Ok(Json(Paginator::of(request.page)?.page(all.into_iter(), |policy| &policy.id)))
 }
@@ -103,7 +122,7 @@ async fn show(
 ) -> ApiResult<Json<Policy>> {
     require(&cx, Action::Describe, AREA)?;
     let all = cx.broker().resource_policies();
-    let is_operator = is_operator(&kind)?;
+    let is_operator = PolicyKind::parse(&kind)? == PolicyKind::Operator;
     let policy = all.iter().find(|policy| policy.name == name && policy.is_operator == is_operator);
     Ok(Json(view(policy.ok_or_else(|| HttpError::not_found("policy", &name))?)))
 }
@@ -113,25 +132,27 @@ async fn show(
 async fn put(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
-    Body(to): Body<PolicySpec>,
+    Body(spec): Body<PolicySpec>,
 ) -> ApiResult<Json<Policy>> {
-    let is_operator = is_operator(&kind)?;
-    require(&cx, Action::Alter, if is_operator { OPERATOR_AREA } else { AREA })?;
+    let kind = PolicyKind::parse(&kind)?;
+    require(&cx, Action::Alter, kind.area())?;
     security::check_name(&name).map_err(|error| HttpError::invalid(error.to_string()))?;
+
     // In a policy, the empty pattern matches every name.
-    let pattern = if to.pattern.is_empty() { ".*" } else { &to.pattern };
+    let pattern = if spec.pattern.is_empty() { ".*" } else { &spec.pattern };
     let policy = ResourcePolicy {
         name: name.clone(),
-        is_operator,
+        is_operator: kind == PolicyKind::Operator,
         pattern: security::NameRegex::parse_policy(pattern)
-            .map_err(|it| HttpError::invalid(it.to_string()))?,
-        apply_to: to.apply_to.unwrap_or_else(|| "all".to_owned()),
-        priority: to.priority,
-        definition: to.definition.into_iter().map(setting).collect::<ApiResult<_>>()?,
+            .map_err(|error| HttpError::invalid(error.to_string()))?,
+        apply_to: spec.apply_to.unwrap_or_else(|| "all".to_owned()),
+        priority: spec.priority,
+        definition: spec.definition.into_iter().map(setting).collect::<ApiResult<_>>()?,
     };
     protocols::check_policy(&policy).map_err(HttpError::invalid)?;
+
     let shown = view(&policy);
-    change(&cx, name, is_operator, Some(policy)).await.map(|()| Json(shown))
+    change(&cx, name, kind, Some(policy)).await.map(|()| Json(shown))
 }
 
 /// Deletes a policy. Its queues and exchanges get their declared settings, or those of another policy.
@@ -140,34 +161,39 @@ async fn remove(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    let is_operator = is_operator(&kind)?;
-    require(&cx, Action::Alter, if is_operator { OPERATOR_AREA } else { AREA })?;
-    change(&cx, name, is_operator, None).await.map(|()| StatusCode::NO_CONTENT)
+    let kind = PolicyKind::parse(&kind)?;
+    require(&cx, Action::Alter, kind.area())?;
+    change(&cx, name, kind, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Puts or removes a policy, if the caller has the permissions for its routes.
 pub(super) async fn change(
     cx: &ApiContext,
     name: String,
-    is_operator: bool,
+    kind: PolicyKind,
     policy: Option<ResourcePolicy>,
 ) -> ApiResult<()> {
     let tenant = cx.broker().clone();
     let author = cx.with_handle(|handle, conn| handle.caller(conn));
-    if let Some(Err(required)) =
-        policy.as_ref().map(|policy| broker::Broker::check_policy_routes(&author, policy))
+    if let Some(policy) = &policy
+        && let Err(required) = broker::Broker::check_policy_routes(&author, policy)
     {
         let hint = "a policy that routes messages needs the permissions of that route for \
                     every name that its pattern can match";
         return Err(denied(cx, &author, &required, hint.to_owned()));
     }
+
+    let is_operator = kind == PolicyKind::Operator;
     let verb = if policy.is_some() { "put" } else { "remove" };
     let action = format!("{verb} {}policy {name}", if is_operator { "operator " } else { "" });
     let details = policy
         .as_ref()
-        .map(|it| format!("pattern: {}; definition: {:?}", it.pattern.as_str(), it.definition))
+        .map(|policy| {
+            format!("pattern: {}; definition: {:?}", policy.pattern.as_str(), policy.definition)
+        })
         .unwrap_or_default();
     let audited = cx.begin_audit(action).with_details(details);
+
     let changed = commit_change(cx, move |_, _, _| {
         tenant.change_resource_policy(
             (&name, is_operator),

@@ -53,6 +53,7 @@ pub(super) async fn apply_subscriptions(
     consumers: Vec<admin_api::RecordConsumer>,
 ) -> Vec<admin_api::RecordConsumer> {
     use admin_api::{ConsumerKind, RecordState};
+
     let mut kept = Vec::with_capacity(consumers.len());
     for mut item in consumers {
         if item.consumer.kind == ConsumerKind::RocketmqGroup {
@@ -66,6 +67,7 @@ pub(super) async fn apply_subscriptions(
         }
         kept.push(item);
     }
+
     kept.sort_by_key(|item| item.state);
     kept
 }

@@ -77,6 +77,7 @@ pub(super) async fn put(
     let rules = rules(cx)?;
     let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
     authorize(cx, &compiled).await?;
+
     let old = rules.all().await.into_iter().find(|rule| rule.key == key);
     if let Some(plan) = old.as_ref().and_then(|old| old.plan())
         && let Err(error) =
@@ -88,13 +89,16 @@ pub(super) async fn put(
              previous `from` too; otherwise delete it first",
         ));
     }
+
     let starts_now = compiled.input().is_some_and(|input| input.start == Start::New);
     let tenant = cx.broker().clone();
     let creator = Caller::of(cx.client());
-    let own = key.clone();
+    let owned_key = key.clone();
     let definition = text.public.clone();
-    let put = async move { rules.put(&tenant, own, (text, compiled), &creator, create_only).await };
+    let put =
+        async move { rules.put(&tenant, owned_key, (text, compiled), &creator, create_only).await };
     let rule = change(cx, "save", &key, definition, put).await?;
+
     if starts_now {
         // The rule must get every message that is published after the response.
         rule.monitor.wait_until_started().await;
@@ -107,14 +111,8 @@ pub(super) async fn delete(cx: &ApiContext, kind: RuleKind, name: &str) -> ApiRe
     let rules = rules(cx)?;
     let tenant = cx.broker().clone();
     let key = rule.key.clone();
-    change(
-        cx,
-        "delete",
-        &rule.key,
-        String::new(),
-        async move { rules.delete(&tenant, &key).await },
-    )
-    .await?;
+    let work = async move { rules.delete(&tenant, &key).await };
+    change(cx, "delete", &rule.key, String::new(), work).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -128,18 +126,12 @@ pub(super) async fn set_paused(
     if cx.confined_to().is_some() && rule.text().is_none() {
         return Err(denied(cx, format!("pause or resume {} of the configuration file", rule.key)));
     }
+
     let rules = rules(cx)?;
     let key = rule.key.clone();
     let verb = if paused { "pause" } else { "resume" };
-    let rule =
-        change(
-            cx,
-            verb,
-            &rule.key,
-            String::new(),
-            async move { rules.set_paused(&key, paused).await },
-        )
-        .await?;
+    let work = async move { rules.set_paused(&key, paused).await };
+    let rule = change(cx, verb, &rule.key, String::new(), work).await?;
     Ok(status(&rule).await)
 }
 
@@ -175,10 +167,12 @@ pub(super) async fn replay(
     let Some((subject, destinations)) = rule.outputs() else {
         return Err(HttpError::conflict(format!("{key} is invalid; correct it first")));
     };
+
     // The caller can have written the dead letters, and must not gain the permissions of the rule.
     for destination in destinations {
         destination.authorize(cx.client()).map_err(|missing| denied(cx, missing))?;
     }
+
     let filter = Filter::literal(subject);
     let letters = Input { filter: filter.clone().into(), stream: None, start: Start::First };
     let streams = readable_streams(cx, &system_client(cx)?, &letters).await;
@@ -258,31 +252,42 @@ pub(super) async fn recent(
     limit: usize,
 ) -> ApiResult<Vec<Arc<Message>>> {
     let system = system_client(cx)?;
-    let mut messages = Vec::new();
     let streams = readable_streams(cx, &system, input).await?;
     let _permit = ScanPermit::acquire(cx).await;
+
     let mut reads = Vec::new();
     for stream in &streams {
         reads.extend(input.filter.iter().map(|filter| (stream, filter)));
     }
+
+    let mut messages = Vec::new();
     for (stream, filter) in reads {
         let found = Box::pin(recent_messages(&system, cx.client(), stream, filter, limit)).await;
         let found = found.map_err(|TaskError(reason)| HttpError::new(Code::Unavailable, reason))?;
         // A message that matches several filters belongs to the first one.
         messages.extend(found.into_iter().filter(|message| {
             message.subject().is_none_or(|subject| {
-                input.filter.iter().find(|one| one.matches(subject)) == Some(filter)
+                input.filter.iter().find(|candidate| candidate.matches(subject)) == Some(filter)
             })
         }));
-        messages.sort_by_key(|message| message.record.timestamp_ms);
-        let mut bytes = 0;
-        let newest = messages.iter().rev().take(limit).take_while(|message| {
-            let fits = bytes < RECENT_BYTES_MAX;
-            bytes += message.record.size();
-            fits
-        });
-        let older = messages.len() - newest.count();
-        messages.drain(..older);
+
+        keep_newest(&mut messages, limit);
     }
     Ok(messages)
+}
+
+/// Sorts messages by time, and keeps up to `limit` of the newest, of about [`RECENT_BYTES_MAX`].
+fn keep_newest(messages: &mut Vec<Arc<Message>>, limit: usize) {
+    messages.sort_by_key(|message| message.record.timestamp_ms);
+
+    let mut first_kept = messages.len();
+    let mut bytes = 0;
+    for message in messages.iter().rev().take(limit) {
+        if bytes >= RECENT_BYTES_MAX {
+            break;
+        }
+        bytes += message.record.size();
+        first_kept -= 1;
+    }
+    messages.drain(..first_kept);
 }

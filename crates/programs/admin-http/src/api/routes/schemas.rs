@@ -28,6 +28,7 @@ async fn call(
     let path = format!("/{resource}/{subject}{rest}");
     let body = body.to_string().into();
     let result = run(cx, RegistryCall { method, path, query: String::new(), body }).await;
+
     let text = result.map_err(|ApiError { code, message, .. }| {
         let code = match status_of(code) {
             403 => Code::PermissionDenied,

@@ -121,6 +121,7 @@ fn conditions(request: &Search) -> ApiResult<RecordFilter> {
     if request.from_ms.zip(request.to_ms).is_some_and(|(from, to)| from > to) {
         return Err(HttpError::invalid("from_ms must not be after to_ms"));
     }
+
     let conditions = RecordFilter {
         subject: request.subject.as_deref().map(filter).transpose()?,
         key: request.key.clone().map(from_content).transpose()?,
@@ -130,16 +131,26 @@ fn conditions(request: &Search) -> ApiResult<RecordFilter> {
         from_ms: request.from_ms,
         to_ms: request.to_ms,
     };
+
     let RecordFilter { key, id, text, headers, .. } = &conditions;
-    let values = [key, id, text].into_iter().chain(headers.iter().map(|it| &it.value)).flatten();
-    let bytes: usize = values.chain(headers.iter().map(|it| &it.name)).map(Bytes::len).sum();
-    if headers.len() > HEADERS_MAX || bytes > CONDITION_BYTES_MAX {
+    let values = [key, id, text].into_iter().chain(headers.iter().map(|header| &header.value));
+    let value_bytes: usize = values.flatten().map(Bytes::len).sum();
+    let name_bytes: usize = headers.iter().map(|header| header.name.len()).sum();
+    if headers.len() > HEADERS_MAX || value_bytes + name_bytes > CONDITION_BYTES_MAX {
         return Err(HttpError::invalid(format!(
             "a search can have at most {HEADERS_MAX} headers and {CONDITION_BYTES_MAX} bytes of \
              conditions"
         )));
     }
     Ok(conditions)
+}
+
+/// A message that meets all conditions of a search.
+pub(super) struct MatchedMessage {
+    partition: u32,
+    /// The offset in the partition, or the position in the queue.
+    pub(super) offset: u64,
+    pub(super) message: Arc<Message>,
 }
 
 /// One step of a search.
@@ -151,8 +162,7 @@ pub(super) struct Step<'a> {
     evaluator: Option<Evaluator<'a>>,
     limit: usize,
     permit: Arc<ScanPermit>,
-    /// The matches with their partitions and offsets.
-    pub(super) matches: Vec<(u32, u64, Arc<Message>)>,
+    pub(super) matches: Vec<MatchedMessage>,
     match_bytes: usize,
     pub(super) progress: SearchProgress,
 }
@@ -166,14 +176,17 @@ impl<'a> Step<'a> {
     ) -> ApiResult<Self> {
         let limit = up_to("limit", request.limit.unwrap_or(LIMIT), SEARCH_LIMIT_MAX)?;
         let filter = conditions(request)?;
+
         let permit = ScanPermit::acquire(cx).await;
         let evaluator = match &request.expression {
             Some(expression) => Some(Evaluator::new(cx, name, expression).await),
             None => None,
         };
+        // The first step reports an invalid expression even if it finds no record to evaluate.
         if let (Some(evaluator), None) = (&evaluator, &request.after) {
             evaluator.evaluate(Vec::new()).await?;
         }
+
         Ok(Self {
             cx,
             name,
@@ -238,27 +251,38 @@ impl<'a> Step<'a> {
     ) -> ApiResult<Option<(u64, u64)>> {
         let SearchPage { matches, mut next, end, mut scanned, withheld } = page;
         let count = matches.len();
-        let verdicts = match self.evaluator.as_ref().filter(|_| count > 0) {
-            Some(evaluator) => {
-                evaluator.evaluate(matches.iter().map(|(_, it)| it.clone()).collect()).await?
+        let verdicts = match &self.evaluator {
+            Some(evaluator) if count > 0 => {
+                evaluator
+                    .evaluate(matches.iter().map(|(_, message)| message.clone()).collect())
+                    .await?
             }
-            None => Verdicts { matches: vec![Some(true); count], error: None },
+            _ => Verdicts { matches: vec![Some(true); count], error: None },
         };
+
         let Verdicts { matches: verdicts, mut error } = verdicts;
         for (index, ((offset, message), verdict)) in matches.into_iter().zip(verdicts).enumerate() {
             if self.is_full() {
+                // The next step scans the remaining candidates again.
                 next = offset;
                 scanned = scanned.saturating_sub((count - index) as u64);
                 break;
-            } else if verdict == Some(true) {
-                self.match_bytes += message.memory();
-                self.matches.push((partition, offset, message));
-            } else if verdict.is_none() {
-                self.progress.expression_failures += 1;
-                self.progress.expression_error =
-                    self.progress.expression_error.take().or(error.take());
+            }
+            match verdict {
+                Some(true) => {
+                    self.match_bytes += message.memory();
+                    self.matches.push(MatchedMessage { partition, offset, message });
+                }
+                Some(false) => {}
+                None => {
+                    self.progress.expression_failures += 1;
+                    if self.progress.expression_error.is_none() {
+                        self.progress.expression_error = error.take();
+                    }
+                }
             }
         }
+
         self.progress.scanned += scanned;
         self.progress.withheld += withheld;
         self.cx.status().state.searched_records.add(scanned);
@@ -283,35 +307,40 @@ async fn search(
     Body(request): Body<Search>,
 ) -> ApiResult<Response> {
     let sizes = authorize(&cx, &name, &request)?;
-    let mut left = remainders(&request, sizes.len())?;
+    let mut unsearched = remainders(&request, sizes.len())?;
+
     let mut step = Step::begin(&cx, &name, &request).await?;
     let began = Instant::now();
-    while let Some(Remainder { partition, offsets }) = left.pop_front() {
+    while let Some(Remainder { partition, offsets }) = unsearched.pop_front() {
         let page = step.scan(partition, offsets).await?;
-        if let offsets @ Some(_) = step.add(partition, page).await? {
-            left.push_back(Remainder { partition, offsets });
+        let offsets = step.add(partition, page).await?;
+        if offsets.is_some() {
+            unsearched.push_back(Remainder { partition, offsets });
         }
         if step.is_full() || began.elapsed() >= STEP_TIME {
             break;
         }
     }
+
     let Step { matches, mut progress, evaluator, permit: _permit, .. } = step;
     // Decoding needs the caller's place in the sandbox.
     drop(evaluator);
-    let size = |at: &Remainder| match at.offsets {
+
+    let size = |remainder: &Remainder| match remainder.offsets {
         Some((next, end)) => end.saturating_sub(next),
-        None => sizes.get(at.partition as usize).copied().unwrap_or(0),
+        None => sizes.get(remainder.partition as usize).copied().unwrap_or(0),
     };
-    progress.remaining = left.iter().map(size).fold(0, u64::saturating_add);
-    let entries = Vec::from_iter(left.iter().map(Remainder::to_string));
+    progress.remaining = unsearched.iter().map(size).fold(0, u64::saturating_add);
+    let entries = Vec::from_iter(unsearched.iter().map(Remainder::to_string));
     progress.next = (!entries.is_empty()).then(|| entries.join(","));
+
     let spelling = find(&cx, &name).as_ref().map_or(Spelling::Slashed, Spelling::of_stream);
-    let convert = |(_, offset, message): &(u32, u64, Arc<Message>)| {
+    let convert = |MatchedMessage { offset, message, .. }: &MatchedMessage| {
         (record_in(spelling, *offset, message), message.record.value.clone())
     };
     let (records, payloads) = matches.iter().map(convert).unzip();
     let records = with_decoded(&cx, &name, records, payloads).await;
-    let partitions = matches.into_iter().map(|(partition, ..)| partition);
+    let partitions = matches.into_iter().map(|matched| matched.partition);
     let items = partitions
         .zip(records)
         .map(|(partition, record)| SearchMatch { partition, record })

@@ -51,7 +51,8 @@ fn highest_lag_first() -> SortOrder {
     SortOrder { field: Some("lag".to_owned()), is_descending: true }
 }
 
-/// Counts the lag only of the sessions that would reach the page with the most favorable result.
+/// Offers the selected sessions to a new pager. Counting a lag can read the logs, so it is skipped
+/// for a session that would miss the page even with the most favorable result.
 fn select<'a>(
     broker: &Broker,
     spec: &'a PageSpec,
@@ -64,24 +65,33 @@ fn select<'a>(
     let mut counter = broker.lag_counter();
     let wants_highest = spec.order == Some(highest_lag_first());
     let mut pager = Pager::new(spec, FIELDS, limit);
+
     while !pager.is_full()
         && let Some(batch) = batches.next()
     {
+        // A sorted list examines all sessions, so each batch gets a counter with a new budget.
         if spec.order.is_some() && started.elapsed() < COUNTING_TIME {
             counter = broker.lag_counter();
         }
+
         for session in batch.into_iter().filter(is_selected) {
             let mut item = (session, Lag::default());
             if !pager.count(&item) {
                 continue;
-            } else if wants_highest {
-                item.1.records = counter.session_bound(&item.0);
             }
-            if pager.admits(&item) {
-                item.1 = counter.session(&item.0);
-                if item.1.records >= min_lag {
-                    pager.add(item)?;
-                }
+
+            if wants_highest {
+                let (session, best_case) = &mut item;
+                best_case.records = counter.session_bound(session);
+            }
+            if !pager.admits(&item) {
+                continue;
+            }
+
+            let (session, _) = item;
+            let lag = counter.session(&session);
+            if lag.records >= min_lag {
+                pager.add((session, lag))?;
             }
         }
     }
@@ -107,21 +117,32 @@ fn page(
     let mut after = Some(paginator.number_after()?);
     let mut budget = paginator.budget();
     let mut within_budget = std::iter::from_fn(|| {
-        let from = after.filter(|_| !budget.spend(0))?;
+        let from = after?;
+        let is_spent = budget.spend(0);
+        if is_spent {
+            return None;
+        }
         let (batch, next) = broker.sessions(from);
         budget.spend(ids_scanned(from, next.unwrap_or(from)));
         after = next;
         Some(batch)
     });
-    let select = |batches: &mut dyn Iterator<Item = Vec<SessionStatus>>| {
+
+    let select_from = |batches: &mut dyn Iterator<Item = Vec<SessionStatus>>| {
         let spec = &paginator.spec;
         let min_lag = filter.min_lag.unwrap_or(0);
-        select(broker, spec, paginator.limit, min_lag, batches, &|it| is_selected(filter, it))
+        select(broker, spec, paginator.limit, min_lag, batches, &|session| {
+            is_selected(filter, session)
+        })
     };
-    let (pager, scanned) = match paginator.is_sorted() {
-        true => (select(&mut broker.session_batches())?, None),
-        false => (select(&mut within_budget)?, after.map(|id| id.to_string())),
+    // A sorted page depends on all sessions, so its scan cannot end early.
+    let (pager, scanned) = if paginator.is_sorted() {
+        (select_from(&mut broker.session_batches())?, None)
+    } else {
+        let pager = select_from(&mut within_budget)?;
+        (pager, after.map(|id| id.to_string()))
     };
+
     let page = paginator.finish(pager, |(last, _)| last.id.to_string(), scanned);
     Ok(page.map(|(session, lag)| view(broker.home(), &session, lag)))
 }
@@ -136,13 +157,13 @@ fn page(
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
-    let none = || HttpError::not_found("session", &id);
-    let number: u64 = id.parse().map_err(|_| none())?;
+    let not_found = || HttpError::not_found("session", &id);
+    let number: u64 = id.parse().map_err(|_| not_found())?;
     let (found, _) = cx.broker().sessions(number.saturating_sub(1));
-    let session = found.first().filter(|session| session.id == number).ok_or_else(none)?;
+    let session = found.first().filter(|session| session.id == number).ok_or_else(not_found)?;
     let client = String::from_utf8_lossy(&session.name);
     cx.audit(broker::AuditKind::Change, format!("delete session {number} of client {client:?}"));
-    if cx.client().delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+    if cx.client().delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(not_found()) }
 }
 
 /// Returns the number of session ids that a batch has examined.

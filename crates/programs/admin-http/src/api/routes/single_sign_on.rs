@@ -48,6 +48,7 @@ async fn finish(
     let identity =
         configured(services, peer)?.finish(peer.address.ip(), flow, callback, &policy).await;
     let identity = identity.map_err(|error| report(services, peer, error))?;
+
     let action = format!("log in through single sign-on with roles {}", identity.roles.join(", "));
     let response = start_session(&status, &parts, identity, &policy, action).await?;
     let deleted = FLOW_COOKIE.set(services, peer, &parts.headers, None);
@@ -56,10 +57,11 @@ async fn finish(
 
 fn configured(services: &Services, peer: Peer) -> ApiResult<&SingleSignOn> {
     let is_allowed = peer.login_methods.allows(security::LoginMethod::Oidc);
-    services.auth.single_sign_on.as_ref().filter(|_| is_allowed).ok_or_else(|| {
-        HttpError::new(Code::Unauthenticated, "single sign-on is not configured")
-            .hint("log in with a password, or set oidc.issuer")
-    })
+    match &services.auth.single_sign_on {
+        Some(single_sign_on) if is_allowed => Ok(single_sign_on),
+        _ => Err(HttpError::new(Code::Unauthenticated, "single sign-on is not configured")
+            .hint("log in with a password, or set oidc.issuer")),
+    }
 }
 
 fn flow(secret: Option<&[u8]>, headers: &HeaderMap) -> OidcFlow {

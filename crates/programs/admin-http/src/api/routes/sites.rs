@@ -33,7 +33,9 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
     let replication = &cx.require_describe(AREA)?.running.replication;
     let tenant = cx.broker().tenant();
     let mut sites = replication.hub.sites(tenant).await.map_err(|error| unavailable(&error))?;
-    if let Some(own) = replication.own_site().filter(|_| tenant.is_empty()) {
+    if let Some(own) = replication.own_site()
+        && tenant.is_empty()
+    {
         sites.insert(sites.partition_point(|site| site.name < own.name), own);
     }
     Ok(sites)
@@ -53,6 +55,7 @@ async fn list(
             && state.is_none_or(|state| site.state == state)
             && (settings.is_none() || site.settings.as_ref().map(|own| own.state) == settings)
     });
+
     let mut pager = paginator.pager(FIELDS);
     paginator.offer(&mut pager, sites).await?;
     Ok(Json(paginator.finish(pager, |site| site.name.clone(), None)))
@@ -124,11 +127,13 @@ async fn change_group(
         None => ("delete", String::new()),
     };
     let audited = cx.begin_audit(format!("{verb} site group {name}")).with_details(details);
+
     let tenant = cx.broker().tenant().clone();
-    let own = name.clone();
-    let change = tokio::spawn(async move { hub.change_group(&tenant, &own, group).await });
+    let group_name = name.clone();
+    let change = tokio::spawn(async move { hub.change_group(&tenant, &group_name, group).await });
     let result = change.await.map_err(|_| HttpError::internal())?;
     audited.end(result.is_err());
+
     result.map(|()| StatusCode::NO_CONTENT).map_err(|error| match error {
         GroupError::NotFound => HttpError::not_found("site group", &name),
         GroupError::Invalid(reason) => HttpError::invalid(reason),

@@ -65,6 +65,7 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
     let services = cx.require_describe("storage")?;
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;
+
     let all = services.tenants.damage();
     let owners = damage_owners(&services.tenants);
     let matching = (1_u64..)
@@ -114,12 +115,11 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
 async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
     cx.require_alter("storage")?.tenants.accept_clock();
     cx.audit_server("accept the system clock".to_owned())?;
+
     #[cfg(feature = "standard")]
     if let Some(front) = cx.cluster() {
-        let (view, request) = (
-            front.node.view().borrow().clone(),
-            node::cluster::messages::AdminRequest::AcceptClock,
-        );
+        let view = front.node.view().borrow().clone();
+        let request = node::cluster::messages::AdminRequest::AcceptClock;
         for shard in &view.shards {
             front.ask::<bool>(shard.id, &request).await.map_err(|error| {
                 HttpError::new(

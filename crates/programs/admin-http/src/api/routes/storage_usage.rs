@@ -23,7 +23,8 @@ define_routes!(disk, subjects);
 fn replicas(cx: &ApiContext, totals: &Totals) -> f64 {
     #[cfg(feature = "standard")]
     if let Some(front) = cx.cluster() {
-        let (view, missing) = (front.node.view().borrow().clone(), totals.missing_nodes());
+        let view = front.node.view().borrow().clone();
+        let missing = totals.missing_nodes();
         let members = view.shards.iter().flat_map(|shard| &shard.members);
         let count = members.filter(|member| !missing.contains(&member.node)).count();
         return count as f64 / view.shards.len().max(1) as f64;
@@ -43,19 +44,24 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
         queues += tenant.queue_bytes + tenant.delayed_bytes;
         pinned += tenant.pinned_bytes;
     }
+
     let size = |files: &str| totals.load.value(&format!("storage_{files}_bytes"));
     let total_bytes = size("disk");
     let reserve_bytes = (size("pool") + size("reserve")).min(total_bytes);
     let used = total_bytes - reserve_bytes;
+
     // The files are smaller than their records if the engine compresses them, or a replica is behind.
-    let factor = replicas(&cx, &totals).min(used as f64 / (streams + queues + pinned + 1) as f64);
+    let max_factor = used as f64 / (streams + queues + pinned + 1) as f64;
+    let factor = replicas(&cx, &totals).min(max_factor);
     let [stream_bytes, queue_bytes, pinned_bytes] =
         [streams, queues, pinned].map(|bytes| (bytes as f64 * factor) as u64);
     let records = stream_bytes + queue_bytes + pinned_bytes;
+
     // The records that are in no data file yet are in the WAL, and must not count twice.
     let rest = used.saturating_sub(records);
     let unflushed = records.saturating_sub(size("data_file"));
     let wal_bytes = size("wal").saturating_sub(unflushed).min(rest);
+
     Ok(Json(DiskUsage {
         stream_bytes,
         queue_bytes,
@@ -69,8 +75,10 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
 
 /// Divides the offsets of the partitions into ranges of at most the same length.
 fn ranges(partitions: &[Bounds]) -> Vec<(u32, (u64, u64))> {
-    let offsets =
-        partitions.iter().map(|it| it.end.saturating_sub(it.first)).fold(0, u64::saturating_add);
+    let offsets = partitions
+        .iter()
+        .map(|bounds| bounds.end.saturating_sub(bounds.first))
+        .fold(0, u64::saturating_add);
     let length = offsets.div_ceil(SAMPLES_MAX as u64 / 2).max(1);
     let mut ranges = Vec::new();
     for (partition, bounds) in (0..).zip(partitions) {
@@ -90,11 +98,13 @@ async fn subjects(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<La
     let ranges = ranges(&stream.partitions);
     let spelling = Spelling::of_stream(&stream);
     let stride = ranges.len().div_ceil(SAMPLES_MAX).max(1);
+
     let step = Step::begin(&cx, &name, &request).await?;
     let mut sums = BTreeMap::<String, (f64, f64)>::new();
     let mut is_estimate = false;
     for (partition, (start, end)) in ranges.into_iter().step_by(stride) {
         let page = step.scan(partition, Some((start, end))).await?;
+        // Each record also stands for the unread rest of its range, and for the skipped ranges.
         let covered = page.next.clamp(start + 1, end) - start;
         let weight = stride as f64 * (end - start) as f64 / covered as f64;
         is_estimate |= weight > 1.0;
@@ -105,6 +115,7 @@ async fn subjects(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<La
             *bytes += weight * message.record.size() as f64;
         }
     }
+
     let mut items = Vec::from_iter(sums.into_iter().map(|(subject, (records, bytes))| {
         SubjectSize { subject, records: records.round() as u64, bytes: bytes as u64 }
     }));

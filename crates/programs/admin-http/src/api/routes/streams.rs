@@ -38,12 +38,12 @@ pub(in crate::api) async fn page(
     cx: &ApiContext,
     paginator: &Paginator,
 ) -> ApiResult<SortedPage<Stream>> {
-    let look = |after: &[u8], limit| {
+    let next_batch = |after: &[u8], limit| {
         let BrokerPage { items, next } =
             cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
-        BrokerPage { items: items.iter().map(|stream| view(stream, false)).collect(), next }
+        BrokerPage { items: items.iter().map(view).collect(), next }
     };
-    paginator.scan(FIELDS, look).await
+    paginator.scan(FIELDS, next_batch).await
 }
 
 const FIELDS: Fields<Stream> = Fields {
@@ -61,7 +61,7 @@ const FIELDS: Fields<Stream> = Fields {
 /// Returns a stream or view with its partitions.
 #[route(get, "/streams/{name}", AnsweredBy::Home)]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stream>> {
-    find(&cx, &name).map(|stream| Json(view(&stream, true)))
+    find(&cx, &name).map(|stream| Json(detailed_view(&stream)))
 }
 
 pub(super) fn find(cx: &ApiContext, name: &str) -> ApiResult<StreamSummary> {
@@ -134,7 +134,7 @@ async fn put(
 
     let created = cx.request(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await;
     created.map_err(|error| error.for_resource("stream", &name))?;
-    Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
+    Ok((StatusCode::CREATED, Json(detailed_view(&find(&cx, &name)?))))
 }
 
 /// Creates a view that presents the stored records of the subjects of a filter as a stream. It is
@@ -148,7 +148,7 @@ async fn put_view(
     let declaration = ViewDeclaration { name: name.clone().into(), filter: filter(&to.filter)? };
     let created = cx.request(Request::Stream(StreamRequest::DeclareView(declaration))).await;
     created.map_err(|error| error.for_resource("view", &name))?;
-    Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
+    Ok((StatusCode::CREATED, Json(detailed_view(&find(&cx, &name)?))))
 }
 
 /// Changes the settings of a stream. Omitted fields are unchanged, and `null` removes a limit.
@@ -191,7 +191,7 @@ async fn patch(
     };
     let done = cx.request(Request::Stream(StreamRequest::Alter(Box::new(alter)))).await;
     done.map_err(|error| error.for_resource("stream", &name))?;
-    Ok(Json(view(&find(&cx, &name)?, true)))
+    Ok(Json(detailed_view(&find(&cx, &name)?)))
 }
 
 /// Deletes a stream and its records.
@@ -210,6 +210,61 @@ async fn purge(
     Path(name): Path<String>,
     Body(selector): Body<StreamPurge>,
 ) -> ApiResult<Json<Purged>> {
+    check_purge(&selector)?;
+    // Lost records are also taken from the queues and sessions of other users.
+    if selector.lost {
+        cx.require_alter("storage")?;
+    }
+
+    // An internal log can have a name that the lookup does not find, so its error waits.
+    let stream = find(&cx, &name);
+    let includes_lost =
+        selector.lost || (selector.filter.is_none() && has_tier(&cx) && cx.can_alter("storage"));
+    let may_be_internal = match &stream {
+        Ok(stream) => stream.internal && selector.lost,
+        Err(_) => true,
+    };
+    if includes_lost
+        && may_be_internal
+        && cx.with_handle(|handle, conn| handle.can_purge_internal(conn, name.as_bytes()))
+        && let Some(removed) = purge_lost_internal(&cx, &name, &selector).await?
+    {
+        return Ok(Json(Purged { removed }));
+    }
+
+    let below = selector.below;
+    let mut selectors = Vec::new();
+    if includes_lost {
+        selectors.push(PurgeSelector::Lost(below));
+    }
+    match selector.filter.as_deref().map(filter).transpose()? {
+        Some(filter) => {
+            selectors.push(PurgeSelector::Matching { filter, below, keep: selector.keep })
+        }
+        None if selector.lost => {}
+        None => selectors.push(PurgeSelector::Below(below)),
+    }
+
+    let count = u32::try_from(stream?.partitions.len()).unwrap_or(u32::MAX);
+    let partitions = match selector.partition {
+        Some(partition) => partition..partition.saturating_add(1),
+        None => 0..count,
+    };
+    let mut removed = 0;
+    for partition in partitions {
+        for selector in selectors.iter().cloned() {
+            let purge = PurgeStream { stream: named(&name), partition, selector };
+            removed += match cx.request(Call::purge_stream(purge)).await {
+                Ok(purged) => purged.records,
+                Err(error) => return Err(partition_error(&cx, &name, partition, error)),
+            };
+        }
+    }
+    Ok(Json(Purged { removed }))
+}
+
+/// Rejects the combinations of fields that have no meaning.
+fn check_purge(selector: &StreamPurge) -> ApiResult<()> {
     if selector.below.is_some() && selector.partition.is_none() {
         return Err(HttpError::invalid(
             "below requires partition, because offsets are per partition",
@@ -223,41 +278,7 @@ async fn purge(
     if selector.lost && selector.filter.is_some() {
         return Err(HttpError::invalid("lost excludes filter, because lost subjects are unknown"));
     }
-    // Lost records are also taken from the queues and sessions of other users.
-    if selector.lost {
-        cx.require_alter("storage")?;
-    }
-    let below = selector.below;
-    let found = find(&cx, &name);
-    let includes_lost =
-        selector.lost || (selector.filter.is_none() && has_tier(&cx) && cx.can_alter("storage"));
-    if includes_lost
-        && found.as_ref().map_or(true, |stream| stream.internal && selector.lost)
-        && cx.with_handle(|handle, conn| handle.can_purge_internal(conn, name.as_bytes()))
-        && let Some(removed) = purge_lost_internal(&cx, &name, &selector).await?
-    {
-        return Ok(Json(Purged { removed }));
-    }
-    let mut selectors = Vec::from_iter(includes_lost.then_some(PurgeSelector::Lost(below)));
-    match selector.filter.as_deref().map(filter).transpose()? {
-        Some(filter) => {
-            selectors.push(PurgeSelector::Matching { filter, below, keep: selector.keep })
-        }
-        None if selector.lost => {}
-        None => selectors.push(PurgeSelector::Below(below)),
-    }
-    let count = u32::try_from(found?.partitions.len()).unwrap_or(u32::MAX);
-    let mut removed = 0;
-    for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
-        for selector in selectors.iter().cloned() {
-            let purge = PurgeStream { stream: named(&name), partition, selector };
-            removed += match cx.request(Call::purge_stream(purge)).await {
-                Ok(purged) => purged.records,
-                Err(error) => return Err(partition_error(&cx, &name, partition, error)),
-            };
-        }
-    }
-    Ok(Json(Purged { removed }))
+    Ok(())
 }
 
 fn has_tier(cx: &ApiContext) -> bool {
@@ -280,6 +301,7 @@ async fn purge_lost_internal(
     if logs.is_empty() {
         return Ok(None);
     }
+
     cx.audit(broker::AuditKind::Change, format!("purge the lost records of stream {name}"));
     let below = selector.below.unwrap_or(u64::MAX);
     let purge = move || logs.iter().map(|(log, _)| tenants.purge_lost(*log, below)).sum();
@@ -289,27 +311,30 @@ async fn purge_lost_internal(
     })
 }
 
-fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
+/// Describes a stream with each of its partitions.
+fn detailed_view(stream: &StreamSummary) -> Stream {
+    let partitions = stream.partitions.iter().zip(0_u32..).map(|(log, partition)| {
+        let shard = stream.shards.get(partition as usize).map(|shard| shard.0);
+        Partition {
+            partition,
+            start_offset: log.first,
+            shard: shard.filter(|shard| *shard != 0),
+            end_offset: log.end,
+            records: log.records,
+            bytes: log.bytes,
+            pinned_bytes: log.pinned_bytes,
+        }
+    });
+    Stream { partition_details: partitions.collect(), ..view(stream) }
+}
+
+/// Describes a stream with only the sums of its partitions.
+fn view(stream: &StreamSummary) -> Stream {
     let is_view = stream.durability.is_none();
     let sum = |read: fn(&storage::Bounds) -> u64| {
         (!is_view).then(|| stream.partitions.iter().map(read).sum())
     };
-    let logs =
-        stream.partitions.iter().filter(|_| with_logs).zip(0_u32..).map(|(log, partition)| {
-            Partition {
-                partition,
-                start_offset: log.first,
-                shard: stream
-                    .shards
-                    .get(partition as usize)
-                    .map(|shard| shard.0)
-                    .filter(|shard| *shard != 0),
-                end_offset: log.end,
-                records: log.records,
-                bytes: log.bytes,
-                pinned_bytes: log.pinned_bytes,
-            }
-        });
+
     Stream {
         name: text(&stream.name),
         #[cfg(feature = "standard")]
@@ -318,7 +343,11 @@ fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
         rocketmq_topic: None,
         view: is_view,
         internal: stream.internal,
-        filters: stream.filters.iter().map(|own| Spelling::of_stream(stream).filter(own)).collect(),
+        filters: stream
+            .filters
+            .iter()
+            .map(|filter| Spelling::of_stream(stream).filter(filter))
+            .collect(),
         durability: match stream.durability.unwrap_or_default() {
             broker_api::Durability::Durable => Durability::Durable,
             broker_api::Durability::Async => Durability::Async,
@@ -329,6 +358,6 @@ fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
         records: sum(|log| log.records),
         bytes: sum(|log| log.bytes),
         pinned_bytes: sum(|log| log.pinned_bytes),
-        partition_details: logs.collect(),
+        partition_details: Vec::new(),
     }
 }

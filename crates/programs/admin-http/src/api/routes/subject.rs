@@ -14,7 +14,7 @@ use super::records::with_decoded;
 use super::subject_tree::PARTITIONS_COMPARED;
 use crate::Services;
 use crate::api::encoding::{message, record, spelled, subject, text};
-use crate::api::subject_scan::{StoredSubject, SubjectData, SubjectScan, run_blocking};
+use crate::api::subject_scan::{ScanScope, StoredSubject, SubjectData, SubjectScan, run_blocking};
 use node::registry::protocols;
 
 /// Number of records up to which the count of a subject is exact.
@@ -31,7 +31,8 @@ fn find<'a>(cx: &'a ApiContext, subject: &Subject) -> ApiResult<(SubjectScan<'a>
         let error = HttpError::from(RequestError::PermissionDenied).for_resource("subject", &name);
         return Err(cx.explain(error.hint("reading messages requires the permission to consume")));
     }
-    let mut scan = SubjectScan::new(cx, &Filter::literal(subject), None, true)?;
+    let mut scan =
+        SubjectScan::new(cx, &Filter::literal(subject), None, ScanScope::LogsAndRetained)?;
     let data = scan.next_subject()?.filter(|(found, _)| found == subject).map(|(_, data)| data);
     Ok((scan, data.unwrap_or_default()))
 }
@@ -64,9 +65,11 @@ async fn show(
         let mut records = 0;
         for stored in &data.stored {
             if records <= COUNT_MAX {
+                // One record beyond the maximum shows that the count is not exact.
                 records += scan.reader(&subject, stored)?.count(COUNT_MAX + 1 - records)?;
             }
         }
+
         Ok(SubjectDetail {
             subject: spelled(&subject),
             names: names(cx.services()?, &subject),
@@ -92,12 +95,14 @@ async fn records(
     if request.limit.is_some_and(|limit| !(1..=RECORDS_MAX).contains(&limit)) {
         return Err(HttpError::invalid(format!("limit must be between 1 and {RECORDS_MAX}")));
     }
+
     let permit = cx.page_permit().await;
     let max_bytes = permit.max_bytes();
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || (read(&cx, &request, max_bytes), cx, permit));
     let (found, cx, permit) = read.await?;
     let (mut page, payloads) = found?;
+
     if let Some(stream) = &page.stream {
         page.items = with_decoded(&cx, stream, page.items, payloads).await;
     }
@@ -112,6 +117,8 @@ fn read(
 ) -> ApiResult<(SubjectRecords, Vec<Option<Bytes>>)> {
     let subject = subject(&request.subject)?;
     let (scan, data) = find(cx, &subject)?;
+
+    // Of the selected partitions, the one with the subject's newest record is read.
     let is_selected = |stored: &&StoredSubject| {
         request.stream.as_ref().is_none_or(|stream| stream.as_bytes() == stored.partition.stream)
             && request.partition.is_none_or(|partition| partition == stored.partition.number)
@@ -124,6 +131,7 @@ fn read(
     let Some((_, stored)) = candidates.into_iter().max_by_key(|(time_ms, _)| *time_ms) else {
         return Ok(Default::default());
     };
+
     let reader = scan.reader(&subject, stored)?.with_max_bytes(max_bytes);
     let limit = request.limit.unwrap_or(LIMIT) as usize;
     let page = match (request.offset, request.time) {
@@ -131,6 +139,7 @@ fn read(
         (None, Some(time_ms)) => reader.read_from(reader.offset_at(time_ms)?, limit)?,
         (None, None) => reader.read_before(request.before.unwrap_or(u64::MAX), limit)?,
     };
+
     let payloads = page.messages.iter().map(|(_, message)| message.record.value.clone()).collect();
     let records = SubjectRecords {
         stream: Some(text(&stored.partition.stream)),

@@ -15,7 +15,7 @@ use model::tree::subtree_end;
 use super::prelude::*;
 use crate::api::encoding::{spelled, subject, text, to_content};
 use crate::api::pagination::ScanBudget;
-use crate::api::subject_scan::{SubjectData, SubjectScan, run_blocking};
+use crate::api::subject_scan::{ScanScope, SubjectData, SubjectScan, run_blocking};
 
 /// Maximum number of nodes per page.
 const NODES_MAX: usize = 1_000;
@@ -73,6 +73,7 @@ impl<'a> TreeListing<'a> {
             _ => Filter::mqtt(&format!("{prefix}#").into())
                 .map_err(|error| HttpError::invalid(format!("invalid parent: {error}")))?,
         };
+
         let invalid = || HttpError::invalid("after is invalid; pass `next` of the previous page");
         let after = match paginator.after.strip_prefix('/') {
             None if paginator.after.is_empty() => None,
@@ -83,8 +84,9 @@ impl<'a> TreeListing<'a> {
                 Some(if path.contains('/') { last } else { subtree_end(last.as_bytes()) })
             }
         };
+
         let budget = paginator.budget();
-        let scan = SubjectScan::new(cx, &filter, after.as_ref(), true)?;
+        let scan = SubjectScan::new(cx, &filter, after.as_ref(), ScanScope::LogsAndRetained)?;
         let countable = COUNT_PER_PAGE;
         let position = String::new();
         Ok(Self { scan, paginator, prefix, budget, countable, position })
@@ -98,25 +100,34 @@ impl<'a> TreeListing<'a> {
                 self.scan.next_subject()?;
                 continue;
             };
+
             self.position.clone_from(&level);
-            if self.paginator.matches(&level) {
-                items.extend(self.node(level)?);
-            } else {
+            if !self.paginator.matches(&level) {
                 self.skip(&level)?;
+            } else if let Some(node) = self.node(level)? {
+                items.push(node);
             }
             if items.len() == self.paginator.limit.min(NODES_MAX) || self.budget.spend(1) {
                 break;
             }
         }
+
+        if self.scan.peek().is_none() {
+            return Ok(Page { items, next: None });
+        }
+        // The cursor must not reveal a name that the caller may not be allowed to see.
         let is_listed = items.last().is_some_and(|last| last.level == self.position);
-        let key = self.scan.peek().map(|_| format!("/{}", self.position));
-        let next = key.map(|key| if is_listed { key } else { self.paginator.opaque(key) });
-        Ok(Page { items, next })
+        let key = format!("/{}", self.position);
+        let next = if is_listed { key } else { self.paginator.opaque(key) };
+        Ok(Page { items, next: Some(next) })
     }
 
     /// Returns the part of a subject below the parent.
     fn path_of<'s>(&self, subject: &'s Subject) -> Option<&'s [u8]> {
-        subject.as_bytes().strip_prefix(self.prefix.as_bytes()).filter(|_| !subject.is_none())
+        if subject.is_none() {
+            return None;
+        }
+        subject.as_bytes().strip_prefix(self.prefix.as_bytes())
     }
 
     /// Returns `true` if the next subject is at or below the child `level`.
@@ -138,6 +149,8 @@ impl<'a> TreeListing<'a> {
         let mut subjects = 0;
         let mut has_children = false;
         let mut latest = None;
+
+        // A hidden subject has no data. The maximum applies only once a visible one is found.
         while self.is_inside(&level)
             && (scanned < scan_max || subjects == 0)
             && let Some((subject, data)) = self.scan.next_subject()?
@@ -152,14 +165,19 @@ impl<'a> TreeListing<'a> {
                     latest = self.latest(&subject, data)?;
                 }
             } else if is_spent && is_below && subjects == 0 {
+                // The next page continues inside this child.
                 self.position = self.path_of(&subject).map(text).unwrap_or_default();
                 return Ok(None);
             }
         }
+
         self.countable = self.countable.saturating_sub(scanned);
         let subjects_exact = !self.is_inside(&level);
         self.skip(&level)?;
-        Ok((subjects > 0).then(|| SubjectNode {
+        if subjects == 0 {
+            return Ok(None);
+        }
+        Ok(Some(SubjectNode {
             level,
             subject: spelled(&name),
             filter: spelled(&format!("{name}/#")),
@@ -174,9 +192,12 @@ impl<'a> TreeListing<'a> {
         let retained = data.retained.is_some();
         let mut candidates: Vec<Arc<Message>> = data.retained.into_iter().collect();
         for stored in data.stored.iter().take(PARTITIONS_COMPARED) {
-            candidates.extend(self.scan.reader(subject, stored)?.last()?);
+            if let Some(last) = self.scan.reader(subject, stored)?.last()? {
+                candidates.push(last);
+            }
             self.budget.spend(READ_COST);
         }
+
         let newest = candidates.into_iter().max_by_key(|message| message.record.timestamp_ms);
         Ok(newest.map(|message| {
             let size = message.record.payload().len();

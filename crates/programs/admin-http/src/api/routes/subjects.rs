@@ -11,7 +11,7 @@ use storage::LogId;
 
 use super::prelude::*;
 use crate::api::encoding::{filter, message, spelled, subject, text};
-use crate::api::subject_scan::{SubjectScan, run_blocking};
+use crate::api::subject_scan::{ScanScope, SubjectScan, run_blocking};
 
 define_routes!(subjects, retained);
 
@@ -51,12 +51,14 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
     let after = parse_cursor(&paginator.after)?;
     let mut items = Vec::new();
     let mut budget = paginator.budget();
-    let mut scan = SubjectScan::new(cx, filter, after.as_ref().map(|(name, _)| name), false)?;
+    let mut scan =
+        SubjectScan::new(cx, filter, after.as_ref().map(|(name, _)| name), ScanScope::Logs)?;
+
     // The previous page may have ended before the last partition of its last subject.
     let mut resumed = match &after {
         Some((name, last)) => {
-            let found =
-                SubjectScan::new(cx, &Filter::literal(name), None, false)?.next_subject()?;
+            let found = SubjectScan::new(cx, &Filter::literal(name), None, ScanScope::Logs)?
+                .next_subject()?;
             found.map(|(name, mut data)| {
                 data.stored.retain(|stored| stored.partition.log() > *last);
                 (name, data)
@@ -64,21 +66,24 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
         }
         None => None,
     };
+
     let cursor = |log: u64, name: &model::subject::Subject| Some(format!("{log}:{name}"));
-    let mut last_item = None;
+    let mut last_cursor = None;
     loop {
         let found = if resumed.is_some() { resumed.take() } else { scan.next_subject()? };
         let Some((name, data)) = found else { return Ok(Page { items, next: None }) };
         if filter.matches(&name) && paginator.matches(&spelled(&name)) {
             for stored in &data.stored {
                 if items.len() == paginator.limit {
-                    return Ok(Page { items, next: last_item });
+                    return Ok(Page { items, next: last_cursor });
                 }
                 items.push(stored.view(&name));
-                last_item = cursor(stored.partition.log().0, &name);
+                last_cursor = cursor(stored.partition.log().0, &name);
             }
         }
+
         if budget.spend(1) {
+            // This cursor lies after all partitions of a subject, which the caller may not see.
             let next = cursor(u64::MAX, &name).map(|key| paginator.opaque(key));
             return Ok(Page { items, next });
         }
@@ -102,9 +107,11 @@ async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResul
     let mut paginator = Paginator::of(request.page)?;
     let filter = requested_filter(&request.filter)?;
     if !paginator.after.is_empty() {
+        // The scan below cannot fail, so a malformed cursor is rejected here.
         subject(&paginator.after)?;
     }
-    let look = |after: &[u8], limit| {
+
+    let next_batch = |after: &[u8], limit| {
         let after = subject(&text(after)).ok();
         let now = read_clocks();
         let part = cx.with_handle(|handle, conn| {
@@ -117,8 +124,10 @@ async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResul
         figure: |_, _| None,
         bytes: |found| found.record.size(),
     };
+
     let permit = cx.page_permit().await;
     paginator.spec.max_bytes = permit.max_bytes();
-    let page = paginator.scan(fields, look).await?.map::<Message>(|found| message(&found, true));
+    let page =
+        paginator.scan(fields, next_batch).await?.map::<Message>(|found| message(&found, true));
     permit.respond(&page)
 }

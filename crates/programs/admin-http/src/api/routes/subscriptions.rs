@@ -80,35 +80,38 @@ impl PageBuilder<'_> {
         &mut self,
         subscriber: Subscriber,
         client: Client<'_>,
-        mut found: Vec<SubscriptionStatus>,
+        mut subscriptions: Vec<SubscriptionStatus>,
     ) -> bool {
         let after = self
             .after
             .filter(|(last_subscriber, _)| *last_subscriber == subscriber)
             .map(|(_, number)| number);
         // A leading wildcard also subscribes on the private exchange of the client's protocol.
-        found.dedup_by(|second, first| {
+        subscriptions.dedup_by(|second, first| {
             first.exchange.is_none() && second.exchange.is_some() && first.filter == second.filter
         });
-        for one in found {
-            let parsed = Filter::mqtt(&one.filter.clone().into());
-            let filter = parsed.map_or(one.filter, |filter| client.spelling.filter(&filter));
-            let exchange = one.exchange.as_deref().map_or(Exchange::SHARED, Exchange::named);
-            if after.is_some_and(|after| one.number <= after) || !self.paginator.matches(&filter) {
+
+        for status in subscriptions {
+            let parsed = Filter::mqtt(&status.filter.clone().into());
+            let filter = parsed.map_or(status.filter, |filter| client.spelling.filter(&filter));
+            let exchange = status.exchange.as_deref().map_or(Exchange::SHARED, Exchange::named);
+            let is_before_page = after.is_some_and(|after| status.number <= after);
+            if is_before_page || !self.paginator.matches(&filter) {
                 continue;
             }
+
             let (connection, session) = match subscriber {
                 Subscriber::Connection(conn) => (Some(id_on(self.shard, conn)), None),
                 Subscriber::Session(session) => (None, Some(session)),
             };
             self.items.push(Subscription {
-                id: format!("{}/{}", subscriber.key(), one.number),
+                id: format!("{}/{}", subscriber.key(), status.number),
                 client: client.name.to_owned(),
                 connection,
                 session,
                 filter,
                 exchange: broker::exchange_name(&exchange).map(str::to_owned),
-                group: one.group.map(|group| String::from_utf8_lossy(&group).into_owned()),
+                group: status.group.map(|group| String::from_utf8_lossy(&group).into_owned()),
             });
             if self.items.len() > self.paginator.limit {
                 return true;
@@ -130,6 +133,7 @@ async fn list(
         "" => None,
         id => Some(Subscriber::read(id).ok_or_else(|| HttpError::not_found("subscription", id))?),
     };
+
     let shard = services.tenants.shard();
     let mut page = PageBuilder { paginator: &paginator, shard, after, items: Vec::new() };
     let next = match (request.filter.connection, request.filter.session) {
@@ -139,8 +143,9 @@ async fn list(
                 read_id_on(&id).ok_or_else(|| HttpError::not_found("connection", &id))?;
             if conn_shard == shard {
                 let open = connections::find(services, [conn].into()).await.pop();
-                let (name, protocol) =
-                    open.map(|(_, it)| (it.client, it.protocol)).unwrap_or_default();
+                let (name, protocol) = open
+                    .map(|(_, connection)| (connection.client, connection.protocol))
+                    .unwrap_or_default();
                 let client = Client::new(&name, &protocol);
                 page.add(
                     Subscriber::Connection(conn),
@@ -164,12 +169,14 @@ async fn list(
             return Err(HttpError::invalid("specify at most one of connection and session"));
         }
     };
+
     let items = page.items;
     if items.len() > paginator.limit {
         return Ok(Json(
             paginator.first(items.into_iter(), |subscription| subscription.id.clone()),
         ));
     }
+    // This cursor lies after all subscriptions of the last scanned subscriber.
     Ok(Json(Page { items, next: next.map(|last| format!("{}/{}", last.key(), u32::MAX)) }))
 }
 
@@ -183,18 +190,19 @@ async fn list(
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
-    let none = || HttpError::not_found("subscription", &id);
-    let (subscriber, number) = Subscriber::read(&id).ok_or_else(none)?;
+    let not_found = || HttpError::not_found("subscription", &id);
+    let (subscriber, number) = Subscriber::read(&id).ok_or_else(not_found)?;
     let Subscriber::Session(session) = subscriber else {
         return Err(HttpError::invalid(
             "subscription is not durable and cannot be deleted; close its connection instead",
         ));
     };
     let all = cx.broker().durable_subscriptions(session);
-    let filter = all.into_iter().find(|one| one.number == number).ok_or_else(none)?.filter;
+    let filter =
+        all.into_iter().find(|status| status.number == number).ok_or_else(not_found)?.filter;
     cx.audit(broker::AuditKind::Change, format!("delete subscription {id} to {filter}"));
     let has_ended = cx.client().end_subscription(session, number);
-    if has_ended { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+    if has_ended { Ok(StatusCode::NO_CONTENT) } else { Err(not_found()) }
 }
 
 /// Scans connections and sessions until the page is full. Returns the last scanned subscriber if
@@ -205,48 +213,53 @@ async fn collect_all(
     page: &mut PageBuilder<'_>,
 ) -> Option<Subscriber> {
     let mut budget = page.paginator.budget();
-    let mut session = 0;
+    let mut after_session = 0;
     let mut scan = match page.after {
         None => Some(ConnectionScan::from(services, 0, 0)),
         Some((Subscriber::Connection(conn), _)) => {
             Some(ConnectionScan::from(services, conn.worker, conn.slot))
         }
         Some((Subscriber::Session(id), _)) => {
-            session = id.saturating_sub(1);
+            // The session at which the previous page has ended can have more subscriptions.
+            after_session = id.saturating_sub(1);
             None
         }
     };
+
     while let Some(scan) = &mut scan
-        && let Some(seen) = scan.next().await
+        && let Some(snapshots) = scan.next().await
     {
-        for (one, (_, info)) in seen.iter().zip(client_infos(services, &seen)) {
-            let subscriber = Subscriber::Connection(one.conn);
-            let found = broker.live_subscriptions(one.conn);
-            let is_spent = budget.spend(1 + found.len());
-            let protocol = services.protocols.get(usize::from(one.protocol)).copied();
+        for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
+            let subscriber = Subscriber::Connection(snapshot.conn);
+            let subscriptions = broker.live_subscriptions(snapshot.conn);
+            let is_spent = budget.spend(1 + subscriptions.len());
+            let protocol = services.protocols.get(usize::from(snapshot.protocol)).copied();
             let client = Client::new(&info.client, protocol.unwrap_or_default());
-            if page.add(subscriber, client, found) || (is_spent && page.is_new(subscriber)) {
+            let is_full = page.add(subscriber, client, subscriptions);
+            if is_full || (is_spent && page.is_new(subscriber)) {
                 return Some(subscriber);
             }
         }
     }
+
     loop {
-        let (found, next) = broker.sessions(session);
-        for one in found.into_iter().filter(|one| one.subscriptions > 0) {
-            let subscriber = Subscriber::Session(one.id);
-            let is_spent = budget.spend(one.subscriptions);
-            let found = broker.durable_subscriptions(one.id);
-            if page.add(subscriber, Client::of_session(&text(&one.name)), found)
-                || (is_spent && page.is_new(subscriber))
-            {
+        let (sessions, next) = broker.sessions(after_session);
+        for session in sessions.into_iter().filter(|session| session.subscriptions > 0) {
+            let subscriber = Subscriber::Session(session.id);
+            let is_spent = budget.spend(session.subscriptions);
+            let subscriptions = broker.durable_subscriptions(session.id);
+            let is_full =
+                page.add(subscriber, Client::of_session(&text(&session.name)), subscriptions);
+            if is_full || (is_spent && page.is_new(subscriber)) {
                 return Some(subscriber);
             }
         }
+
         let next = next?;
-        if budget.spend(ids_scanned(session, next)) {
+        if budget.spend(ids_scanned(after_session, next)) {
             return Some(Subscriber::Session(next));
         }
-        session = next;
+        after_session = next;
         tokio::task::yield_now().await;
     }
 }

@@ -22,7 +22,9 @@ define_routes!(settings, put_settings, traffic);
 pub(super) fn message_stats(meter: &MessageMeter) -> MessageStats {
     let counts = meter.read(driver::read_clocks().unix_ms);
     counts
-        .map(|(name, it)| (name.to_owned(), EventCount { total: it.total, recent: it.recent }))
+        .map(|(name, count)| {
+            (name.to_owned(), EventCount { total: count.total, recent: count.recent })
+        })
         .collect()
 }
 
@@ -69,6 +71,7 @@ async fn put_settings(
             "a tenant can have {TAGS_MAX} tags, and {TEXT_BYTES_MAX} bytes of description and tags"
         )));
     }
+
     let TenantSettings { description, tags, default_queue_type } = to.clone();
     let default_queue_type = match default_queue_type {
         QueueType::Classic => broker_api::QueueType::Classic,
@@ -76,6 +79,7 @@ async fn put_settings(
         QueueType::Stream => broker_api::QueueType::Stream,
     };
     let settings = broker_api::TenantSettings { description, tags, default_queue_type };
+
     let tenant = cx.broker().clone();
     let details = serde_json::to_string(&to).unwrap_or_default();
     let audited = cx.begin_audit("put the settings of the tenant".to_owned()).with_details(details);

@@ -37,36 +37,48 @@ fn view(tenants: &Tenants, name: &str) -> Tenant {
     Tenant { name: name.to_owned(), home_shard }
 }
 
-/// Returns the home of a tenant that may exist already.
-fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiResult<ShardId> {
+/// Returns the home of a tenant that may exist already. Unless one is requested, a new tenant gets
+/// the shard with the fewest homes.
+fn choose_home(services: &Services, name: &str, requested: Option<ShardId>) -> ApiResult<ShardId> {
     let tenants = &services.tenants;
     let topology = services.config.node().topology.get();
-    let retiring = topology.as_ref().and_then(|it| it.retiring);
-    let candidates = topology.iter().flat_map(|it| &it.shards).filter(|it| Some(it.id) != retiring);
-    let shards: Vec<_> = candidates.clone().map(|it| it.id).collect();
+    let retiring = topology.as_ref().and_then(|topology| topology.retiring);
+    let shards = topology.iter().flat_map(|topology| &topology.shards);
+    let candidates: Vec<_> = shards.filter(|shard| Some(shard.id) != retiring).collect();
     let conflict = |reason: &str| {
         HttpError::conflict(format!("cannot choose the home of tenant {name:?}: {reason}"))
     };
+
     if let Some(home) = tenants.broker(name).map(|broker| broker.home()) {
-        let is_same = asked.is_none_or(|asked| asked == home);
-        return is_same.then_some(home).ok_or_else(|| conflict("it exists on another shard"));
+        if requested.is_some_and(|requested| requested != home) {
+            return Err(conflict("it exists on another shard"));
+        }
+        return Ok(home);
     }
-    if let Some(asked) = asked.filter(|asked| !shards.contains(asked)) {
-        return Err(HttpError::not_found("data shard", &asked.0.to_string()));
+    if let Some(requested) = requested
+        && !candidates.iter().any(|shard| shard.id == requested)
+    {
+        return Err(HttpError::not_found("data shard", &requested.0.to_string()));
     }
+
     let default_home = services.broker.home();
     if is_configured_for(&services.config.current().config, name) {
-        let is_default = asked.is_none_or(|asked| asked == default_home);
-        let reason = "a configured pipeline or connector waits for it on shard 1";
-        return is_default.then_some(default_home).ok_or_else(|| conflict(reason));
+        if requested.is_some_and(|requested| requested != default_home) {
+            return Err(conflict("a configured pipeline or connector waits for it on shard 1"));
+        }
+        return Ok(default_home);
     }
+    if let Some(requested) = requested {
+        return Ok(requested);
+    }
+
     let names = tenants.names("", usize::MAX);
     let homes: Vec<_> =
         names.iter().filter_map(|name| tenants.home_of(name)).chain([default_home]).collect();
     let load = |shard: ShardId| homes.iter().filter(|home| **home == shard).count();
     // The home never changes, so a shard without a leader is the last choice.
-    let best = candidates.min_by_key(|it| (it.leader.is_none(), load(it.id)));
-    Ok(asked.or_else(|| Some(best?.id)).unwrap_or(default_home))
+    let best = candidates.iter().min_by_key(|shard| (shard.leader.is_none(), load(shard.id)));
+    Ok(best.map_or(default_home, |shard| shard.id))
 }
 
 /// Changes the tenants on behalf of the caller and audits the change.
@@ -80,6 +92,7 @@ async fn change(
     let broker = services.broker.clone();
     let actor = cx.actor();
     let now = read_clocks().unix_ms;
+
     let changed = tokio::task::spawn_blocking(move || {
         change(&tenants)?;
         broker.record_audit(broker::AuditEvent::done(&actor, now, action));
@@ -87,6 +100,7 @@ async fn change(
     });
     let changed = changed.await?;
     crate::shards::await_applied(&services.broker).await;
+
     changed.map_err(|error: TenantError| {
         let code = match &error {
             TenantError::Name | TenantError::NoShard(_) => Code::Invalid,
@@ -114,6 +128,7 @@ async fn put(
         // The quota remains from a deletion that a shutdown interrupted.
         access_policy::change(&cx, Change::PutQuota(grantee, Quota::default())).await?;
     }
+
     let created = name.clone();
     change(&cx, format!("put tenant {name}"), move |tenants| {
         // An earlier tenant of this name can have had clients when its deletion returned.
@@ -124,12 +139,15 @@ async fn put(
         }
     })
     .await?;
+
     cx.status().state.imports.on_tenant_created();
     // A rule of the configuration can be waiting for this tenant, and must get its first messages.
     running.rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
     #[cfg(feature = "standard")]
-    if let Some(front) = cx.cluster().filter(|_| home == broker.home()) {
-        // The next leader of that shard applies the captures when it opens.
+    if let Some(front) = cx.cluster()
+        && home == broker.home()
+    {
+        // If this fails, the next leader of that shard applies the captures when it opens.
         let _ =
             front.ask::<bool>(home.0, &node::cluster::messages::AdminRequest::RenewCaptures).await;
     }
@@ -145,6 +163,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     change(&cx, format!("remove tenant {name}"), move |tenants| {
         tenants.remove(&name)?;
         rules.remove_orphans();
+
         let mut waited = Duration::ZERO;
         while !tenants.clear_removed()? && waited < DISCONNECT_TIMEOUT {
             const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -154,6 +173,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
         Ok(())
     })
     .await?;
+
     access_policy::change(&cx, Change::PutQuota(grantee, Quota::default())).await?;
     revoke_grants(&cx, removed).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -171,6 +191,7 @@ async fn revoke_grants(cx: &ApiContext, tenant: String) -> ApiResult<()> {
                 broker.change_policy(Change::Edit(user.name.clone(), edit), actor.clone(), now)?;
             }
         }
+
         for name in broker.policy().roles_of_tenant(&tenant) {
             // A role that a user of another tenant still has loses its grants instead.
             let emptied =

@@ -37,18 +37,27 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Token>>
     let policy = cx.services()?.broker.policy();
     let paginator = Paginator::of(request.page)?;
     let key = |token: &Token| format!("{}/{}", token.user, token.id);
-    let from = paginator.after.rsplit_once('/').map_or("", |(user, _)| user);
-    let all = cx.can_describe("users");
-    let policy = if all { cx.visible_policy() } else { policy };
-    let own = policy.user(cx.user()).filter(|_| !all);
-    let others = policy.user(from).into_iter().chain(policy.users_after(from)).filter(|_| all);
+    let first_user = paginator.after.rsplit_once('/').map_or("", |(user, _)| user);
+
+    let sees_all = cx.can_describe("users");
+    let policy = if sees_all { cx.visible_policy() } else { policy };
+    let users: Box<dyn Iterator<Item = &Arc<security::User>>> = if sees_all {
+        Box::new(policy.user(first_user).into_iter().chain(policy.users_after(first_user)))
+    } else {
+        Box::new(policy.user(cx.user()).into_iter())
+    };
+
     let mut items = Vec::new();
-    for user in own.into_iter().chain(others) {
+    for user in users {
         let mut tokens: Vec<Token> =
-            user.credentials.iter().filter_map(|one| view(&user.name, one)).collect();
+            user.credentials.iter().filter_map(|credential| view(&user.name, credential)).collect();
         tokens.sort_unstable_by(|one, other| one.id.cmp(&other.id));
-        let behind = |token: &Token| user.name != from || key(token) > paginator.after;
-        items.extend(tokens.into_iter().filter(|one| behind(one) && paginator.matches(&one.name)));
+        for token in tokens {
+            let is_after_cursor = user.name != first_user || key(&token) > paginator.after;
+            if is_after_cursor && paginator.matches(&token.name) {
+                items.push(token);
+            }
+        }
         if items.len() > paginator.limit {
             return Ok(Json(paginator.first(items.into_iter(), key)));
         }
@@ -78,6 +87,7 @@ async fn create(
             "only a built-in user can create tokens; authenticate with its password",
         )
     })?;
+
     security::check_name(&request.name).map_err(|error| HttpError::invalid(error.to_string()))?;
     let foreign = |role: &&String| !user.roles.contains(role);
     if let Some(role) = request.roles.iter().flatten().find(foreign) {
@@ -86,6 +96,7 @@ async fn create(
             user.name
         )));
     }
+
     let now = node::auth::unix_ms();
     let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let expires_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
@@ -94,6 +105,7 @@ async fn create(
     if let Credential::Token { roles, .. } = &mut credential {
         *roles = request.roles;
     }
+
     let id = view(&user.name, &credential).ok_or_else(HttpError::internal)?.id;
     change(&cx, Change::Edit(user.name.clone(), Edit::AddToken(credential, read_clocks().unix_ms)))
         .await?;
@@ -105,7 +117,7 @@ async fn create(
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let policy = cx.services()?.broker.policy();
     let find = |user: &Arc<security::User>| {
-        let digest = user.credentials.iter().find_map(|one| match one {
+        let digest = user.credentials.iter().find_map(|credential| match credential {
             Credential::Token { sha256, .. } => (id_of(sha256) == id).then(|| sha256.clone()),
             Credential::Password { .. }
             | Credential::Scram { .. }
@@ -114,6 +126,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
         });
         Some((user.name.clone(), digest?))
     };
+
     let (name, digest) = match policy.user(cx.user()).and_then(find) {
         Some(own) => own,
         None => {
@@ -124,6 +137,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
                 .ok_or_else(|| HttpError::not_found("token", &id))?
         }
     };
+
     change(&cx, Change::Edit(name, Edit::RemoveToken(digest))).await?;
     Ok(StatusCode::NO_CONTENT)
 }

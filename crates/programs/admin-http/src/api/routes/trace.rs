@@ -37,25 +37,32 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     if request.client.is_none() && subjects.is_none() {
         return Err(HttpError::invalid("specify client, filter or both"));
     }
-    let target = [("client", &request.client), ("subject", &request.filter)];
-    let target =
-        target.into_iter().filter_map(|(kind, name)| Some(format!(" {kind} {}", name.as_ref()?)));
-    cx.audit(broker::AuditKind::Read, format!("trace{}", target.collect::<String>()));
+
+    let mut action = "trace".to_owned();
+    for (kind, name) in [("client", &request.client), ("subject", &request.filter)] {
+        if let Some(name) = name {
+            action = format!("{action} {kind} {name}");
+        }
+    }
+    cx.audit(broker::AuditKind::Read, action);
     let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
     cx.client().start_trace(trace.clone());
+
+    // The client can be connected already, and can be named by its id, user or connection.
     let shard = services.tenants.shard();
     let mut connected = Vec::new();
     if let Some(client) = &request.client {
         let mut scan = ConnectionScan::from(services, 0, 0);
-        while let Some(seen) = scan.next().await {
-            for (one, (_, info)) in seen.iter().zip(client_infos(services, &seen)) {
-                if [info.client, info.user, id_on(shard, one.conn)].contains(client) {
-                    trace.add(one.conn);
-                    connected.push(one.conn);
+        while let Some(snapshots) = scan.next().await {
+            for (snapshot, (_, info)) in snapshots.iter().zip(client_infos(services, &snapshots)) {
+                if [info.client, info.user, id_on(shard, snapshot.conn)].contains(client) {
+                    trace.add(snapshot.conn);
+                    connected.push(snapshot.conn);
                 }
             }
         }
     }
+
     let time_ms = read_clocks().unix_ms;
     let first = connected.into_iter().filter_map(move |conn| {
         let description = "is connected".to_owned();
@@ -84,6 +91,7 @@ async fn next(cx: &ApiContext, end: Instant, mut dropped: u64) -> Option<(Bytes,
         if now >= end || cx.require_describe(AREA).is_err() {
             return None;
         }
+
         let Ok(event) = timeout_at(end.min(now + ndjson::HEARTBEAT_INTERVAL), cx.next()).await
         else {
             return Some((ndjson::HEARTBEAT, dropped));

@@ -43,6 +43,7 @@ pub(super) async fn ask_data_shards<T: serde::de::DeserializeOwned>(
 ) -> ApiResult<Vec<T>> {
     let Some(front) = status.cluster.get() else { return Ok(Vec::new()) };
     let view = front.node.view().borrow().clone();
+
     let mut all = Vec::new();
     for id in view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id) {
         let ask = async {

@@ -41,7 +41,11 @@ pub(super) fn view(user: &security::User) -> User {
         enabled: user.enabled,
         roles: user.roles.clone(),
         grants: texts_of(&user.grants),
-        credentials: user.credentials.iter().map(|one| one.name().to_owned()).collect(),
+        credentials: user
+            .credentials
+            .iter()
+            .map(|credential| credential.name().to_owned())
+            .collect(),
         nkeys: user.credentials.iter().filter_map(nkey_of).collect(),
         access_keys: user.credentials.iter().filter_map(access_key_of).collect(),
     }
@@ -63,11 +67,12 @@ async fn list(
 ) -> ApiResult<Json<SortedPage<User>>> {
     cx.require_describe(AREA)?;
     let paginator = Paginator::sortable(request.page, request.order)?;
+
     // The visible policy of a tenant would be a copy of all its users.
     let policy = cx.broker().policy();
     let tenant = cx.confined_to();
     let role = request.filter.role;
-    let look = |after: &[u8], limit: usize| {
+    let next_batch = |after: &[u8], limit: usize| {
         let after = String::from_utf8_lossy(after);
         let mut items: Vec<_> = policy.users_after(&after).take(limit).cloned().collect();
         let next = items.get(limit - 1).map(|last| last.name.clone().into());
@@ -77,8 +82,9 @@ async fn list(
         });
         BrokerPage { items, next }
     };
+
     let fields = Fields::<Arc<security::User>>::named(|user| user.name.as_str().into());
-    Ok(Json(paginator.scan(fields, look).await?.map(|user| view(&user))))
+    Ok(Json(paginator.scan(fields, next_batch).await?.map(|user| view(&user))))
 }
 
 /// Returns a user.
@@ -100,12 +106,13 @@ async fn put(
 ) -> ApiResult<Json<User>> {
     cx.require_alter(AREA)?;
     let policy = cx.visible_policy();
-    let present = || policy.user(&name).map(|user| user.tenant.to_string());
-    let tenant = check_membership(&cx, &policy, to.tenant.or_else(present), &to.roles)?;
+    let current_tenant = || policy.user(&name).map(|user| user.tenant.to_string());
+    let tenant = check_membership(&cx, &policy, to.tenant.or_else(current_tenant), &to.roles)?;
     if policy.user(&name).is_none() && !options.adopt {
         #[cfg(feature = "standard")]
         super::mailboxes::check_unused_names(&cx, &tenant, vec![name.clone()]).await?;
     }
+
     let enabled = to.enabled;
     let grants = grants_of(&cx, &to.grants)?;
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
@@ -114,6 +121,7 @@ async fn put(
         .map_err(|error: CredentialError| HttpError::invalid(error.to_string()))?;
     let edit = Edit::Permissions { enabled, tenant, roles: to.roles, grants, nkeys };
     change(&cx, Change::Edit(name.clone(), edit)).await?;
+
     let policy = cx.services()?.broker.policy();
     let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
     Ok(Json(view(user)))
@@ -149,6 +157,7 @@ async fn create_many(
     if users.len() > NEW_USERS_MAX {
         return Err(HttpError::invalid(format!("send at most {NEW_USERS_MAX} users per request")));
     }
+
     let policy = cx.visible_policy();
     let tenant = check_membership(&cx, &policy, tenant, &roles)?;
     let template = security::User { tenant, roles, ..security::User::new("template") };
@@ -159,11 +168,12 @@ async fn create_many(
         let names = users.iter().map(|user| user.name.clone()).collect();
         super::mailboxes::check_unused_names(&cx, &template.tenant, names).await?;
     }
+
     let mut changes = Vec::new();
     let mut results = Vec::new();
     for NewUser { name, password, password_hash } in users {
-        let secret =
-            (password.is_none() && password_hash.is_none()).then(new_secret).transpose()?;
+        let needs_secret = password.is_none() && password_hash.is_none();
+        let secret = if needs_secret { Some(new_secret()?) } else { None };
         let credentials = credentials_of(password.or_else(|| secret.clone()), password_hash).await;
         let credentials =
             credentials.map_err(|error| error.hint(format!("correct user {name}")))?;
@@ -171,6 +181,7 @@ async fn create_many(
         changes.push(Change::CreateUser(user));
         results.push(NewUserResult { name, secret, error: None });
     }
+
     let outcomes = commit_change(&cx, move |broker, actor, now| {
         let outcomes = broker.change_policies(changes, &actor, now);
         // If any user was created, the caller must get its secret.
@@ -180,6 +191,7 @@ async fn create_many(
         }
     })
     .await?;
+
     for (result, outcome) in results.iter_mut().zip(outcomes) {
         if let Err(error) = outcome {
             result.secret = None;
@@ -299,6 +311,7 @@ async fn create_access_key(
     let key = format!("ak{}", hex::encode(&random[..10]));
     let secret = hex::encode(&random[10..]);
     let created = CreatedAccessKey { access_key: key.clone(), secret_key: secret.clone() };
+
     let keys = &cx.status().state.secrets;
     let secret = keys.encrypt(&key, secret).map_err(|_| HttpError::internal())?;
     let edit = Edit::AddAccessKey(Credential::AccessKey { key, secret });

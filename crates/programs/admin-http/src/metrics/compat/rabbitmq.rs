@@ -25,16 +25,18 @@ impl MetricsSnapshot<'_> {
 pub(super) fn snapshot(status: &Arc<ServerStatus>) -> Option<MetricsSnapshot<'_>> {
     let services = status.node()?;
     let index = services.protocols.iter().position(|protocol| *protocol == "amqp")?;
+
     let mut all = TenantStats::default();
     for kernel in status.kernels().iter().filter_map(|kernel| kernel.services()) {
-        let own = kernel.tenants.overview(TOP_COUNT);
-        all.stats = all.stats.plus(own.exclusive);
-        all = merge(all, own);
+        let overview = kernel.tenants.overview(TOP_COUNT);
+        all.stats = all.stats.plus(overview.exclusive);
+        all = merge(all, overview);
     }
     if let Some(front) = status.cluster.get() {
         // The counters must not fall when the node stops leading a shard.
         all.stats = BrokerStats { queues: all.stats.queues, ..front.kernel_counters() };
     }
+
     let totals = services.counters.protocols.get(index)?;
     Some(MetricsSnapshot { services, totals, all, lags: ConsumerLags::default(), ends: Vec::new() })
 }

@@ -15,6 +15,12 @@ use crate::clients::error::ClientError;
 const CODEC: i16 = 0b111;
 /// Attribute bit that marks a control batch.
 const CONTROL: i16 = 1 << 5;
+/// Size of the base offset and the length, which the length does not count.
+const PREFIX_BYTES: usize = 12;
+/// Size of the leader epoch, the magic byte and the checksum, which the checksum does not cover.
+const UNCHECKED_BYTES: usize = 9;
+/// Size of the rest of the header, from the attributes to the number of records.
+const CHECKED_HEADER_BYTES: usize = 40;
 
 /// A record batch that is being filled.
 #[derive(Debug, Default)]
@@ -31,38 +37,45 @@ impl Batch {
 
     pub(super) fn push(&mut self, value: &[u8]) {
         self.record.clear();
-        self.record.put_u8(0);
-        put_varint(&mut self.record, 0);
-        put_varint(&mut self.record, i64::from(self.count));
-        put_varint(&mut self.record, -1);
+        self.record.put_u8(0); // Attributes
+        put_varint(&mut self.record, 0); // Time delta
+        put_varint(&mut self.record, i64::from(self.count)); // Offset delta
+        put_varint(&mut self.record, -1); // Null key
         put_varint(&mut self.record, value.len() as i64);
         self.record.put_slice(value);
-        put_varint(&mut self.record, 0);
+        put_varint(&mut self.record, 0); // Number of headers
+
         put_varint(&mut self.records, self.record.len() as i64);
         self.records.put_slice(&self.record);
         self.count += 1;
     }
 
+    /// Returns the encoded batch, and starts an empty one.
     pub(super) fn take(&mut self) -> Bytes {
-        let mut tail = BytesMut::with_capacity(49 + self.records.len());
-        tail.put_i16(0);
-        tail.put_i32(self.count - 1);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let now_ms = now.map_or(0, |now| i64::try_from(now.as_millis()).unwrap_or(0));
-        tail.put_i64(now_ms);
-        tail.put_i64(now_ms);
-        tail.put_i64(-1);
-        tail.put_i16(-1);
-        tail.put_i32(-1);
+
+        // The part after the checksum is written first, because the checksum covers it.
+        let mut tail = BytesMut::with_capacity(CHECKED_HEADER_BYTES + self.records.len());
+        tail.put_i16(0); // Attributes
+        tail.put_i32(self.count - 1); // Last offset delta
+        tail.put_i64(now_ms); // First timestamp
+        tail.put_i64(now_ms); // Maximum timestamp
+        tail.put_i64(-1); // No producer id
+        tail.put_i16(-1); // No producer epoch
+        tail.put_i32(-1); // No base sequence
         tail.put_i32(self.count);
         tail.put_slice(&self.records);
-        let mut batch = BytesMut::with_capacity(21 + tail.len());
-        batch.put_i64(0);
-        batch.put_i32(i32::try_from(tail.len() + 9).unwrap_or(i32::MAX));
-        batch.put_i32(-1);
-        batch.put_u8(2);
+
+        let length = UNCHECKED_BYTES + tail.len();
+        let mut batch = BytesMut::with_capacity(PREFIX_BYTES + length);
+        batch.put_i64(0); // Base offset
+        batch.put_i32(i32::try_from(length).unwrap_or(i32::MAX));
+        batch.put_i32(-1); // No leader epoch
+        batch.put_u8(2); // Magic byte
         batch.put_u32(crc32c::crc32c(&tail));
         batch.put_slice(&tail);
+
         self.records.clear();
         self.count = 0;
         batch.freeze()
@@ -89,12 +102,12 @@ pub(super) fn read(
     let mut next = from;
     loop {
         let mut head = bytes;
-        let (Ok(base), Ok(length)) = (head.try_get_i64(), head.try_get_i32()) else {
-            return Ok(next);
-        };
+        let Ok(base) = head.try_get_i64() else { return Ok(next) };
+        let Ok(length) = head.try_get_i32() else { return Ok(next) };
         let Some(batch) = usize::try_from(length).ok().and_then(|length| head.get(..length)) else {
             return Ok(next);
         };
+
         bytes = head.get(batch.len()..).unwrap_or_default();
         let end = records(batch, base, from, sink)?;
         next = next.max(end.ok_or_else(|| ClientError::peer("corrupt record batch"))?);
@@ -103,18 +116,23 @@ pub(super) fn read(
 
 /// Reads one batch and returns its end offset, or `None` if the batch is malformed.
 fn records(
-    batch: &[u8],
+    mut batch: &[u8],
     base: i64,
     from: i64,
     sink: &mut dyn FnMut(&[u8]),
 ) -> Result<Option<i64>, ClientError> {
-    // Skip the leader epoch, magic byte and checksum.
-    let Some(mut batch) = batch.get(9..).filter(|rest| rest.len() >= 40) else { return Ok(None) };
+    if batch.len() < UNCHECKED_BYTES + CHECKED_HEADER_BYTES {
+        return Ok(None);
+    }
+
+    batch.advance(UNCHECKED_BYTES);
     let attributes = batch.get_i16();
-    let end = base + i64::from(batch.get_i32()) + 1;
+    let last_offset_delta = batch.get_i32();
+    let end = base + i64::from(last_offset_delta) + 1;
     // Skip both timestamps and the producer id, epoch and base sequence.
     batch.advance(30);
     let count = batch.get_i32();
+
     if attributes & CONTROL != 0 {
         return Ok(Some(end));
     }
@@ -123,6 +141,7 @@ fn records(
             "received a compressed record batch, which this client does not support",
         ));
     }
+
     for _ in 0..count {
         let Some((delta, value)) = take_record(&mut batch) else { return Ok(None) };
         if base + delta >= from {
@@ -135,10 +154,10 @@ fn records(
 /// Reads one record and returns its offset delta and value.
 fn take_record<'a>(batch: &mut &'a [u8]) -> Option<(i64, &'a [u8])> {
     let mut record = take_bytes(batch)?;
-    record.try_get_u8().ok()?;
-    take_varint(&mut record)?;
+    let _attributes = record.try_get_u8().ok()?;
+    let _time_delta = take_varint(&mut record)?;
     let delta = take_varint(&mut record)?;
-    take_bytes(&mut record)?;
+    let _key = take_bytes(&mut record)?;
     Some((delta, take_bytes(&mut record)?))
 }
 

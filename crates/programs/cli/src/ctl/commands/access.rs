@@ -204,16 +204,18 @@ impl TokenCommand {
 impl UserCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["users", name]);
+        let user_resource = |name: &str| Resource::new(["users", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["users"]), part, USERS),
             Self::Import(import) => import.run(cx),
             Self::GenerateSecret { name } => {
                 let resource = Resource::new(["users", name, "secret"]);
                 let response = cx.api.send(Method::POST, &resource, None::<&()>)?;
-                match response["secret"].as_str().filter(|_| !cx.printer.is_structured()) {
-                    Some(secret) => cx.printer.raw(format!("{secret}\n").as_bytes()),
-                    None => cx.printer.one(&response),
+                match response["secret"].as_str() {
+                    Some(secret) if !cx.printer.is_structured() => {
+                        cx.printer.raw(format!("{secret}\n").as_bytes())
+                    }
+                    Some(_) | None => cx.printer.one(&response),
                 }
             }
             Self::CreateAccessKey { name } => {
@@ -224,28 +226,34 @@ impl UserCommand {
                 let resource = Resource::new(["users", name, "access-keys", key]);
                 cx.delete(&resource, &format!("access key {key} of user {name}"))
             }
-            Self::Show { name } => cx.show(&at(name)),
+
+            Self::Show { name } => cx.show(&user_resource(name)),
             Self::Create { name, settings, password, adopt } => {
                 create_user(cx, name, settings, password, *adopt)
             }
             Self::Set { name, settings } => {
-                let current = match cx.api.get(&at(name)) {
+                let current = match cx.api.get(&user_resource(name)) {
                     Ok(user) => fields_of(&user, &["enabled", "roles", "grants"]),
                     Err(error) if error.kind == ErrorClass::NotFound => json!({}),
                     Err(error) => return Err(error),
                 };
                 let body = settings.apply_to(current);
-                cx.change(Method::PUT, &at(name), Some(&body), &format!("saved user {name}"))
+                let done = format!("saved user {name}");
+                cx.change(Method::PUT, &user_resource(name), Some(&body), &done)
             }
-            Self::Grant(grant) => grant.change(cx, "users", &["enabled", "roles"], true),
-            Self::Revoke(grant) => grant.change(cx, "users", &["enabled", "roles"], false),
+            Self::Grant(grant) => {
+                grant.change(cx, "users", &["enabled", "roles"], GrantChange::Add)
+            }
+            Self::Revoke(grant) => {
+                grant.change(cx, "users", &["enabled", "roles"], GrantChange::Remove)
+            }
             Self::Password { name, password } => {
                 let body = json!({ "password": password.read_new(name)?.expose() });
                 let resource = Resource::new(["users", name, "password"]);
                 let done = format!("changed the password of user {name}");
                 cx.change(Method::PUT, &resource, Some(&body), &done)
             }
-            Self::Delete { name } => cx.delete(&at(name), &format!("user {name}")),
+            Self::Delete { name } => cx.delete(&user_resource(name), &format!("user {name}")),
         }
     }
 }
@@ -264,6 +272,7 @@ fn create_user(
     let password = password.read_from_options()?;
     let user = user.with("adopt", adopt.then_some(true));
     cx.api.send(Method::PUT, &user, Some(&settings.apply_to(json!({}))))?;
+
     let Some(password) = password else {
         let next_step = format!("set its password with `robust-ctl user password {name}`");
         return cx.printer.done(&format!("created user {name}; {next_step}"));
@@ -278,22 +287,24 @@ fn create_user(
 impl RoleCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["roles", name]);
+        let role_resource = |name: &str| Resource::new(["roles", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["roles"]), part, ROLES),
-            Self::Show { name } => cx.show(&at(name)),
+            Self::Show { name } => cx.show(&role_resource(name)),
             Self::Create { name, grants } => {
-                cx.ensure_absent(&at(name), &format!("role {name}"))?;
+                cx.ensure_absent(&role_resource(name), &format!("role {name}"))?;
                 let body = json!({ "grants": grants });
-                cx.change(Method::PUT, &at(name), Some(&body), &format!("created role {name}"))
+                let done = format!("created role {name}");
+                cx.change(Method::PUT, &role_resource(name), Some(&body), &done)
             }
             Self::Set { name, grants } => {
                 let body = json!({ "grants": grants });
-                cx.change(Method::PUT, &at(name), Some(&body), &format!("saved role {name}"))
+                let done = format!("saved role {name}");
+                cx.change(Method::PUT, &role_resource(name), Some(&body), &done)
             }
-            Self::Grant(grant) => grant.change(cx, "roles", &[], true),
-            Self::Revoke(grant) => grant.change(cx, "roles", &[], false),
-            Self::Delete { name } => cx.delete(&at(name), &format!("role {name}")),
+            Self::Grant(grant) => grant.change(cx, "roles", &[], GrantChange::Add),
+            Self::Revoke(grant) => grant.change(cx, "roles", &[], GrantChange::Remove),
+            Self::Delete { name } => cx.delete(&role_resource(name), &format!("role {name}")),
         }
     }
 }
@@ -310,7 +321,7 @@ impl UserSettings {
         let lists = [("roles", &self.roles), ("grants", &self.grants), ("nkeys", &self.nkeys)];
         for (field, list) in lists {
             if let Some(list) = list {
-                user[field] = list.iter().filter(|one| !one.is_empty()).cloned().collect();
+                user[field] = list.iter().filter(|entry| !entry.is_empty()).cloned().collect();
             }
         }
         user
@@ -322,9 +333,18 @@ fn fields_of(current: &Value, names: &[&str]) -> Value {
     names.iter().map(|name| (*name, current[name].clone())).collect()
 }
 
+/// The parts of a grant in a normalized form.
+#[derive(PartialEq)]
+struct ParsedGrant<'a> {
+    effect: &'a str,
+    actions: BTreeSet<&'a str>,
+    kind: &'a str,
+    pattern: String,
+}
+
 /// Splits a grant into effect, actions, kind and pattern, so that all spellings of it are equal.
 /// The server validates the grant.
-fn parse_grant(text: &str) -> (&str, BTreeSet<&str>, &str, String) {
+fn parse_grant(text: &str) -> ParsedGrant<'_> {
     let mut words = text.splitn(4, ' ');
     let [effect, actions, kind, pattern] = std::array::from_fn(|_| words.next().unwrap_or(""));
     let actions = match (actions, kind) {
@@ -340,7 +360,13 @@ fn parse_grant(text: &str) -> (&str, BTreeSet<&str>, &str, String) {
     };
     let pattern =
         if kind == "subject" { admin_api::subject_glob(pattern) } else { pattern.to_owned() };
-    (effect, actions.split(',').collect(), kind, pattern)
+    ParsedGrant { effect, actions: actions.split(',').collect(), kind, pattern }
+}
+
+#[derive(Clone, Copy)]
+enum GrantChange {
+    Add,
+    Remove,
 }
 
 impl GrantArgs {
@@ -350,27 +376,34 @@ impl GrantArgs {
         cx: &CommandContext,
         collection: &str,
         kept: &[&str],
-        adds: bool,
+        change: GrantChange,
     ) -> CliResult {
         let grant = self.grant.join(" ");
         let resource = Resource::new([collection, &self.name]);
         let current = cx.api.get(&resource)?;
+
+        // Both changes remove all spellings of the grant, so that adding it creates no duplicate.
         let mut grants: Vec<Value> =
             current.get("grants").and_then(Value::as_array).cloned().unwrap_or_default();
-        let before = grants.len();
-        grants.retain(|current| current.as_str().map(parse_grant) != Some(parse_grant(&grant)));
-        if adds {
-            grants.push(json!(grant));
-        } else if grants.len() == before {
-            return Err(CliError::new(
-                ErrorClass::NotFound,
-                format!("{} does not have the grant '{grant}'", self.name),
-            )
-            .hint(format!("current grants: {}", Value::Array(grants))));
-        }
+        let count_before = grants.len();
+        grants.retain(|existing| existing.as_str().map(parse_grant) != Some(parse_grant(&grant)));
+        let done = match change {
+            GrantChange::Add => {
+                grants.push(json!(grant));
+                "now has the grant"
+            }
+            GrantChange::Remove if grants.len() == count_before => {
+                return Err(CliError::new(
+                    ErrorClass::NotFound,
+                    format!("{} does not have the grant '{grant}'", self.name),
+                )
+                .hint(format!("current grants: {}", Value::Array(grants))));
+            }
+            GrantChange::Remove => "no longer has the grant",
+        };
+
         let mut body = fields_of(&current, kept);
         body["grants"] = json!(grants);
-        let done = if adds { "now has the grant" } else { "no longer has the grant" };
         cx.change(Method::PUT, &resource, Some(&body), &format!("{} {done} {grant}", self.name))
     }
 }
@@ -386,6 +419,7 @@ impl CanIArgs {
         if response.get("verdict") == Some(&json!("allowed")) {
             return Ok(());
         }
+
         let name = response["name"].as_str().unwrap_or(name);
         let principal = if user.is_empty() { "an anonymous client" } else { user };
         Err(CliError::new(

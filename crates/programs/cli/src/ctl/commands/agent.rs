@@ -342,11 +342,11 @@ impl AgentCommand {
                     .with(if *semantic { "semantic" } else { "text" }, query.as_ref())
                     .with("capability", capability.as_ref())
                     .with("limit", Some(limit));
-                let found = cx.api.get(&search)?;
-                if let Some(reason) = found["fallback"].as_str() {
+                let response = cx.api.get(&search)?;
+                if let Some(reason) = response["fallback"].as_str() {
                     cx.printer.note(&format!("ranked by words instead of meaning: {reason}"))?;
                 }
-                cx.printer.list(found["agents"].as_array().map_or(&[], Vec::as_slice), MATCHES)
+                cx.printer.list(response["agents"].as_array().map_or(&[], Vec::as_slice), MATCHES)
             }
             Self::Register { file } => save(cx, "agents", file, "registered agent"),
             Self::Delete { name } => {
@@ -426,12 +426,12 @@ impl ToolCommand {
 
 impl WorkflowCommand {
     fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["agent-workflows", name]);
+        let workflow = |name: &str| Resource::new(["agent-workflows", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["agent-workflows"]), part, WORKFLOWS),
-            Self::Show { name } => print(cx, &get(cx, &at(name))?, &[("steps", STEPS)]),
+            Self::Show { name } => print(cx, &get(cx, &workflow(name))?, &[("steps", STEPS)]),
             Self::Set { file } => save(cx, "agent-workflows", file, "saved workflow"),
-            Self::Delete { name } => cx.delete(&at(name), &format!("workflow {name}")),
+            Self::Delete { name } => cx.delete(&workflow(name), &format!("workflow {name}")),
             Self::Run { name, work } => {
                 let runs = Resource::new(["agent-workflows", name, "runs"]);
                 RUN.post(cx, &runs, &work.body(), work.wait)
@@ -469,7 +469,7 @@ impl Work {
     fn post(
         self,
         cx: &CommandContext,
-        to: &Resource,
+        resource: &Resource,
         body: &RawObject,
         wait: WaitArgs,
     ) -> CliResult {
@@ -477,14 +477,19 @@ impl Work {
         let is_running = |work: &RawObject| {
             matches!(field(work, "state").as_deref(), Some("queued" | "working"))
         };
-        let mut work = cx.api.send_exact(Method::POST, to, Some(body))?;
+
+        let mut work = cx.api.send_exact(Method::POST, resource, Some(body))?;
         let id = field(&work, self.id_field).unwrap_or_default();
-        let at = Resource::new([self.list, id.as_str()]).with("wait_ms", Some(WAIT_MS));
+        let long_poll = Resource::new([self.list, id.as_str()]).with("wait_ms", Some(WAIT_MS));
         while !wait.no_wait && is_running(&work) {
-            work = get(cx, &at)?;
+            work = get(cx, &long_poll)?;
         }
+
         print(cx, &work, &[self.table])?;
-        field(&work, "reason").map_or(Ok(()), |why| Err(CliError::new(ErrorClass::Failed, why)))
+        match field(&work, "reason") {
+            Some(reason) => Err(CliError::new(ErrorClass::Failed, reason)),
+            None => Ok(()),
+        }
     }
 
     fn retry(self, cx: &CommandContext, id: &str, wait: WaitArgs) -> CliResult {
@@ -492,8 +497,8 @@ impl Work {
     }
 
     fn cancel(self, cx: &CommandContext, id: &str) -> CliResult {
-        let at = Resource::new([self.list, id, "cancel"]);
-        cx.change(Method::POST, &at, None::<&()>, &format!("canceled {id}"))
+        let resource = Resource::new([self.list, id, "cancel"]);
+        cx.change(Method::POST, &resource, None::<&()>, &format!("canceled {id}"))
     }
 }
 
@@ -513,15 +518,16 @@ fn json_or_text(text: &str) -> RawJson {
     text.parse().unwrap_or_else(|_| RawJson::of(text))
 }
 
-fn get(cx: &CommandContext, at: &Resource) -> CliResult<RawObject> {
-    cx.api.send_exact(Method::GET, at, None::<&()>)
+fn get(cx: &CommandContext, resource: &Resource) -> CliResult<RawObject> {
+    cx.api.send_exact(Method::GET, resource, None::<&()>)
 }
 
 /// Prints an object without rounding the numbers in the values of users.
 fn print(cx: &CommandContext, item: &RawObject, tables: &[(&str, &[Column])]) -> CliResult {
-    match cx.printer.is_structured() {
-        true => cx.printer.exact(item),
-        false => cx.print_with_lists(for_table(item), tables),
+    if cx.printer.is_structured() {
+        cx.printer.exact(item)
+    } else {
+        cx.print_with_lists(for_table(item), tables)
     }
 }
 
@@ -542,13 +548,15 @@ fn for_table(item: &RawObject) -> Value {
 /// Posts the JSON document in a file.
 fn save(cx: &CommandContext, list: &str, file: &Path, done: &str) -> CliResult {
     let failed = format!("failed to read {}", file.display());
-    let text = match file == Path::new("-") {
-        true => io::read_to_string(io::stdin()),
-        false => std::fs::read_to_string(file),
+    let text = if file == Path::new("-") {
+        io::read_to_string(io::stdin())
+    } else {
+        std::fs::read_to_string(file)
     };
     let text = text.map_err(|error| CliError::local(&failed, error))?;
     let document: RawJson =
         serde_json::from_str(&text).map_err(|error| CliError::local(&failed, error))?;
+
     let saved = cx.api.send_exact(Method::POST, &Resource::new([list]), Some(&document))?;
     let name = saved.get("name").and_then(RawJson::parse::<String>).unwrap_or_default();
     cx.printer.done(&format!("{done} {name}"))

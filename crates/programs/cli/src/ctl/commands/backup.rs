@@ -85,7 +85,9 @@ impl BackupCommand {
                 (cx.api.send(Method::DELETE, &Resource::new(["backups", id]), None::<&()>)?, wait)
             }
         };
-        cx.printer.one(&if wait.no_wait { started } else { wait_for(cx, &started)? })
+
+        let latest = if wait.no_wait { started } else { wait_for(cx, &started)? };
+        cx.printer.one(&latest)
     }
 }
 
@@ -96,18 +98,20 @@ fn operation() -> Resource {
 /// Polls an operation until it has succeeded.
 fn wait_for(cx: &CommandContext, started: &Value) -> Result<Value, CliError> {
     loop {
-        let now = cx.api.get(&operation())?;
-        if ["kind", "backup", "started_ms"].iter().any(|field| now[field] != started[field]) {
+        let current = cx.api.get(&operation())?;
+        let identifying_fields = ["kind", "backup", "started_ms"];
+        if identifying_fields.iter().any(|field| current[field] != started[field]) {
             let text = "another operation has started, so the outcome of this one is unknown";
             return Err(
                 CliError::new(ErrorClass::Conflict, text).hint("run `robust-ctl backup list`")
             );
         }
-        if let Some(error) = now["error"].as_str() {
+
+        if let Some(error) = current["error"].as_str() {
             return Err(CliError::new(ErrorClass::Failed, error));
         }
-        if now["state"] == "succeeded" {
-            return Ok(now);
+        if current["state"] == "succeeded" {
+            return Ok(current);
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -35,15 +35,15 @@ const BANS: &[Column] = &[text("id"), time("until_ms"), text("reason")];
 impl BanCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |id: &str| Resource::new(["bans", id]);
+        let ban = |id: &str| Resource::new(["bans", id]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["bans"]), part, BANS),
             Self::Add { id, duration, reason } => {
                 let seconds = duration.as_ref().map(Duration::as_secs);
                 let body = json!({ "expires_in": seconds, "reason": reason });
-                cx.change(Method::PUT, &at(id), Some(&body), &format!("banned {id}"))
+                cx.change(Method::PUT, &ban(id), Some(&body), &format!("banned {id}"))
             }
-            Self::Remove { id } => cx.delete(&at(id), &format!("the ban of {id}")),
+            Self::Remove { id } => cx.delete(&ban(id), &format!("the ban of {id}")),
         }
     }
 }

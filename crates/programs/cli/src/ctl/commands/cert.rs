@@ -54,7 +54,7 @@ fn failed<E: Display>(item: impl Display) -> impl FnOnce(E) -> CliError {
     move |error| CliError::local(format!("failed to generate certificates: {item}"), error)
 }
 
-fn file(path: &Path) -> impl FnOnce(io::Error) -> CliError {
+fn file_failed(path: &Path) -> impl FnOnce(io::Error) -> CliError {
     failed(path.display())
 }
 
@@ -65,8 +65,8 @@ fn file(path: &Path) -> impl FnOnce(io::Error) -> CliError {
 /// Fails if a name or the existing CA is invalid, or if a file cannot be written.
 pub(crate) fn run(verb: &CertCommand) -> CliResult<String> {
     let CertCommand::Dev(DevArgs { names, client, out }) = verb;
-    fs::create_dir_all(out).map_err(file(out))?;
-    let directory = fs::canonicalize(out).map_err(file(out))?;
+    fs::create_dir_all(out).map_err(file_failed(out))?;
+    let directory = fs::canonicalize(out).map_err(file_failed(out))?;
     let (authority, ca_existed) = load_or_create_ca(&directory)?;
 
     let names: Vec<String> =
@@ -80,22 +80,23 @@ pub(crate) fn run(verb: &CertCommand) -> CliResult<String> {
 
 /// Loads the CA in a directory or creates one. The flag is `true` if the CA already existed.
 fn load_or_create_ca(directory: &Path) -> CliResult<(Issuer<'static, KeyPair>, bool)> {
-    let certificate = directory.join("ca.pem");
-    let key = directory.join("ca.key");
-    if certificate.exists() && key.exists() {
+    let certificate_path = directory.join("ca.pem");
+    let key_path = directory.join("ca.key");
+    if certificate_path.exists() && key_path.exists() {
         let damaged = || failed::<rcgen::Error>(format!("the CA in {}", directory.display()));
-        let pair = fs::read_to_string(&key).map_err(file(&key))?;
-        let pair = KeyPair::from_pem(&pair).map_err(damaged())?;
-        let text = fs::read_to_string(&certificate).map_err(file(&certificate))?;
+        let key_pem = fs::read_to_string(&key_path).map_err(file_failed(&key_path))?;
+        let pair = KeyPair::from_pem(&key_pem).map_err(damaged())?;
+        let text = fs::read_to_string(&certificate_path).map_err(file_failed(&certificate_path))?;
         return Ok((Issuer::from_ca_cert_pem(&text, pair).map_err(damaged())?, true));
     }
+
     let mut params = parameters(&[], "RobustMQ development CA")?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let pair = KeyPair::generate().map_err(failed("key generation"))?;
     let signed = params.self_signed(&pair).map_err(failed("the CA certificate"))?;
-    write(&key, &pair.serialize_pem(), 0o600)?;
-    write(&certificate, &signed.pem(), 0o644)?;
+    write(&key_path, &pair.serialize_pem(), 0o600)?;
+    write(&certificate_path, &signed.pem(), 0o644)?;
     Ok((Issuer::new(params, pair), false))
 }
 
@@ -130,7 +131,8 @@ fn write(path: &Path, text: &str, mode: u32) -> CliResult {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".new");
     let unfinished = PathBuf::from(unfinished);
-    let written = || {
+
+    let replace = || {
         // Remove a leftover temporary file, which could have looser permissions.
         match fs::remove_file(&unfinished) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -141,7 +143,7 @@ fn write(path: &Path, text: &str, mode: u32) -> CliResult {
         file.write_all(text.as_bytes())?;
         fs::rename(&unfinished, path)
     };
-    written().map_err(file(path))
+    replace().map_err(file_failed(path))
 }
 
 fn report(directory: &Path, ca_existed: bool) -> String {
@@ -152,6 +154,7 @@ fn report(directory: &Path, ca_existed: bool) -> String {
     let client = path("client.pem");
     let client_key = path("client.key");
     let authority = if ca_existed { "the existing CA" } else { "a new CA" };
+
     format!(
         "\
 # Signed by {authority}, for development only. Add this to the server configuration:

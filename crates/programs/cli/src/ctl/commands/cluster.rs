@@ -116,6 +116,7 @@ impl ClusterCommand {
             wait(cx, || cx.change(Method::POST, &resource, Some(&body), done))
         };
         let status = Resource::new(["cluster"]);
+
         match self {
             Self::Status => show_status(cx, &status),
             Self::AddShard => post(&["shards"], json!({}), "added a data shard"),
@@ -134,6 +135,7 @@ impl ClusterCommand {
                 wait(cx, || check_available(cx))?;
                 cx.printer.done("founded the cluster")
             }
+
             Self::Join { address } => post(
                 &["join"],
                 json!({ "address": address }),
@@ -159,6 +161,7 @@ impl ClusterCommand {
                 let done = format!("replaced node {old} with {new}");
                 post(&["nodes", old, "replace"], json!({ "with": new }), &done)
             }
+
             Self::TransferLeader { node, shard } => post(
                 &["transfer-leader"],
                 json!({ "node": node, "shard": shard }),
@@ -173,22 +176,23 @@ pub(super) fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResu
     let began = Instant::now();
     let mut reason = String::new();
     loop {
-        match step() {
-            Err(error) if error.is_pending && began.elapsed() >= cx.api.timeout() => {
-                return Err(error.hint("repeat the command, or use --timeout to wait longer"));
-            }
-            Err(error) if error.is_pending && reason != error.message() => {
-                error.message().clone_into(&mut reason);
-                cx.printer.note(&format!("waiting: {reason}"))?;
-            }
-            Err(error) if error.is_pending => {}
+        let error = match step() {
+            Err(error) if error.is_pending => error,
             result => return result,
+        };
+        if began.elapsed() >= cx.api.timeout() {
+            return Err(error.hint("repeat the command, or use --timeout to wait longer"));
+        }
+
+        if reason != error.message() {
+            error.message().clone_into(&mut reason);
+            cx.printer.note(&format!("waiting: {reason}"))?;
         }
         std::thread::sleep(RETRY_DELAY);
     }
 }
 
-/// Is pending until the server of a new cluster serves clients.
+/// Fails with a pending error until the server of a new cluster serves clients.
 fn check_available(cx: &CommandContext) -> CliResult {
     let (status, body) = cx.api.page(&Resource::page("/health/available"))?;
     if status == 200 {
@@ -217,12 +221,12 @@ fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
 /// Adds the fields that the table of shards shows.
 fn summarize_shard(shard: &mut Value) {
     let replicas = shard["replicas"].as_array().cloned().unwrap_or_default();
-    let fault = replicas.iter().find(|replica| replica["fault"].is_string());
+    let faulty_replica = replicas.iter().find(|replica| replica["fault"].is_string());
     let state = if shard["active"] != true {
         "forming".to_owned()
     } else if shard["leader"].is_null() {
         "no leader".to_owned()
-    } else if let Some(replica) = fault {
+    } else if let Some(replica) = faulty_replica {
         format!("fault on {}", replica["node"].as_str().unwrap_or_default())
     } else if shard["removing"] == true {
         "removing".to_owned()
@@ -233,11 +237,13 @@ fn summarize_shard(shard: &mut Value) {
     } else {
         "behind".to_owned()
     };
+
     // The largest lag is unknown if that of any replica is.
     let lag =
         replicas.iter().try_fold(0, |max, replica| Some(replica["lag_entries"].as_u64()?.max(max)));
     let nodes: Vec<_> = replicas.iter().map(|replica| replica["node"].clone()).collect();
     let id = shard["id"].clone();
+
     if let Some(fields) = shard.as_object_mut() {
         let added = [("shard", id), ("state", state.into()), ("nodes", nodes.into())];
         fields.extend(added.map(|(name, value)| (name.to_owned(), value)));

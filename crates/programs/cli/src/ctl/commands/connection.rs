@@ -139,20 +139,24 @@ impl TraceArgs {
             .with("seconds", Some(self.duration.as_secs().max(1)));
         let end = Instant::now() + self.duration;
         let result = cx.api.lines(&resource, &mut |event| {
-            cx.printer.event(&event, || {
-                let dropped = match event["dropped"].as_u64() {
-                    None | Some(0) => String::new(),
-                    Some(dropped) => format!("({dropped} events dropped)\n"),
-                };
-                let time = event["time_ms"].as_u64().map_or_else(|| "-".to_owned(), instant);
-                let text = |key: &str| escape(event[key].as_str().unwrap_or("-"));
-                format!("{dropped}{time}  {}  {}\n", text("connection"), text("description"))
-            })?;
+            cx.printer.event(&event, || trace_line(&event))?;
             Ok(true)
         });
+
         // The server closes the stream when the duration has elapsed, which is not an error.
         if Instant::now() >= end { Ok(()) } else { result }
     }
+}
+
+/// Formats a trace event, after a line for any events that were dropped.
+fn trace_line(event: &Value) -> String {
+    let dropped = match event["dropped"].as_u64() {
+        None | Some(0) => String::new(),
+        Some(dropped) => format!("({dropped} events dropped)\n"),
+    };
+    let time = event["time_ms"].as_u64().map_or_else(|| "-".to_owned(), instant);
+    let text = |key: &str| escape(event[key].as_str().unwrap_or("-"));
+    format!("{dropped}{time}  {}  {}\n", text("connection"), text("description"))
 }
 
 const CONNECTIONS: &[Column] = &[
@@ -227,10 +231,12 @@ impl SessionCommand {
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { user, connected, min_lag, min_unacked, slowest, part } => {
+                // `--slowest` leaves out the sessions without a lag.
+                let min_lag = if *slowest { Some(min_lag.unwrap_or(0).max(1)) } else { *min_lag };
                 let resource = Resource::new(["sessions"])
                     .with("user", user.as_ref())
                     .with("connected", *connected)
-                    .with("min_lag", (*min_lag).max(slowest.then_some(1)))
+                    .with("min_lag", min_lag)
                     .with("min_unacked", *min_unacked)
                     .with("sort", slowest.then_some("-lag"));
                 cx.list(&resource, part, SESSIONS)

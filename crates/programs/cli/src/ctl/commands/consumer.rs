@@ -100,26 +100,32 @@ impl ConsumerCommand {
             Self::Show(consumer) => {
                 super::lag::show_with_members(cx, &consumer.resource(None), &[])
             }
+
             Self::Create { consumer, permanent, settings } => {
                 let mut body = permanent.fields();
-                let at = consumer.resource(Some("config"));
                 body.extend(settings.fields());
-                cx.change(Method::PUT, &at, Some(&body), &format!("created {}", consumer.label()))
+                let config = consumer.resource(Some("config"));
+                let done = format!("created {}", consumer.label());
+                cx.change(Method::PUT, &config, Some(&body), &done)
             }
             Self::Set { consumer, settings } => {
                 let body = settings.fields();
-                let at = consumer.resource(Some("config"));
                 if body.is_empty() {
                     return Err(CliError::usage("specify a setting to change"));
                 }
-                cx.change(Method::PATCH, &at, Some(&body), &format!("changed {}", consumer.label()))
+                let config = consumer.resource(Some("config"));
+                let done = format!("changed {}", consumer.label());
+                cx.change(Method::PATCH, &config, Some(&body), &done)
             }
             Self::Config(consumer) => cx.show(&consumer.resource(Some("config"))),
+
             Self::Pause { consumer, duration } => {
-                let ms = duration.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-                let body = json!({ "duration_ms": ms });
-                let at = consumer.resource(Some("pause"));
-                cx.change(Method::POST, &at, Some(&body), &format!("paused {}", consumer.label()))
+                let duration_ms =
+                    duration.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+                let body = json!({ "duration_ms": duration_ms });
+                let pause = consumer.resource(Some("pause"));
+                let done = format!("paused {}", consumer.label());
+                cx.change(Method::POST, &pause, Some(&body), &done)
             }
             Self::Resume(consumer) => {
                 let done = format!("resumed {}", consumer.label());

@@ -63,13 +63,17 @@ fn present(fields: impl IntoIterator<Item = (&'static str, Option<Value>)>) -> M
 impl PermanentSettings {
     /// Returns the fields of the configuration.
     pub(crate) fn fields(&self) -> Map<String, Value> {
-        let by_sequence = self.offset.map(|_| "by_start_sequence");
-        let by_time = self.time.as_ref().map(|_| "by_start_time");
+        // The options for the start exclude each other.
+        let deliver_policy = if self.offset.is_some() {
+            Some("by_start_sequence")
+        } else if self.time.is_some() {
+            Some("by_start_time")
+        } else {
+            self.deliver.as_deref()
+        };
+
         present([
-            (
-                "deliver_policy",
-                self.deliver.as_deref().or(by_sequence).or(by_time).map(Value::from),
-            ),
+            ("deliver_policy", deliver_policy.map(Value::from)),
             ("opt_start_seq", self.offset.map(|offset| offset.saturating_add(1).into())),
             ("opt_start_time", self.time.as_deref().map(Value::from)),
             ("ack_policy", Some(self.ack.as_str().into())),
@@ -81,6 +85,7 @@ impl PermanentSettings {
 impl Settings {
     /// Returns the fields of the configuration that the options have given.
     pub(crate) fn fields(&self) -> Map<String, Value> {
+        // JetStream writes the absence of a limit as -1.
         let limit = |value: &Value| if value.is_null() { json!(-1) } else { value.clone() };
         let nanos = |time: Duration| json!(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
         let mut fields = present([

@@ -38,24 +38,9 @@ const COLUMNS: &[Column] =
 pub(crate) fn run(command: ContextCommand, options: &Options) -> CliResult {
     let printer = Printer::new(options.output, false);
     let mut contexts = ContextStore::load()?;
+
     let done = match command {
-        ContextCommand::List => {
-            let current = contexts.current.as_ref();
-            let items: Vec<_> = contexts
-                .by_name
-                .iter()
-                .map(|(name, context)| {
-                    json!({
-                        "name": name,
-                        "url": context.url,
-                        "user": context.user,
-                        "logged_in": context.token.is_some(),
-                        "current": current == Some(name),
-                    })
-                })
-                .collect();
-            return printer.list(&items, COLUMNS);
-        }
+        ContextCommand::List => return printer.list(&rows(&contexts), COLUMNS),
         ContextCommand::Add { name, address } => {
             let ca = options.ca.clone();
             let context = Context { url: address, user: None, token: None, token_id: None, ca };
@@ -67,6 +52,7 @@ pub(crate) fn run(command: ContextCommand, options: &Options) -> CliResult {
             done
         }
         ContextCommand::Use { name } => {
+            // This fails if the context does not exist.
             contexts.select(Some(&name))?;
             let done = format!("switched to context {name}");
             contexts.current = Some(name);
@@ -78,6 +64,22 @@ pub(crate) fn run(command: ContextCommand, options: &Options) -> CliResult {
             format!("deleted context {name}")
         }
     };
+
     contexts.save()?;
     printer.done(&done)
+}
+
+/// Describes each context without its token.
+fn rows(contexts: &ContextStore) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for (name, context) in &contexts.by_name {
+        rows.push(json!({
+            "name": name,
+            "url": context.url,
+            "user": context.user,
+            "logged_in": context.token.is_some(),
+            "current": contexts.current.as_ref() == Some(name),
+        }));
+    }
+    rows
 }

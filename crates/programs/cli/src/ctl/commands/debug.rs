@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -54,47 +54,60 @@ type Archive = tar::Builder<GzEncoder<File>>;
 impl DebugCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let (file, logs) = match self {
-            Self::Profile(profile) => return profile.run(cx),
-            Self::Bundle { file, logs } => (file, logs),
-        };
-        let failed = |error: io::Error| CliError::local(file.display(), error);
-        let mut logs = logs.iter().map(|path| {
-            let bytes =
-                std::fs::read(path).map_err(|error| CliError::local(path.display(), error))?;
-            Ok((path, bytes))
-        });
-        let logs = logs.by_ref().collect::<CliResult<Vec<_>>>()?;
-        let archive = File::create_new(file).map_err(failed)?;
-        let mut archive = tar::Builder::new(GzEncoder::new(archive, Compression::default()));
-        let mut missing = 0;
-        for collection in RESOURCES {
-            let response = cx.api.get(&Resource::new([*collection]));
-            missing += usize::from(response.is_err());
-            let response = response.unwrap_or_else(|failure| json!({ "error": failure.to_text() }));
-            let text = format!("{:#}\n", without_secrets(response));
-            put(&mut archive, &format!("{collection}.json"), text.as_bytes()).map_err(failed)?;
+        match self {
+            Self::Profile(profile) => profile.run(cx),
+            Self::Bundle { file, logs } => write_bundle(cx, file, logs),
         }
-        for (name, page) in [("metrics.txt", "/metrics"), ("ready.json", "/health/ready")] {
-            let (_, text) = cx.api.page(&Resource::page(page))?;
-            put(&mut archive, name, text.as_bytes()).map_err(failed)?;
-        }
-        for (path, bytes) in &logs {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let end = &bytes[bytes.len().saturating_sub(LOG_BYTES)..];
-            let text = log_without_secrets(&String::from_utf8_lossy(end));
-            put(&mut archive, &format!("log/{name}"), text.as_bytes()).map_err(failed)?;
-        }
-        let finished = archive.into_inner().and_then(GzEncoder::finish);
-        finished.and_then(|mut file| file.flush()).map_err(failed)?;
-        cx.printer.done(&format!("wrote {}", file.display()))?;
-        if missing == 0 {
-            return Ok(());
-        }
-        let text = format!("{missing} of {} resources could not be fetched", RESOURCES.len());
-        Err(CliError::new(ErrorClass::Partial, text)
-            .hint("their files in the bundle contain the errors"))
     }
+}
+
+fn write_bundle(cx: &CommandContext, file: &Path, log_paths: &[PathBuf]) -> CliResult {
+    // The logs are read first, so that a wrong path leaves no archive behind.
+    let mut logs = Vec::new();
+    for path in log_paths {
+        let bytes = std::fs::read(path).map_err(|error| CliError::local(path.display(), error))?;
+        logs.push((path, bytes));
+    }
+
+    let failed = |error: io::Error| CliError::local(file.display(), error);
+    let archive = File::create_new(file).map_err(failed)?;
+    let mut archive = tar::Builder::new(GzEncoder::new(archive, Compression::default()));
+
+    let mut missing = 0;
+    for collection in RESOURCES {
+        let response = match cx.api.get(&Resource::new([*collection])) {
+            Ok(response) => response,
+            Err(failure) => {
+                missing += 1;
+                json!({ "error": failure.to_text() })
+            }
+        };
+        let text = format!("{:#}\n", without_secrets(response));
+        put(&mut archive, &format!("{collection}.json"), text.as_bytes()).map_err(failed)?;
+    }
+
+    for (name, page) in [("metrics.txt", "/metrics"), ("ready.json", "/health/ready")] {
+        let (_, text) = cx.api.page(&Resource::page(page))?;
+        put(&mut archive, name, text.as_bytes()).map_err(failed)?;
+    }
+
+    for (path, bytes) in &logs {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let end = &bytes[bytes.len().saturating_sub(LOG_BYTES)..];
+        let text = log_without_secrets(&String::from_utf8_lossy(end));
+        put(&mut archive, &format!("log/{name}"), text.as_bytes()).map_err(failed)?;
+    }
+
+    let finished = archive.into_inner().and_then(GzEncoder::finish);
+    finished.and_then(|mut file| file.flush()).map_err(failed)?;
+    cx.printer.done(&format!("wrote {}", file.display()))?;
+
+    if missing == 0 {
+        return Ok(());
+    }
+    let text = format!("{missing} of {} resources could not be fetched", RESOURCES.len());
+    Err(CliError::new(ErrorClass::Partial, text)
+        .hint("their files in the bundle contain the errors"))
 }
 
 fn put(archive: &mut Archive, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -115,10 +128,10 @@ fn without_secrets(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
             for (name, field) in fields.iter_mut() {
-                let taken = field.take();
-                *field = match is_secret(name) && !taken.is_null() {
-                    true => json!("(redacted)"),
-                    false => without_secrets(taken),
+                *field = if is_secret(name) && !field.is_null() {
+                    json!("(redacted)")
+                } else {
+                    without_secrets(field.take())
                 };
             }
         }
@@ -137,12 +150,14 @@ fn log_without_secrets(log: &str) -> String {
     let mut text = String::with_capacity(log.len());
     for line in log.lines() {
         let lower = line.to_ascii_lowercase();
-        let secret = SECRETS.iter().filter_map(|part| {
-            let at = lower.find(part)? + part.len();
-            lower[at..].trim_start_matches(['"', ' ']).starts_with(['=', ':']).then_some(at)
+        let name_ends = SECRETS.iter().filter_map(|part| {
+            let name_end = lower.find(part)? + part.len();
+            let has_value =
+                lower[name_end..].trim_start_matches(['"', ' ']).starts_with(['=', ':']);
+            has_value.then_some(name_end)
         });
-        match secret.min() {
-            Some(at) => text.extend([&line[..at], " (redacted)"]),
+        match name_ends.min() {
+            Some(name_end) => text.extend([&line[..name_end], " (redacted)"]),
             None => text.push_str(line),
         }
         text.push('\n');

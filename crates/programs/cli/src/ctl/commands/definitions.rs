@@ -42,12 +42,14 @@ impl DefinitionsCommand {
     }
 }
 
-fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> CliResult<ImportReport> {
+/// Reads and checks a definitions file, and returns its sections in the order of their import.
+fn read_sections(file: &Path) -> CliResult<Vec<(String, Value)>> {
     let context = format!("failed to read {}", file.display());
     let bytes = std::fs::read(file).map_err(|error| CliError::local(&context, error))?;
     let sections: serde_json::Map<String, Value> =
         serde_json::from_slice(&bytes).map_err(|error| CliError::local(&context, error))?;
     let mut sections: Vec<_> = sections.into_iter().collect();
+
     let rank = |name: &str| DEFINITION_SECTIONS.iter().position(|known| *known == name);
     if !sections.iter().any(|(name, _)| rank(name).is_some()) {
         return Err(CliError::local(context, "it has no definitions"));
@@ -58,19 +60,29 @@ fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> CliResult<Im
     {
         return Err(CliError::local(context, format!("the section {name} must be a JSON array")));
     }
+
     sections.sort_by_key(|(name, _)| rank(name).unwrap_or(usize::MAX));
+    Ok(sections)
+}
+
+/// Sends the definitions of a file in several requests, and adds up their reports.
+fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> CliResult<ImportReport> {
+    let sections = read_sections(file)?;
     let resource = Resource::page(PATH).with("report", Some(true));
     let mut report = ImportReport::default();
     for (section, items) in sections {
+        // The file also has fields that are no lists, such as the version of RabbitMQ.
         let Value::Array(mut items) = items else { continue };
         if let Some(vhost) = vhost {
             for item in items.iter_mut().filter_map(Value::as_object_mut) {
                 item.entry("vhost").or_insert_with(|| vhost.into());
             }
         }
+
         for items in items.chunks(OBJECTS_PER_REQUEST) {
-            let part = cx.api.send(Method::POST, &resource, Some(&json!({ &section: items })))?;
-            let part: ImportReport = serde_json::from_value(part)
+            let response =
+                cx.api.send(Method::POST, &resource, Some(&json!({ &section: items })))?;
+            let part: ImportReport = serde_json::from_value(response)
                 .map_err(|error| CliError::local("invalid response", error))?;
             for (section, count) in part.imported {
                 *report.imported.entry(section).or_default() += count;
@@ -90,8 +102,9 @@ fn print_report(cx: &CommandContext, report: &ImportReport) -> CliResult {
             .iter()
             .filter_map(|name| Some(format!("{name} {}", report.imported.get(*name)?)));
         let counts = counts.collect::<Vec<_>>().join(", ");
-        cx.printer
-            .done(&format!("imported: {}", if counts.is_empty() { "nothing" } else { &counts }))?;
+        let summary = if counts.is_empty() { "nothing" } else { &counts };
+        cx.printer.done(&format!("imported: {summary}"))?;
+
         let mut rows = Vec::new();
         for (result, problems) in [("skipped", &report.skipped), ("failed", &report.failed)] {
             for mut row in problems.iter().map(|problem| json!(problem)) {
@@ -103,6 +116,7 @@ fn print_report(cx: &CommandContext, report: &ImportReport) -> CliResult {
             cx.printer.list(&rows, PROBLEMS)?;
         }
     }
+
     match report.failed.len() {
         0 => Ok(()),
         count => Err(CliError::new(

@@ -117,37 +117,40 @@ fn reference_page(mut program: Command) -> String {
     page
 }
 
-fn section(page: &mut String, command: &Command, above: &str) {
+/// Appends the section of a command, or those of its subcommands if it has any.
+fn section(page: &mut String, command: &Command, parent_name: &str) {
     if command.is_hide_set() || command.get_name() == "help" {
         return;
     }
-    let name = format!("{above} {}", command.get_name());
+    let name = format!("{parent_name} {}", command.get_name());
     if command.has_subcommands() {
-        for below in command.get_subcommands() {
-            section(page, below, &name);
+        for subcommand in command.get_subcommands() {
+            section(page, subcommand, &name);
         }
         return;
     }
+
+    // Writing to a `String` cannot fail.
     let about = command.get_long_about().or(command.get_about()).map(StyledStr::to_string);
-    let own = || command.get_arguments().filter(|argument| !is_global(argument));
-    let mut usage = name.clone();
-    for argument in own().filter(|argument| argument.is_positional()) {
+    let _ = write!(page, "\n### {name}\n\n{}\n", sentence(&about.unwrap_or_default()));
+
+    let arguments = || command.get_arguments().filter(|argument| !is_global(argument));
+    let mut usage = name;
+    for argument in arguments().filter(|argument| argument.is_positional()) {
         let _ = write!(usage, " {argument}");
     }
-    // Writing to a `String` cannot fail.
-    let _ = write!(page, "\n### {name}\n\n{}\n", sentence(&about.unwrap_or_default()));
-    let _ = write!(
-        page,
-        "\n```text\n{usage}{}\n```\n",
-        if own().any(|a| !a.is_positional()) { " [OPTIONS]" } else { "" }
-    );
+    if arguments().any(|argument| !argument.is_positional()) {
+        usage.push_str(" [OPTIONS]");
+    }
+    let _ = write!(page, "\n```text\n{usage}\n```\n");
+
     let aliases: Vec<_> = command.get_visible_aliases().map(|alias| format!("`{alias}`")).collect();
     if !aliases.is_empty() {
         let _ = write!(page, "\nAliases: {}.\n", aliases.join(", "));
     }
-    if own().next().is_some() {
+    if arguments().next().is_some() {
         page.push('\n');
-        table(page, own());
+        table(page, arguments());
     }
 }
 
@@ -159,7 +162,6 @@ fn is_global(argument: &Arg) -> bool {
 fn table<'a>(page: &mut String, arguments: impl Iterator<Item = &'a Arg>) {
     page.push_str("| Argument | Description |\n|---|---|\n");
     for argument in arguments {
-        let short = argument.get_short().map(|short| format!("`-{short}`, ")).unwrap_or_default();
         let help = argument.get_long_help().or(argument.get_help()).map(StyledStr::to_string);
         let mut help = sentence(&help.unwrap_or_default());
         let values: Vec<_> = argument
@@ -176,6 +178,8 @@ fn table<'a>(page: &mut String, arguments: impl Iterator<Item = &'a Arg>) {
         {
             let _ = write!(help, " Default: `{}`.", default.to_string_lossy());
         }
+
+        let short = argument.get_short().map(|short| format!("`-{short}`, ")).unwrap_or_default();
         let shown = argument.to_string().replace('|', "\\|");
         let _ = writeln!(page, "| {short}`{shown}` | {} |", help.replace('|', "\\|"));
     }

@@ -52,17 +52,22 @@ impl Finding {
 /// Runs all checks and prints the findings. Fails if any check finds a problem.
 pub(crate) fn run(cx: &CommandContext) -> CliResult {
     let mut findings = vec![version(cx)?, readiness(cx)?, address(cx)];
-    findings.extend(cx.api.server_time()?.map(clock));
+    if let Some(server_time) = cx.api.server_time()? {
+        findings.push(clock(server_time));
+    }
+
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
     let nodes = metrics.nodes();
     let missing = metrics.missing_nodes();
-    if nodes.iter().any(|(name, _)| name.is_some()) {
+    let is_cluster = nodes.iter().any(|(name, _)| name.is_some());
+    if is_cluster {
         findings.push(answers(nodes.len(), &missing));
     }
     for (name, metrics) in &nodes {
         findings.extend(check_node(cx, name.as_deref(), metrics));
     }
     findings.extend(users(cx));
+
     let rows: Vec<_> = findings.iter().map(Finding::to_json).chain(loopback_note(cx)).collect();
     cx.printer.list(&rows, COLUMNS)?;
     match findings.iter().filter(|finding| !finding.is_ok).count() {
@@ -84,6 +89,7 @@ fn check_node(cx: &CommandContext, name: Option<&str>, metrics: &MetricsSnapshot
     findings.extend(disk(metrics));
     findings.extend(fsync(metrics));
     findings.extend(certificates(metrics));
+
     if let Some(name) = name {
         findings.iter_mut().for_each(|finding| finding.found.insert_str(0, &format!("{name}: ")));
     }
@@ -106,11 +112,11 @@ fn answers(answered: usize, missing: &[String]) -> Finding {
 fn version(cx: &CommandContext) -> CliResult<Finding> {
     let server = cx.api.get(&Resource::new(["version"]))?;
     let server = server.get("version").and_then(Value::as_str).unwrap_or("?");
-    let own = env!("CARGO_PKG_VERSION");
+    let client = env!("CARGO_PKG_VERSION");
     Ok(Finding {
         check: "version",
-        is_ok: server == own,
-        found: format!("server {server}, robust-ctl {own}"),
+        is_ok: server == client,
+        found: format!("server {server}, robust-ctl {client}"),
         target: format!("robust-ctl {server}"),
         advice: "install the robust-ctl version that matches the server",
     })
@@ -211,27 +217,31 @@ fn storage(metrics: &MetricsSnapshot) -> Finding {
 /// Checks for damaged storage, and names the first loss if the list of damage is accessible.
 fn damage(cx: Option<&CommandContext>, metrics: &MetricsSnapshot) -> Finding {
     let ranges = metrics.count("storage_damaged_ranges");
-    let first_loss = || {
-        let list = cx?.api.get(&Resource::new(["storage", "damage"])).ok()?;
-        list.get("items")?.as_array()?.iter().find_map(|item| {
-            let first = item.get("first_offset")?.as_u64()?;
-            let last = item.get("last_offset")?;
-            Some(format!(
-                ", including offsets {first} to {last} of {}",
-                item.get("owner")?.as_str()?
-            ))
-        })
+    let found = if ranges == 0 {
+        "none".to_owned()
+    } else {
+        let loss = cx.and_then(first_loss).unwrap_or_default();
+        format!("damaged ranges: {ranges}{loss}")
     };
+
     Finding {
         check: "damage",
         is_ok: ranges == 0,
-        found: match ranges {
-            0 => "none".to_owned(),
-            ranges => format!("damaged ranges: {ranges}{}", first_loss().unwrap_or_default()),
-        },
+        found,
         target: "none".to_owned(),
         advice: "run `robust-ctl damage list`, check the disk, then run `robust-ctl damage clear`",
     }
+}
+
+/// Describes the first damage whose offsets are known, as the end of a finding.
+fn first_loss(cx: &CommandContext) -> Option<String> {
+    let list = cx.api.get(&Resource::new(["storage", "damage"])).ok()?;
+    list.get("items")?.as_array()?.iter().find_map(|item| {
+        let first = item.get("first_offset")?.as_u64()?;
+        let last = item.get("last_offset")?;
+        let owner = item.get("owner")?.as_str()?;
+        Some(format!(", including offsets {first} to {last} of {owner}"))
+    })
 }
 
 fn disk(metrics: &MetricsSnapshot) -> Option<Finding> {
@@ -297,11 +307,14 @@ fn loopback_note(cx: &CommandContext) -> Option<Value> {
             "advice": advice,
         })
     };
+
     let Ok(keys) = cx.api.get(&Resource::new(["config"]).with("match", Some("*listen"))) else {
         let advice = "other machines cannot connect unless the server was started with `--listen`; \
                       run `robust-ctl login` as an administrator to check that";
+        // If this request came through another address, the server is reachable.
         return cx.api.is_loopback().then(|| note("unknown", advice));
     };
+
     let keys = keys.get("items")?.as_array()?.iter();
     let is_loopback_only = keys
         .filter(|item| item.get("key").is_some_and(|key| key != "cluster.listen"))

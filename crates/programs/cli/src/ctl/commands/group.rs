@@ -71,14 +71,14 @@ const CHANGES: &[Column] = &[text("stream"), text("partition"), count("from"), c
 impl GroupCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["groups", name]);
+        let group = |name: &str| Resource::new(["groups", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["groups"]), part, GROUPS),
             Self::Show { name } => {
-                super::lag::show_with_members(cx, &at(name), &[("offsets", OFFSETS)])
+                super::lag::show_with_members(cx, &group(name), &[("offsets", OFFSETS)])
             }
             Self::ResetOffsets(args) => args.run(cx),
-            Self::Delete { name } => cx.delete(&at(name), &format!("group {name}")),
+            Self::Delete { name } => cx.delete(&group(name), &format!("group {name}")),
         }
     }
 }
@@ -95,22 +95,22 @@ impl ResetOffsetsArgs {
     }
 
     fn run(&self, cx: &CommandContext) -> CliResult {
-        let resource = Resource::new(["groups", &self.name, "reset-offsets"]);
-        let send = |dry_run| {
-            let stream = &self.stream;
-            let partition = self.partition;
-            let to = self.offset_spec();
-            let mut body =
-                json!({ "to": to, "stream": stream, "partition": partition, "dry_run": dry_run });
-            if let Some(kind) = &self.kind {
-                body["kind"] = kind.as_str().into();
-            }
-            cx.api.send(Method::POST, &resource, Some(&body))
-        };
         if !self.dry_run {
             cx.confirm(&format!("reset the offsets of group {}", self.name))?;
         }
-        let response = send(self.dry_run)?;
+
+        let mut body = json!({
+            "to": self.offset_spec(),
+            "stream": self.stream,
+            "partition": self.partition,
+            "dry_run": self.dry_run,
+        });
+        if let Some(kind) = &self.kind {
+            body["kind"] = kind.as_str().into();
+        }
+        let resource = Resource::new(["groups", &self.name, "reset-offsets"]);
+        let response = cx.api.send(Method::POST, &resource, Some(&body))?;
+
         if cx.printer.is_structured() {
             return cx.printer.one(&response);
         }

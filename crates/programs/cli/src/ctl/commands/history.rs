@@ -111,19 +111,19 @@ const COLUMNS: &[Column] = &[
 
 impl Target {
     fn resource(&self) -> Resource {
-        let at = |kind: &str, name: &str| Resource::new([kind, name, "history"]);
+        let history_of = |kind: &str, name: &str| Resource::new([kind, name, "history"]);
         match self {
             Self::Server { .. } => Resource::new(["overview", "history"]),
-            Self::Node { name } => at("nodes", name),
-            Self::Stream { name } => at("streams", name),
-            Self::Queue { name } => at("queues", name),
+            Self::Node { name } => history_of("nodes", name),
+            Self::Stream { name } => history_of("streams", name),
+            Self::Queue { name } => history_of("queues", name),
             Self::Consumer { kind, name, stream, partition } => Resource::new(["lag", "history"])
                 .with("kind", Some(kind))
                 .with("name", Some(name))
                 .with("stream", stream.as_ref())
                 .with("partition", *partition),
-            Self::Connection { id } => at("connections", id),
-            Self::Site { name } => at("sites", name),
+            Self::Connection { id } => history_of("connections", id),
+            Self::Site { name } => history_of("sites", name),
         }
     }
 }
@@ -134,32 +134,40 @@ impl HistoryArgs {
         let History { times_ms, mut series, .. } =
             serde_json::from_value(cx.api.get(&self.of.resource())?)
                 .map_err(|error| CliError::local("invalid response", error))?;
+
+        // Without `--protocol`, this keeps the series that belong to no protocol.
         let protocol = if let Target::Server { protocol } = &self.of { protocol } else { &None };
-        series.retain(|one| one.protocol == *protocol);
-        if let Some(protocol) = protocol.as_ref().filter(|_| series.is_empty()) {
+        series.retain(|figure| figure.protocol == *protocol);
+        if let Some(protocol) = protocol
+            && series.is_empty()
+        {
             return Err(CliError::usage(format!("the server has no protocol {protocol:?}"))
                 .hint("`robust-ctl overview` lists the protocols"));
         }
+
         let newest_ms = times_ms.last().copied().unwrap_or_default();
-        let is_shown = |time_ms: i64| {
-            self.since
-                .is_none_or(|since| u128::from(newest_ms.abs_diff(time_ms)) <= since.as_millis())
-        };
-        let row = |(index, time_ms): (usize, &i64)| {
-            let mut row = Map::from_iter([("time_ms".to_owned(), Value::from(*time_ms))]);
-            for one in &series {
-                let value = one.values.get(index).copied().unwrap_or_default();
-                // Only small rates of messages need their decimals.
-                let is_whole = value.fract() == 0.0 || value >= 100.0 || one.name.contains("bytes");
-                let value = if is_whole { Value::from(value.round() as u64) } else { value.into() };
-                row.insert(one.name.clone(), value);
+        let mut rows = Vec::new();
+        for (index, &time_ms) in times_ms.iter().enumerate() {
+            let age_ms = u128::from(newest_ms.abs_diff(time_ms));
+            if self.since.is_some_and(|since| age_ms > since.as_millis()) {
+                continue;
             }
-            Value::Object(row)
+            let mut row = Map::from_iter([("time_ms".to_owned(), Value::from(time_ms))]);
+            for figure in &series {
+                let value = figure.values.get(index).copied().unwrap_or_default();
+                // Only small rates of messages need their decimals.
+                let is_whole =
+                    value.fract() == 0.0 || value >= 100.0 || figure.name.contains("bytes");
+                let value = if is_whole { Value::from(value.round() as u64) } else { value.into() };
+                row.insert(figure.name.clone(), value);
+            }
+            rows.push(Value::Object(row));
+        }
+
+        let has_values = |column: &Column| {
+            column.field == "time_ms" || series.iter().any(|figure| figure.name == column.field)
         };
-        let shown = times_ms.iter().enumerate().filter(|(_, time_ms)| is_shown(**time_ms));
-        let has =
-            |it: &Column| it.field == "time_ms" || series.iter().any(|one| one.name == it.field);
-        let columns: Vec<_> = COLUMNS.iter().copied().filter(has).collect();
-        cx.printer.list(&shown.map(row).collect::<Vec<_>>(), &columns)
+        let columns: Vec<_> = COLUMNS.iter().copied().filter(has_values).collect();
+        cx.printer.list(&rows, &columns)
     }
 }

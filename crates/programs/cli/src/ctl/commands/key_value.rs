@@ -142,10 +142,10 @@ fn revisions(bucket: &str, key: Option<&String>, from: Option<u64>) -> Resource 
 impl KvCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |bucket: &str| Resource::new(["kv", bucket]);
+        let bucket_resource = |bucket: &str| Resource::new(["kv", bucket]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["kv"]), part, BUCKETS),
-            Self::Show { bucket } => cx.show(&at(bucket)),
+            Self::Show { bucket } => cx.show(&bucket_resource(bucket)),
             Self::Create(args) => {
                 let body = json!({
                     "history": args.history,
@@ -155,9 +155,12 @@ impl KvCommand {
                     "memory": args.memory,
                 });
                 let done = format!("created bucket {}", args.bucket);
-                cx.change(Method::PUT, &at(&args.bucket), Some(&body), &done)
+                cx.change(Method::PUT, &bucket_resource(&args.bucket), Some(&body), &done)
             }
-            Self::DeleteBucket { bucket } => cx.delete(&at(bucket), &format!("bucket {bucket}")),
+            Self::DeleteBucket { bucket } => {
+                cx.delete(&bucket_resource(bucket), &format!("bucket {bucket}"))
+            }
+
             Self::Keys { bucket, part } => {
                 cx.list_formatted(&Resource::new(["kv", bucket, "keys"]), part, KEYS, show_value)
             }
@@ -169,10 +172,10 @@ impl KvCommand {
                 cx.printer.value_bytes(&bytes_of(&entry["value"]).unwrap_or_default())
             }
             Self::Put { key, payload, revision } => {
-                let no_value =
-                    || CliError::usage("a key cannot have a null value; use `kv delete`");
-                let value = content(payload.read()?.ok_or_else(no_value)?);
-                let body = json!({ "value": value, "revision": revision });
+                let Some(value) = payload.read()? else {
+                    return Err(CliError::usage("a key cannot have a null value; use `kv delete`"));
+                };
+                let body = json!({ "value": content(value), "revision": revision });
                 let written = cx.api.send(Method::PUT, &key.resource(), Some(&body))?;
                 let done = format!("stored revision {} of {}", written["revision"], key.key);
                 cx.printer.outcome(&written, &done)
@@ -194,20 +197,21 @@ impl KeyArgs {
     }
 
     fn print_history(&self, cx: &CommandContext) -> CliResult {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         let mut from = None;
         loop {
             let mut page = cx.api.get(&revisions(&self.bucket, Some(&self.key), from))?;
-            all.extend(items(&mut page));
+            entries.extend(items(&mut page));
             from = page["next"].as_u64();
             if page["remaining"].as_u64().unwrap_or(0) == 0 {
                 break;
             }
         }
+
         if !cx.printer.is_structured() {
-            all.iter_mut().for_each(show_value);
+            entries.iter_mut().for_each(show_value);
         }
-        cx.printer.list(&all, REVISIONS)
+        cx.printer.list(&entries, REVISIONS)
     }
 }
 
@@ -218,16 +222,17 @@ impl WatchArgs {
             let bucket = cx.api.get(&Resource::new(["kv", &self.bucket]))?;
             from = bucket["revision"].as_u64().map(|last| last + 1);
         }
+
         // The long poll must return before the request times out.
         let wait = WAIT.min(cx.api.timeout() / 2);
-        let mut left = self.count.unwrap_or(u64::MAX);
+        let mut remaining = self.count.unwrap_or(u64::MAX);
         loop {
             let next = revisions(&self.bucket, self.key.as_ref(), from);
             let mut page = cx.api.get(&next.with("wait", Some(wait.as_millis())))?;
             for entry in items(&mut page) {
                 cx.printer.event(&entry, || self.line(&entry))?;
-                left -= 1;
-                if left == 0 {
+                remaining -= 1;
+                if remaining == 0 {
                     return Ok(());
                 }
             }
@@ -237,9 +242,9 @@ impl WatchArgs {
 
     fn line(&self, entry: &Value) -> String {
         let field = |name: &str| escape(entry[name].as_str().unwrap_or_default());
-        let at = instant(entry["time_ms"].as_u64().unwrap_or(0));
+        let timestamp = instant(entry["time_ms"].as_u64().unwrap_or(0));
         let revision = &entry["revision"];
         let value = self.format.show(&entry["value"]);
-        format!("{at}  {revision}  {}  {}  {value}\n", field("operation"), field("key"))
+        format!("{timestamp}  {revision}  {}  {}  {value}\n", field("operation"), field("key"))
     }
 }

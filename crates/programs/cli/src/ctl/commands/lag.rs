@@ -117,6 +117,7 @@ fn print(cx: &CommandContext, resource: &Resource, columns: &[Column]) -> CliRes
         items.iter_mut().for_each(mark_upper_bound);
     }
     cx.printer.list(&items, columns)?;
+
     if page["is_partial"] == true {
         cx.printer.note("the list is incomplete: it is too long, or a shard has not answered")?;
     }
@@ -138,12 +139,15 @@ pub(crate) fn show_with_members(
         if let Some(fields) = item.as_object_mut() {
             fields.remove("lag_is_upper_bound");
         }
+
+        // The rows of all nested lists are formatted too.
         let fields = item.as_object_mut().into_iter().flat_map(|fields| fields.values_mut());
         for row in fields.filter_map(Value::as_array_mut).flatten() {
             join_assignment(row);
             mark_upper_bound(row);
         }
     }
+
     cx.print_with_lists(item, &[lists, &[("clients", MEMBERS)]].concat())
 }
 
@@ -157,10 +161,11 @@ fn mark_upper_bound(item: &mut Value) {
 /// Writes an assignment as `orders:0,1 clicks:2`.
 fn join_assignment(member: &mut Value) {
     let Some(streams) = member["assignment"].as_array() else { return };
-    let join = |one: &Value| {
-        let partitions = one["partitions"].as_array().into_iter().flatten().map(Value::to_string);
+    let join = |stream: &Value| {
+        let partitions =
+            stream["partitions"].as_array().into_iter().flatten().map(Value::to_string);
         let partitions = partitions.collect::<Vec<_>>().join(",");
-        format!("{}:{partitions}", one["stream"].as_str().unwrap_or_default())
+        format!("{}:{partitions}", stream["stream"].as_str().unwrap_or_default())
     };
     member["assignment"] = streams.iter().map(join).collect::<Vec<_>>().join(" ").into();
 }

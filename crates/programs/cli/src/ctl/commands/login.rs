@@ -54,17 +54,19 @@ impl SetupArgs {
         let contexts = ContextStore::load()?;
         let name = options.context.as_ref().or(contexts.current.as_ref());
         let client = options.client_of(name.and_then(|name| contexts.by_name.get(name)), None)?;
+
         let password = source.read_new(&user)?;
         let body = json!({ "user": user, "password": password.expose() });
         client.send(Method::POST, &Resource::new(["setup"]), Some(&body)).map_err(|error| {
-            match error.kind == ErrorClass::PermissionDenied {
-                true => error.hint(
-                    "setup works only on the server's machine and while no user exists; \
-                     otherwise log in with `robust-ctl login`",
-                ),
-                false => error,
+            if error.kind != ErrorClass::PermissionDenied {
+                return error;
             }
+            error.hint(
+                "setup works only on the server's machine and while no user exists; \
+                 otherwise log in with `robust-ctl login`",
+            )
         })?;
+
         let login = LoginArgs { user, name: None, expires_in: TOKEN_LIFETIME, password: source };
         login.log_in(options, password)
     }
@@ -85,20 +87,22 @@ impl LoginArgs {
             .or_else(|| options.context.clone())
             .or_else(|| contexts.current.clone())
             .unwrap_or_else(|| DEFAULT.to_owned());
-        let known = contexts.by_name.get(&name);
+
+        let saved_context = contexts.by_name.get(&name);
         let credentials = Credentials::Password { user: self.user.clone(), password };
-        let client = options.client_of(known, Some(credentials))?;
+        let client = options.client_of(saved_context, Some(credentials))?;
         let body = json!({ "name": "robust-ctl", "expires_in": self.expires_in.as_secs() });
         let response = client.send(Method::POST, &Resource::new(["tokens"]), Some(&body))?;
         let token = response.get("token").and_then(Value::as_str);
         let token = token
             .ok_or_else(|| CliError::local("invalid response", "the token field is missing"))?;
+
         let context = Context {
             url: client.url().to_owned(),
             user: Some(self.user.clone()),
             token: Some(Secret::new(token.to_owned())),
             token_id: response.get("id").and_then(Value::as_str).map(str::to_owned),
-            ca: options.ca.clone().or_else(|| known?.ca.clone()),
+            ca: options.ca.clone().or_else(|| saved_context?.ca.clone()),
         };
         let done = format!("logged in as {} to {}", self.user, context.url);
         contexts.by_name.insert(name.clone(), context);
@@ -116,9 +120,16 @@ impl LogoutArgs {
         let name =
             name.ok_or_else(|| CliError::usage("not logged in: there is no current context"))?;
         let context = contexts.by_name.get_mut(&name).ok_or_else(|| context_not_found(&name))?;
+
         context.user = None;
-        let given = context.token.take().zip(context.token_id.take());
-        let deleted = given.map_or(Ok(()), |(token, id)| delete(options, context, token, &id));
+        let token = context.token.take();
+        let token_id = context.token_id.take();
+        let deleted = match (token, token_id) {
+            (Some(token), Some(id)) => delete(options, context, token, &id),
+            (None, _) | (_, None) => Ok(()),
+        };
+
+        // The token is removed locally even if the server has not revoked it.
         contexts.save()?;
         deleted?;
         Printer::new(options.output, false).done(&format!("logged out of context {name}"))

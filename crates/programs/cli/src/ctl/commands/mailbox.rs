@@ -190,6 +190,7 @@ impl SendArgs {
         let Some(payload) = self.body.read()? else {
             return Err(CliError::local("--null", "a mailbox does not store null payloads"));
         };
+
         let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let body = json!({
             "value": content(payload),
@@ -201,10 +202,12 @@ impl SendArgs {
         });
         let messages = Resource::new(["mailboxes", &self.address, "messages"]);
         let sent = cx.api.send(Method::POST, &messages, Some(&body))?;
-        let what = sent["id"]
-            .as_u64()
-            .map_or("a delayed message".to_owned(), |id| format!("message {id}"));
-        cx.printer.outcome(&sent, &format!("sent {what} to mailbox {}", self.address))
+
+        let message = match sent["id"].as_u64() {
+            Some(id) => format!("message {id}"),
+            None => "a delayed message".to_owned(),
+        };
+        cx.printer.outcome(&sent, &format!("sent {message} to mailbox {}", self.address))
     }
 }
 

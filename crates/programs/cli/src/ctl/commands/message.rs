@@ -62,8 +62,10 @@ impl PublishArgs {
             endpoint.publish(&self.to, &payload.unwrap_or_default())?;
             return cx.printer.done(&format!("published to {}", endpoint.server()));
         }
+
+        let target_field = if self.queue { "queue" } else { "subject" };
         let body = json!({
-            if self.queue { "queue" } else { "subject" }: self.to,
+            target_field: self.to,
             "value": payload.map(content),
             "key": self.key.as_ref().map(|key| json!({ "text": key })),
             "headers": headers_json(&self.headers),
@@ -71,6 +73,7 @@ impl PublishArgs {
             "transient": self.transient,
         });
         let response = cx.api.send(Method::POST, &Resource::new(["messages"]), Some(&body))?;
+
         if !cx.printer.is_table() {
             return cx.printer.one(&response);
         }
@@ -108,8 +111,9 @@ impl RequestArgs {
 
     /// Sends the request and prints the reply.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
+        let target_field = if self.queue { "queue" } else { "subject" };
         let body = json!({
-            if self.queue { "queue" } else { "subject" }: self.to,
+            target_field: self.to,
             "value": self.payload.read()?.map(content),
             "headers": headers_json(&self.headers),
             "transient": true,
@@ -117,9 +121,11 @@ impl RequestArgs {
         let resource =
             Resource::new(["messages", "request"]).with("wait", Some(self.wait.as_millis()));
         let reply = cx.api.send(Method::POST, &resource, Some(&body))?;
-        match cx.printer.is_structured() {
-            true => cx.printer.one(&reply),
-            false => cx.printer.text(&(self.format.show(&reply["value"]) + "\n")),
+
+        if cx.printer.is_structured() {
+            cx.printer.one(&reply)
+        } else {
+            cx.printer.text(&(self.format.show(&reply["value"]) + "\n"))
         }
     }
 }
@@ -151,23 +157,24 @@ pub(crate) struct TailArgs {
 impl TailArgs {
     /// Prints messages until `--count` is reached or the process is interrupted.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let mut left = self.count.unwrap_or(u64::MAX);
+        let mut remaining = self.count.unwrap_or(u64::MAX);
         if let Some(protocol) = self.protocol {
             let endpoint = Endpoint::new(protocol, self.address.as_deref(), cx)?;
             return endpoint.subscribe(&self.filter, &mut |payload| {
                 let event = json!({ "value": content(payload.to_vec()) });
                 cx.printer.event(&event, || self.format.show_bytes(payload) + "\n")?;
-                left = left.saturating_sub(1);
-                Ok(left > 0)
+                remaining = remaining.saturating_sub(1);
+                Ok(remaining > 0)
             });
         }
+
         let resource = Resource::new(["messages"])
             .with("filter", Some(&self.filter))
             .with("retained", self.retained.then_some(true));
         cx.api.lines(&resource, &mut |message| {
             cx.printer.event(&message, || self.format.line(&message))?;
-            left = left.saturating_sub(1);
-            Ok(left > 0)
+            remaining = remaining.saturating_sub(1);
+            Ok(remaining > 0)
         })
     }
 }

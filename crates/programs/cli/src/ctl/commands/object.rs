@@ -95,27 +95,29 @@ const OBJECTS: &[Column] = &[
 
 /// Checks a range here, because the server ignores a malformed one and sends the whole object.
 fn byte_range(text: &str) -> Result<String, String> {
-    let is_valid = text.split_once('-').is_some_and(|(first, last)| {
-        let is_end = |first: u64| last.is_empty() || last.parse().is_ok_and(|at: u64| at >= first);
-        first.parse().is_ok_and(is_end)
-    });
-    let range = is_valid.then(|| format!("bytes={text}"));
-    range.ok_or_else(|| "expected a range such as 0-1023 or 4096-".to_owned())
+    if let Some((first, last)) = text.split_once('-')
+        && let Ok(first) = first.parse::<u64>()
+        && (last.is_empty() || last.parse::<u64>().is_ok_and(|last| last >= first))
+    {
+        return Ok(format!("bytes={text}"));
+    }
+    Err("expected a range such as 0-1023 or 4096-".to_owned())
 }
 
 impl BucketCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["buckets", name]);
+        let bucket = |name: &str| Resource::new(["buckets", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["buckets"]), part, BUCKETS),
-            Self::Show { name } => cx.show(&at(name)),
+            Self::Show { name } => cx.show(&bucket(name)),
             Self::Create { name, max_bytes, max_age } => {
                 let ms = max_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
                 let body = json!({ "max_bytes": max_bytes, "max_age_ms": ms });
-                cx.change(Method::PUT, &at(name), Some(&body), &format!("created bucket {name}"))
+                let done = format!("created bucket {name}");
+                cx.change(Method::PUT, &bucket(name), Some(&body), &done)
             }
-            Self::Delete { name } => cx.delete(&at(name), &format!("bucket {name}")),
+            Self::Delete { name } => cx.delete(&bucket(name), &format!("bucket {name}")),
         }
     }
 }
@@ -123,7 +125,9 @@ impl BucketCommand {
 impl ObjectCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |bucket: &str, name: &str| Resource::new(["buckets", bucket, "objects", name]);
+        let object_resource =
+            |bucket: &str, name: &str| Resource::new(["buckets", bucket, "objects", name]);
+
         match self {
             Self::List { bucket, part } => {
                 cx.list(&Resource::new(["buckets", bucket, "objects"]), part, OBJECTS)
@@ -133,13 +137,15 @@ impl ObjectCommand {
                     Some(path) => Box::new(File::open(path).map_err(|error| failed(path, &error))?),
                     None => Box::new(io::stdin().lock()),
                 };
-                let resource = at(bucket, name).with("description", description.as_ref());
+                let resource =
+                    object_resource(bucket, name).with("description", description.as_ref());
                 let object = cx.api.upload(&resource, &mut *content)?;
                 let done = format!("stored object {name} ({} bytes)", object["bytes"]);
                 cx.printer.outcome(&object, &done)
             }
             Self::Get { bucket, name, file, range } => {
-                let mut content = cx.api.download(&at(bucket, name), range.as_deref())?;
+                let mut content =
+                    cx.api.download(&object_resource(bucket, name), range.as_deref())?;
                 let Some(path) = file else {
                     let copied = io::copy(&mut content, &mut io::stdout().lock());
                     return copied.map(drop).map_err(|error| output_failed(&error));
@@ -147,9 +153,10 @@ impl ObjectCommand {
                 let bytes = save(&mut content, path).map_err(|error| failed(path, &error))?;
                 cx.printer.done(&format!("wrote {} ({bytes} bytes)", path.display()))
             }
-            Self::Delete { bucket, name } => {
-                cx.delete(&at(bucket, name), &format!("object {name} of bucket {bucket}"))
-            }
+            Self::Delete { bucket, name } => cx.delete(
+                &object_resource(bucket, name),
+                &format!("object {name} of bucket {bucket}"),
+            ),
         }
     }
 }
@@ -160,9 +167,11 @@ fn failed(path: &Path, error: &io::Error) -> CliError {
 
 /// Writes a file and returns its size. A regular file gets its name only when it is complete.
 fn save(content: &mut dyn Read, path: &Path) -> io::Result<u64> {
+    // A rename would replace a device, a named pipe or a symbolic link instead of writing to it.
     if fs::symlink_metadata(path).is_ok_and(|existing| !existing.is_file()) {
         return io::copy(content, &mut File::create(path)?);
     }
+
     let partial = path.with_added_extension(format!("{}.part", std::process::id()));
     let copied = io::copy(content, &mut File::create_new(&partial)?);
     let saved = copied.and_then(|bytes| fs::rename(&partial, path).map(|()| bytes));

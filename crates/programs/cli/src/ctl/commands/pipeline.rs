@@ -167,85 +167,103 @@ impl ConnectorCommand {
 
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let (name, config, recent) = match self {
-            Self::Rule(command) => return command.run(cx, "connector", CONNECTORS),
+        match self {
+            Self::Rule(command) => command.run(cx, "connector", CONNECTORS),
             Self::Promote { name, force } => {
                 if *force {
                     cx.confirm(&format!(
                         "promote connector {name} without waiting for its records"
                     ))?;
                 }
+
                 let resource = Resource::new(["connectors", name, "promote"]);
                 let body = json!({ "force": force });
                 let done = format!("promoted connector {name}");
-                return wait(cx, || cx.change(Method::POST, &resource, Some(&body), &done));
+                wait(cx, || cx.change(Method::POST, &resource, Some(&body), &done))
             }
             Self::CopySchemas(NameArgs { name }) => {
                 let resource = Resource::new(["connectors", name, "copy-schemas"]);
-                return wait(cx, || {
-                    cx.change(Method::POST, &resource, None::<&()>, "copied the schemas")
-                });
+                wait(cx, || cx.change(Method::POST, &resource, None::<&()>, "copied the schemas"))
             }
-            Self::Test { name, config, recent } => (name, config.as_deref(), recent),
-        };
-        let definition = config.map(|path| definition(path, "connector", name)).transpose()?;
-        let body = json!({ "definition": definition, "recent": recent });
-        let resource = Resource::new(["connectors", name, "test"]);
-        let result = cx.api.send(Method::POST, &resource, Some(&body))?;
-        if cx.printer.is_structured() {
-            cx.printer.one(&result)?;
-        } else if *recent > 0 {
-            cx.printer.list(records_of(&result), OUTPUT)?;
+            Self::Test { name, config, recent } => {
+                test_connector(cx, name, config.as_deref(), *recent)
+            }
         }
-        match result["connection_error"].as_str() {
-            Some(error) => Err(CliError::local(format!("connector {name} cannot connect"), error)),
-            None if cx.printer.is_structured() => Ok(()),
-            None => cx.printer.done(&format!("connector {name} is valid and can connect")),
-        }
+    }
+}
+
+/// Runs `connector test`, which fails if the connector cannot connect.
+fn test_connector(
+    cx: &CommandContext,
+    name: &str,
+    config: Option<&Path>,
+    recent: u32,
+) -> CliResult {
+    let definition = config.map(|path| definition(path, "connector", name)).transpose()?;
+    let body = json!({ "definition": definition, "recent": recent });
+    let resource = Resource::new(["connectors", name, "test"]);
+    let result = cx.api.send(Method::POST, &resource, Some(&body))?;
+
+    if cx.printer.is_structured() {
+        cx.printer.one(&result)?;
+    } else if recent > 0 {
+        cx.printer.list(records_of(&result), OUTPUT)?;
+    }
+
+    match result["connection_error"].as_str() {
+        Some(error) => Err(CliError::local(format!("connector {name} cannot connect"), error)),
+        None if cx.printer.is_structured() => Ok(()),
+        None => cx.printer.done(&format!("connector {name} is valid and can connect")),
     }
 }
 
 impl RuleCommand {
     /// Runs the subcommand. `noun` is `pipeline` or `connector`.
     fn run(&self, cx: &CommandContext, noun: &str, columns: &[Column]) -> CliResult {
-        let all = &format!("{noun}s")[..];
-        let put = |DefinitionArgs { name, config }: &DefinitionArgs, create_only: bool| {
-            let body = json!({ "definition": definition(config, noun, name)?, "create_only": create_only });
-            let done = format!("{} {noun} {name}", if create_only { "created" } else { "saved" });
-            cx.change(Method::PUT, &Resource::new([all, name]), Some(&body), &done)
+        let collection: &str = &format!("{noun}s");
+        let resource_of = |name: &str| Resource::new([collection, name]);
+        let post = |name: &str, action: &str, done: &str| {
+            let resource = Resource::new([collection, name, action]);
+            cx.change(Method::POST, &resource, None::<&()>, &format!("{done} {noun} {name}"))
         };
-        let post = |name: &str, action: &str| {
-            let resource = Resource::new([all, name, action]);
-            cx.change(Method::POST, &resource, None::<&()>, &format!("{action}d {noun} {name}"))
-        };
+
         match self {
-            Self::List(part) => cx.list(&Resource::new([all]), part, columns),
+            Self::List(part) => cx.list(&Resource::new([collection]), part, columns),
             Self::Show(NameArgs { name }) => {
-                let mut status = cx.api.get(&Resource::new([all, name]))?;
-                if let Some(fields) = status.as_object_mut().filter(|_| !cx.printer.is_structured())
+                let mut status = cx.api.get(&resource_of(name))?;
+                // The definition has several lines, which do not fit in a table.
+                if !cx.printer.is_structured()
+                    && let Some(fields) = status.as_object_mut()
                 {
                     fields.remove("definition");
                 }
                 cx.printer.one(&status)
             }
             Self::Export(NameArgs { name }) => {
-                let status = cx.api.get(&Resource::new([all, name]))?;
+                let status = cx.api.get(&resource_of(name))?;
                 let keys = status["definition"].as_str().ok_or_else(|| {
                     CliError::usage(format!("the configuration file defines {noun} {name}"))
                         .hint("`robust-server config show` prints it")
                 })?;
                 cx.printer.value_bytes(format!("[[{noun}]]\n{keys}").as_bytes())
             }
-            Self::Create(arguments) => put(arguments, true),
-            Self::Set(arguments) => put(arguments, false),
-            Self::Pause(NameArgs { name }) => post(name, "pause"),
-            Self::Resume(NameArgs { name }) => post(name, "resume"),
+            Self::Create(arguments) | Self::Set(arguments) => {
+                let DefinitionArgs { name, config } = arguments;
+                let create_only = matches!(self, Self::Create(_));
+                let definition = definition(config, noun, name)?;
+                let body = json!({ "definition": definition, "create_only": create_only });
+
+                let verb = if create_only { "created" } else { "saved" };
+                let done = format!("{verb} {noun} {name}");
+                cx.change(Method::PUT, &resource_of(name), Some(&body), &done)
+            }
+            Self::Pause(NameArgs { name }) => post(name, "pause", "paused"),
+            Self::Resume(NameArgs { name }) => post(name, "resume", "resumed"),
             Self::Replay(NameArgs { name }) => {
-                let done = format!("started to replay the dead letters of {noun} {name}");
-                cx.change(Method::POST, &Resource::new([all, name, "replay"]), None::<&()>, &done)
+                post(name, "replay", "started to replay the dead letters of")
             }
             Self::Delete(NameArgs { name }) => {
-                cx.delete(&Resource::new([all, name]), &format!("{noun} {name}"))
+                cx.delete(&resource_of(name), &format!("{noun} {name}"))
             }
         }
     }
@@ -258,14 +276,18 @@ fn definition(path: &Path, noun: &str, name: &str) -> CliResult<String> {
     let config: toml::Table = read(path)?
         .parse()
         .map_err(|error| CliError::local(format!("failed to parse {file}"), error))?;
+
+    // A file with `from` at its top level contains only the keys of one table.
     if config.contains_key("from") {
         return Ok(config.to_string());
     }
+
     let tables = config.get(noun).and_then(toml::Value::as_array).into_iter().flatten();
     let is_named =
-        |table: &&toml::Table| table.get("name").is_none_or(|own| own.as_str() == Some(name));
-    let found = tables.filter_map(toml::Value::as_table).find(is_named);
-    found
+        |table: &&toml::Table| table.get("name").is_none_or(|value| value.as_str() == Some(name));
+    tables
+        .filter_map(toml::Value::as_table)
+        .find(is_named)
         .map(ToString::to_string)
         .ok_or_else(|| CliError::usage(format!("{file} has no [[{noun}]] with the name {name:?}")))
 }
@@ -288,8 +310,10 @@ impl TestArgs {
                 body["records"] = records.collect::<Result<Value, _>>()?;
             }
         }
+
         let resource = Resource::new(["pipelines", &self.name, "test"]);
         let result = cx.api.send(Method::POST, &resource, Some(&body))?;
+
         if cx.printer.is_structured() {
             return cx.printer.one(&result);
         }
@@ -299,10 +323,12 @@ impl TestArgs {
         cx.printer.note(&format!("{samples} samples, {filtered} filtered, {dropped} dropped"))
     }
 
+    /// Converts the input line with this line number to a sample whose payload is a string.
     fn sample(&self, number: usize, line: &str) -> CliResult<Value> {
         if let Some(subject) = &self.subject {
             return Ok(json!({ "subject": subject, "payload": line }));
         }
+
         let sample = serde_json::from_str::<Value>(line).ok();
         let mut sample =
             sample.filter(|sample| sample.get("payload").is_some()).ok_or_else(|| {
@@ -310,6 +336,7 @@ impl TestArgs {
                     "write {\"subject\": \"a/b\", \"payload\": {\"temp\": 20}}, or use --subject",
                 )
             })?;
+
         if !sample["payload"].is_string() {
             sample["payload"] = sample["payload"].to_string().into();
         }

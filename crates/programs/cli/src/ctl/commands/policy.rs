@@ -48,26 +48,40 @@ const POLICIES: &[Column] =
 /// Parses `KEY=VALUE`. The names of exchanges and routing keys are text even if they are digits.
 pub(super) fn setting(text: &str) -> Result<(String, Value), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as max-length=1000")?;
-    let number =
-        value.parse::<i64>().ok().filter(|_| !key.ends_with("-exchange") && !key.ends_with("-key"));
-    Ok((key.to_owned(), number.map_or_else(|| value.into(), Value::from)))
+    let is_name = key.ends_with("-exchange") || key.ends_with("-key");
+    let value = match value.parse::<i64>() {
+        Ok(number) if !is_name => Value::from(number),
+        Ok(_) | Err(_) => Value::from(value),
+    };
+    Ok((key.to_owned(), value))
 }
 
 impl PolicyCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |id: &PolicyId| {
+        let resource_of = |id: &PolicyId| {
             Resource::new(["policies", if id.operator { "operator" } else { "user" }, &id.name])
         };
+
         match self {
             Self::List(part) => cx.list(&Resource::new(["policies"]), part, POLICIES),
-            Self::Show(id) => cx.show(&at(id)),
+            Self::Show(id) => cx.show(&resource_of(id)),
             Self::Set { id, pattern, settings, apply_to, priority } => {
                 let definition: Map<_, _> = settings.iter().cloned().collect();
-                let body = json!({ "pattern": pattern, "apply_to": apply_to, "priority": priority, "definition": definition });
-                cx.change(Method::PUT, &at(id), Some(&body), &format!("saved policy {}", id.name))
+                let body = json!({
+                    "pattern": pattern,
+                    "apply_to": apply_to,
+                    "priority": priority,
+                    "definition": definition,
+                });
+                cx.change(
+                    Method::PUT,
+                    &resource_of(id),
+                    Some(&body),
+                    &format!("saved policy {}", id.name),
+                )
             }
-            Self::Delete(id) => cx.delete(&at(id), &format!("policy {}", id.name)),
+            Self::Delete(id) => cx.delete(&resource_of(id), &format!("policy {}", id.name)),
         }
     }
 }

@@ -34,20 +34,24 @@ impl ProfileArgs {
         let seconds = self.duration.as_secs().max(1);
         let resource = Resource::new(["profile"]).with("seconds", Some(seconds));
         let mut profile = Value::Null;
+        // The response is a stream of keep-alives, followed by one line with the profile.
         cx.api.lines(&resource, &mut |line| {
             profile = line;
             Ok(false)
         })?;
+
         let stacks = read(&profile);
         if let Some(file) = &self.file {
             let failed = |error| CliError::local(file.display(), error);
             std::fs::write(file, folded(&stacks)).map_err(failed)?;
         }
+
         if !cx.printer.is_table() {
             return cx.printer.one(&profile);
         }
         let samples: u64 = stacks.iter().map(|(samples, _)| samples).sum();
         cx.printer.list(&functions(&stacks, samples), FUNCTIONS)?;
+
         // The server takes 99 samples per second of CPU time.
         #[expect(clippy::cast_precision_loss, reason = "the value is only displayed")]
         let busy = samples as f64 / 0.99 / seconds as f64;
@@ -75,25 +79,40 @@ fn folded(stacks: &[Stack<'_>]) -> String {
     text
 }
 
+/// The samples of one function. The order of the fields is the sort order.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SampleCounts {
+    /// The samples in the function itself.
+    exclusive: u64,
+    /// The samples in the function and its callees.
+    inclusive: u64,
+}
+
 /// Returns the functions with the most samples, ordered by self time and then by total time.
-fn functions(stacks: &[Stack<'_>], samples: u64) -> Vec<Value> {
-    let mut seen: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+fn functions(stacks: &[Stack<'_>], total_samples: u64) -> Vec<Value> {
+    let mut by_function: BTreeMap<&str, SampleCounts> = BTreeMap::new();
     for (samples, calls) in stacks {
+        // The first entry is the name of the thread.
         let functions = calls.get(1..).unwrap_or_default();
         if let Some(innermost) = functions.last() {
-            seen.entry(innermost).or_default().0 += samples;
+            by_function.entry(innermost).or_default().exclusive += samples;
         }
         // A recursive function counts once per stack.
         for function in functions.iter().collect::<BTreeSet<_>>() {
-            seen.entry(function).or_default().1 += samples;
+            by_function.entry(function).or_default().inclusive += samples;
         }
     }
-    let mut seen: Vec<_> = seen.into_iter().collect();
-    seen.sort_by_key(|(_, counts)| std::cmp::Reverse(*counts));
+
+    let mut ranked: Vec<_> = by_function.into_iter().collect();
+    ranked.sort_by_key(|(_, counts)| std::cmp::Reverse(*counts));
+
     #[expect(clippy::cast_precision_loss, reason = "the value is only displayed")]
-    let share = |part: u64| format!("{:.1} %", part as f64 * 100.0 / samples.max(1) as f64);
-    let row = |(function, (own, total)): (&str, (u64, u64))| json!({ "self": share(own), "total": share(total), "function": function });
-    seen.into_iter().take(MAX_FUNCTIONS).map(row).collect()
+    let share = |part: u64| format!("{:.1} %", part as f64 * 100.0 / total_samples.max(1) as f64);
+    let row = |(function, counts): (&str, SampleCounts)| {
+        let SampleCounts { exclusive, inclusive } = counts;
+        json!({ "self": share(exclusive), "total": share(inclusive), "function": function })
+    };
+    ranked.into_iter().take(MAX_FUNCTIONS).map(row).collect()
 }
 
 #[cfg(test)]

@@ -154,7 +154,7 @@ pub(crate) struct NewExchange {
 impl NewExchange {
     fn run(&self, cx: &CommandContext) -> CliResult {
         let name = &self.name;
-        let at = Resource::new(["exchanges", &self.name]);
+        let resource = Resource::new(["exchanges", &self.name]);
         let body = json!({
             "kind": self.kind,
             "durable": !self.transient,
@@ -162,13 +162,15 @@ impl NewExchange {
             "internal": self.internal,
             "arguments": object(&self.arguments),
         });
-        cx.change(Method::PUT, &at, Some(&body), &format!("created exchange {name}"))?;
-        self.bindings.iter().try_for_each(|binding| {
+        cx.change(Method::PUT, &resource, Some(&body), &format!("created exchange {name}"))?;
+
+        for binding in &self.bindings {
             let (queue, key) = binding.split_once('=').unwrap_or((binding, ""));
             let body = json!({ "source": name, "queue": queue, "key": key });
             let done = format!("bound queue {queue} to exchange {name}");
-            cx.change(Method::POST, &Resource::new(["bindings"]), Some(&body), &done)
-        })
+            cx.change(Method::POST, &Resource::new(["bindings"]), Some(&body), &done)?;
+        }
+        Ok(())
     }
 }
 
@@ -299,6 +301,7 @@ fn flatten_dead_letter(message: &mut Value) {
     let history: Vec<_> =
         message["deaths"].as_array().into_iter().flatten().map(describe).collect();
     message["history"] = history.join(", ").into();
+
     message["type"] = message["properties"]["fields"]["type"].clone();
     message["reply_to"] = message["properties"]["reply_to"].clone();
     flatten_ids(message);
@@ -315,6 +318,7 @@ fn print_messages(
             flatten_dead_letter(message);
         }
     }
+
     let has_dead_letters = messages.iter().any(|message| message["returns_to"].is_string());
     cx.printer.list(&messages, if has_dead_letters { DEAD_LETTERS } else { MESSAGES })
 }
@@ -322,10 +326,11 @@ fn print_messages(
 impl QueueCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["queues", name]);
+        let resource_of = |name: &str| Resource::new(["queues", name]);
+
         match self {
             Self::List(part) => cx.list(&Resource::new(["queues"]), part, QUEUES),
-            Self::Show { name } => super::lag::show_with_members(cx, &at(name), &[]),
+            Self::Show { name } => super::lag::show_with_members(cx, &resource_of(name), &[]),
             Self::Create { name, transient, auto_delete, limits, arguments } => {
                 let mut body = json!({
                     "durable": !transient,
@@ -339,23 +344,29 @@ impl QueueCommand {
                 if !arguments.is_empty() {
                     body["arguments"] = object(arguments).into();
                 }
-                cx.change(Method::PUT, &at(name), Some(&body), &format!("created queue {name}"))
+                cx.change(
+                    Method::PUT,
+                    &resource_of(name),
+                    Some(&body),
+                    &format!("created queue {name}"),
+                )
             }
             Self::Set(args) => args.run(cx, "queue"),
             Self::Delete { name, if_unused, if_empty } => {
-                let only = at(name).with("if_unused", if_unused.then_some(true));
-                let only = only.with("if_empty", if_empty.then_some(true));
-                cx.delete(&only, &format!("queue {name}"))
+                let resource = resource_of(name)
+                    .with("if_unused", if_unused.then_some(true))
+                    .with("if_empty", if_empty.then_some(true));
+                cx.delete(&resource, &format!("queue {name}"))
             }
             Self::Purge { name } => {
                 cx.confirm(&format!("delete all messages of queue {name}"))?;
                 cx.purge(&Resource::new(["queues", name, "purge"]), &json!({}), "message")
             }
             Self::Search(args) => {
-                args.run_in(cx, "queues", &|found| print_messages(cx, found, args.format))
+                args.run_in(cx, "queues", &|messages| print_messages(cx, messages, args.format))
             }
             Self::Republish { name, ids, limit, to_queue } => {
-                let ids = Some(ids).filter(|ids| !ids.is_empty());
+                let ids = if ids.is_empty() { None } else { Some(ids) };
                 let body = json!({ "ids": ids, "limit": limit, "to_queue": to_queue });
                 let resource = Resource::new(["queues", name, "republish"]);
                 let result = cx.api.send(Method::POST, &resource, Some(&body))?;
@@ -368,10 +379,12 @@ impl QueueCommand {
 impl ExchangeCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["exchanges", name]);
+        let resource_of = |name: &str| Resource::new(["exchanges", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["exchanges"]), part, EXCHANGES),
-            Self::Show { name } => cx.show_with(&at(name), &[("unroutable_keys", UNROUTABLE)]),
+            Self::Show { name } => {
+                cx.show_with(&resource_of(name), &[("unroutable_keys", UNROUTABLE)])
+            }
             Self::Unroutable => {
                 let traffic = cx.api.get(&Resource::new(["tenant", "traffic"]))?;
                 let keys = traffic["unroutable_keys"].as_array();
@@ -379,7 +392,7 @@ impl ExchangeCommand {
             }
             Self::Create(args) => args.run(cx),
             Self::Set(args) => args.run(cx, "exchange"),
-            Self::Delete { name } => cx.delete(&at(name), &format!("exchange {name}")),
+            Self::Delete { name } => cx.delete(&resource_of(name), &format!("exchange {name}")),
         }
     }
 }
@@ -387,10 +400,12 @@ impl ExchangeCommand {
 impl BindingCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let all = Resource::new(["bindings"]);
+        let bindings = Resource::new(["bindings"]);
+
         match self {
             Self::List { queue, source, part } => {
-                let selected = all.with("queue", queue.as_ref()).with("source", source.as_ref());
+                let selected =
+                    bindings.with("queue", queue.as_ref()).with("source", source.as_ref());
                 cx.list(&selected, part, BINDINGS)
             }
             Self::Create { queue, filter, source: Some(source), to_exchange, arguments } => {
@@ -399,15 +414,17 @@ impl BindingCommand {
                 let arguments = object(arguments);
                 let body =
                     json!({ "source": source, kind: queue, "key": key, "arguments": arguments });
+
                 let done = format!("bound {kind} {queue} to exchange {source}");
-                cx.change(Method::POST, &all, Some(&body), &done)
+                cx.change(Method::POST, &bindings, Some(&body), &done)
             }
             Self::Create { queue, filter, source: None, .. } => {
                 let filter = filter.as_deref().unwrap_or_default();
                 let body = json!({ "queue": queue, "filter": filter });
-                let binding = cx.api.send(Method::POST, &all, Some(&body))?;
-                let filter = binding["filter"].as_str().unwrap_or(filter);
-                cx.printer.done(&format!("bound {filter} to queue {queue}"))
+                let binding = cx.api.send(Method::POST, &bindings, Some(&body))?;
+
+                let stored_filter = binding["filter"].as_str().unwrap_or(filter);
+                cx.printer.done(&format!("bound {stored_filter} to queue {queue}"))
             }
             Self::Delete { id } => {
                 cx.delete(&Resource::new(["bindings", id]), &format!("binding {id}"))

@@ -90,8 +90,10 @@ impl QuotaLimits {
             ("messages_out_per_second", &self.messages_out_per_second),
             ("bytes_out_per_second", &self.bytes_out_per_second),
         ];
+
         for (name, limit) in named {
             match limit {
+                // The argument `none` is parsed as null.
                 Some(Value::Null) => drop(current.remove(name)),
                 Some(limit) => drop(current.insert(name.to_owned(), limit.clone())),
                 None => {}
@@ -103,18 +105,18 @@ impl QuotaLimits {
 impl QuotaCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |id: &str| Resource::new(["quotas", id]);
+        let resource_of = |id: &str| Resource::new(["quotas", id]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["quotas"]), part, QUOTAS),
-            Self::Show { id } => cx.show(&at(id)),
+            Self::Show { id } => cx.show(&resource_of(id)),
             Self::Set { id, limits } => {
-                let quota = cx.api.get(&at(id))?;
+                let quota = cx.api.get(&resource_of(id))?;
                 let mut current = quota["limits"].as_object().cloned().unwrap_or_default();
                 limits.apply_to(&mut current);
                 let done = format!("saved the quota of {id}");
-                cx.change(Method::PUT, &at(id), Some(&current), &done)
+                cx.change(Method::PUT, &resource_of(id), Some(&current), &done)
             }
-            Self::Delete { id } => cx.delete(&at(id), &format!("the quota of {id}")),
+            Self::Delete { id } => cx.delete(&resource_of(id), &format!("the quota of {id}")),
         }
     }
 }

@@ -58,31 +58,34 @@ const WAIT: Duration = Duration::from_secs(15);
 impl RecordsArgs {
     /// Prints the records.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |offset| {
+        let page_at = |offset| {
             Resource::new(["streams", &self.stream, "records"])
                 .with("partition", Some(self.partition))
                 .with("offset", offset)
         };
-        let first = at(self.offset).with("time", self.time).with("last", self.last);
+        let first = page_at(self.offset).with("time", self.time).with("last", self.last);
         let mut page = cx.api.get(&first.with("limit", self.limit))?;
-        let mut left = self.limit.map_or(usize::MAX, |limit| limit as usize);
+
+        let mut remaining = self.limit.map_or(usize::MAX, |limit| limit as usize);
         if !self.follow {
             let mut records = items(&mut page);
-            records.truncate(left);
+            records.truncate(remaining);
             return print_records(cx, &records, self.format);
         }
+
         loop {
-            for record in items(&mut page).into_iter().take(left) {
+            for record in items(&mut page).into_iter().take(remaining) {
                 cx.printer.event(&record, || self.format.line(&record))?;
-                left -= 1;
+                remaining -= 1;
             }
-            if left == 0 {
+            if remaining == 0 {
                 return Ok(());
             }
+
             let next = page.get("next").and_then(Value::as_u64);
             // The long poll must return before the request times out.
             let wait = WAIT.min(cx.api.timeout() / 2).as_millis();
-            page = cx.api.get(&at(next).with("wait", Some(wait)))?;
+            page = cx.api.get(&page_at(next).with("wait", Some(wait)))?;
         }
     }
 }
@@ -96,21 +99,25 @@ pub(super) fn print_records(
     if cx.printer.is_structured() {
         return cx.printer.list(items, COLUMNS);
     }
-    let shown = items.iter().map(|record| {
-        let mut shown = record.clone();
-        for name in ["key", "value"] {
-            shown[name] = format.cell(&record[name]);
-        }
-        flatten_ids(&mut shown);
-        let failure = &record["properties"]["failure"];
-        for (column, field) in [("failed_in", "name"), ("origin", "origin"), ("reason", "reason")] {
-            shown[column] = failure[field].clone();
-        }
-        shown
-    });
-    let shown: Vec<_> = shown.collect();
-    let has_dead_letters = shown.iter().any(|record| !record["failed_in"].is_null());
-    cx.printer.list(&shown, if has_dead_letters { DEAD_LETTERS } else { COLUMNS })
+
+    let rows: Vec<_> = items.iter().map(|record| table_row(record, format)).collect();
+    let has_dead_letters = rows.iter().any(|row| !row["failed_in"].is_null());
+    cx.printer.list(&rows, if has_dead_letters { DEAD_LETTERS } else { COLUMNS })
+}
+
+/// Prepares a record for the columns of [`COLUMNS`] and [`DEAD_LETTERS`].
+fn table_row(record: &Value, format: PayloadFormat) -> Value {
+    let mut row = record.clone();
+    for name in ["key", "value"] {
+        row[name] = format.cell(&record[name]);
+    }
+    flatten_ids(&mut row);
+
+    let failure = &record["properties"]["failure"];
+    for (column, field) in [("failed_in", "name"), ("origin", "origin"), ("reason", "reason")] {
+        row[column] = failure[field].clone();
+    }
+    row
 }
 
 /// Copies the ids of a message from its properties to fields that a table can show.

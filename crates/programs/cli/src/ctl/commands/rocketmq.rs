@@ -51,22 +51,23 @@ const POSITIONS: &[Column] = &[
 impl GroupCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["rocketmq", "groups", name]);
+        let resource_of = |name: &str| Resource::new(["rocketmq", "groups", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["rocketmq", "groups"]), part, GROUPS),
             Self::Show { name } => {
-                super::lag::show_with_members(cx, &at(name), &[("positions", POSITIONS)])
+                super::lag::show_with_members(cx, &resource_of(name), &[("positions", POSITIONS)])
             }
             Self::Set { name, fifo, max_retries, retry_delays } => {
                 let ms = |delay: &Duration| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
                 let delays =
-                    retry_delays.as_ref().map(|all| all.iter().map(ms).collect::<Vec<_>>());
+                    retry_delays.as_ref().map(|delays| delays.iter().map(ms).collect::<Vec<_>>());
                 let body =
                     json!({ "fifo": fifo, "max_retries": max_retries, "retry_delays_ms": delays });
-                let group = cx.api.send(Method::PUT, &at(name), Some(&body))?;
+
+                let group = cx.api.send(Method::PUT, &resource_of(name), Some(&body))?;
                 cx.printer.outcome(&group, &format!("set group {name}"))
             }
-            Self::Delete { name } => cx.delete(&at(name), &format!("group {name}")),
+            Self::Delete { name } => cx.delete(&resource_of(name), &format!("group {name}")),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `robust-ctl schema`: the subjects of the schema registry.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anstyle::{AnsiColor, Style};
 
@@ -69,6 +69,7 @@ fn resource(name: &str, version: Option<u32>) -> Resource {
     Resource::new(["schemas", name]).with("version", version)
 }
 
+/// Formats a line of a schema for a terminal.
 fn line(text: &str) -> String {
     escape(&text.replace('\t', "    ")) + "\n"
 }
@@ -83,17 +84,42 @@ fn marked(compared: &Value) -> String {
     format!("{style}{mark}{}{style:#}", line(compared["text"].as_str().unwrap_or_default()))
 }
 
+/// Registers the schema in `file`. Without a `kind`, the file's extension gives the format.
+fn register(cx: &CommandContext, name: &str, file: &Path, kind: Option<&str>) -> CliResult {
+    let extension = file.extension().and_then(|extension| extension.to_str());
+    let format = match (kind, extension) {
+        (Some(kind), _) => kind,
+        (None, Some("avsc")) => "avro",
+        (None, Some("json")) => "json",
+        (None, Some("proto")) => "protobuf",
+        (None, _) => {
+            let text = format!("the format of {} is unknown", file.display());
+            return Err(CliError::usage(text).hint("name it with --type"));
+        }
+    };
+
+    let schema =
+        std::fs::read_to_string(file).map_err(|error| CliError::local(file.display(), error))?;
+    let body = json!({ "format": format, "schema": schema });
+    let stored = cx.api.send(Method::POST, &resource(name, None), Some(&body))?;
+
+    let version = &stored["version"];
+    let id = &stored["id"];
+    cx.printer.outcome(&stored, &format!("registered version {version} of {name} with id {id}"))
+}
+
 impl SchemaCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["schemas"]), part, SUBJECTS),
             Self::Show { name, number } => {
-                let found = cx.api.get(&resource(name, *number))?;
+                let version = cx.api.get(&resource(name, *number))?;
                 if cx.printer.is_structured() {
-                    return cx.printer.one(&found);
+                    return cx.printer.one(&version);
                 }
-                let schema = found["formatted"].as_str().or(found["schema"].as_str());
+
+                let schema = version["formatted"].as_str().or(version["schema"].as_str());
                 cx.printer.text(&schema.unwrap_or_default().lines().map(line).collect::<String>())
             }
             Self::Diff { name, from, to } => {
@@ -102,33 +128,14 @@ impl SchemaCommand {
                 if cx.printer.is_structured() {
                     return cx.printer.one(&diff);
                 }
+
                 let lines: String =
                     diff["lines"].as_array().into_iter().flatten().map(marked).collect();
                 let from = &diff["from"];
                 let to = &diff["to"];
                 cx.printer.text(&format!("--- version {from}\n+++ version {to}\n{lines}"))
             }
-            Self::Register { name, file, kind } => {
-                let format = match (kind, file.extension().and_then(|extension| extension.to_str()))
-                {
-                    (Some(kind), _) => kind.as_str(),
-                    (None, Some("avsc")) => "avro",
-                    (None, Some("json")) => "json",
-                    (None, Some("proto")) => "protobuf",
-                    (None, _) => {
-                        let text = format!("the format of {} is unknown", file.display());
-                        return Err(CliError::usage(text).hint("name it with --type"));
-                    }
-                };
-                let schema = std::fs::read_to_string(file);
-                let schema = schema.map_err(|error| CliError::local(file.display(), error))?;
-                let body = json!({ "format": format, "schema": schema });
-                let stored = cx.api.send(Method::POST, &resource(name, None), Some(&body))?;
-                let version = &stored["version"];
-                let id = &stored["id"];
-                let done = format!("registered version {version} of {name} with id {id}");
-                cx.printer.outcome(&stored, &done)
-            }
+            Self::Register { name, file, kind } => register(cx, name, file, kind.as_deref()),
             Self::Set { name, compatibility } => {
                 let body = json!({ "compatibility": compatibility });
                 let done = format!("changed schema {name}");

@@ -73,11 +73,13 @@ struct Totals {
 
 impl SearchArgs {
     fn request(&self) -> Search {
-        let header = |header: &String| {
-            let (name, value) = header.split_once('=').unzip();
-            let value = value.map(|value| Content::Text(value.to_owned()));
-            Header { name: name.unwrap_or(header).to_owned(), value }
+        let header = |argument: &String| match argument.split_once('=') {
+            Some((name, value)) => {
+                Header { name: name.to_owned(), value: Some(Content::Text(value.to_owned())) }
+            }
+            None => Header { name: argument.clone(), value: None },
         };
+
         Search {
             key: self.key.clone().map(Content::Text),
             id: self.id.clone(),
@@ -101,19 +103,24 @@ impl SearchArgs {
         while wanted > 0 {
             request.limit = Some(wanted.min(SEARCH_LIMIT_MAX));
             let mut step = cx.api.send(Method::POST, &resource, Some(&request))?;
-            let found = items(&mut step);
+
+            let matches = items(&mut step);
+            wanted = wanted.saturating_sub(u32::try_from(matches.len()).unwrap_or(u32::MAX));
+            totals.matches.extend(matches);
+
             let number = |name: &str| step[name].as_u64().unwrap_or(0);
-            wanted = wanted.saturating_sub(u32::try_from(found.len()).unwrap_or(u32::MAX));
-            totals.matches.extend(found);
             totals.scanned += number("scanned");
             totals.withheld += number("withheld");
             totals.failures += number("expression_failures");
-            let reason = || step["expression_error"].as_str().map(str::to_owned);
-            totals.reason = totals.reason.take().or_else(reason);
+            if totals.reason.is_none() {
+                totals.reason = step["expression_error"].as_str().map(str::to_owned);
+            }
+
             request.after = step["next"].as_str().map(str::to_owned);
             if request.after.is_none() {
                 return Ok(true);
             }
+
             let scanned = totals.scanned;
             let found = totals.matches.len();
             let percent = 100 * scanned / scanned.saturating_add(number("remaining")).max(1);
@@ -143,6 +150,7 @@ impl SearchArgs {
         let mut totals = Totals::default();
         let result = self.search(cx, list, &mut totals);
         show_progress("");
+
         let Totals { matches, scanned, withheld, failures, reason } = totals;
         if result.is_ok() || !matches.is_empty() {
             print(matches)?;
@@ -153,13 +161,14 @@ impl SearchArgs {
         if withheld > 0 {
             cx.printer.note(&format!("an open transaction hides the newest {withheld} records"))?;
         }
-        match result? {
-            true if cx.printer.is_table() => {
-                cx.printer.note(&format!("examined {scanned} records"))
-            }
-            true => Ok(()),
-            false => cx.printer.note("the search is incomplete: raise --limit to find more"),
+
+        let is_complete = result?;
+        if !is_complete {
+            cx.printer.note("the search is incomplete: raise --limit to find more")?;
+        } else if cx.printer.is_table() {
+            cx.printer.note(&format!("examined {scanned} records"))?;
         }
+        Ok(())
     }
 
     fn format_match(&self, record: &mut Value) {
@@ -208,6 +217,7 @@ impl ConsumedByArgs {
             .with("consumer", self.consumer.as_ref());
         let mut page = cx.api.get(&resource)?;
         cx.printer.list(&items(&mut page), COLUMNS)?;
+
         match page["truncated"] == true {
             true => cx.printer.note("some consumers are missing: select one with --consumer"),
             false => Ok(()),

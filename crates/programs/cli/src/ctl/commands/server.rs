@@ -47,15 +47,16 @@ pub(crate) struct MetricsArgs {
 /// Prints the client and server versions.
 pub(crate) fn version(cx: &CommandContext) -> CliResult {
     let server = cx.api.get(&Resource::new(["version"]))?;
-    let own = json!({ "name": "robust-ctl", "version": env!("CARGO_PKG_VERSION") });
+    let client = json!({ "name": "robust-ctl", "version": env!("CARGO_PKG_VERSION") });
     if cx.printer.is_structured() {
-        return cx.printer.one(&json!({ "client": own, "server": server }));
+        return cx.printer.one(&json!({ "client": client, "server": server }));
     }
+
     let line = |program: &Value| {
         let text = |field| program.get(field).and_then(Value::as_str).unwrap_or("?").to_owned();
         format!("{} {}", text("name"), text("version"))
     };
-    cx.printer.text(&format!("{}\n{}\n", line(&own), line(&server)))
+    cx.printer.text(&format!("{}\n{}\n", line(&client), line(&server)))
 }
 
 /// Prints the server's status, and fails if the server is not ready.
@@ -64,6 +65,7 @@ pub(crate) fn status(cx: &CommandContext) -> CliResult {
     let health: Value = serde_json::from_str(&health).unwrap_or_default();
     let version = cx.api.get(&Resource::new(["version"]))?;
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
+
     let mut summary = json!({
         "server": cx.api.url(),
         "version": version.get("version"),
@@ -81,6 +83,7 @@ pub(crate) fn status(cx: &CommandContext) -> CliResult {
         summary["missing_nodes"] = missing.into();
     }
     cx.printer.one_ordered(&summary, &["status", "reason", "server", "version"])?;
+
     if code == 200 {
         return Ok(());
     }

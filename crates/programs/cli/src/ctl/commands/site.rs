@@ -73,8 +73,9 @@ const GROUPS: &[Column] = &[text("name"), text("sites"), text("version"), text("
 impl SiteCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["sites", name]);
-        let group_at = |name: &str| Resource::new(["site-groups", name]);
+        let resource_of = |name: &str| Resource::new(["sites", name]);
+        let group_resource_of = |name: &str| Resource::new(["site-groups", name]);
+
         match self {
             Self::List { state, settings, part } => {
                 let sites = Resource::new(["sites"])
@@ -88,14 +89,14 @@ impl SiteCommand {
                 })?;
                 let body = json!({ "sites": sites, "settings": settings });
                 let done = format!("saved site group {group}");
-                cx.change(Method::PUT, &group_at(group), Some(&body), &done)
+                cx.change(Method::PUT, &group_resource_of(group), Some(&body), &done)
             }
             Self::Groups(part) => cx.list(&Resource::new(["site-groups"]), part, GROUPS),
             Self::DeleteGroup { group } => {
-                cx.delete(&group_at(group), &format!("site group {group}"))
+                cx.delete(&group_resource_of(group), &format!("site group {group}"))
             }
-            Self::Show { name } => cx.show(&at(name)),
-            Self::Delete { name } => cx.delete(&at(name), &format!("site {name}")),
+            Self::Show { name } => cx.show(&resource_of(name)),
+            Self::Delete { name } => cx.delete(&resource_of(name), &format!("site {name}")),
         }
     }
 }

@@ -197,21 +197,35 @@ const MOVES: &[Column] = &[
 impl StreamCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["streams", name]);
+        let resource_of = |name: &str| Resource::new(["streams", name]);
+
         match self {
             Self::List(part) => cx.list(&Resource::new(["streams"]), part, COLUMNS),
-            Self::Show { name } => cx.show_with(&at(name), &[("partition_details", PARTITIONS)]),
+            Self::Show { name } => {
+                cx.show_with(&resource_of(name), &[("partition_details", PARTITIONS)])
+            }
             Self::Subjects { name } => {
                 cx.show_with(&Resource::new(["streams", name, "subjects"]), &[("items", SUBJECTS)])
             }
-            Self::Create { name, filters, partitions, durability, settings } => {
+            Self::Create {
+                name,
+                filters,
+                partitions,
+                durability,
+                settings: SettingArgs(settings),
+            } => {
                 let body = json!({
                     "filters": filters,
                     "partitions": partitions,
                     "durability": durability,
-                    "settings": settings.0,
+                    "settings": settings,
                 });
-                cx.change(Method::PUT, &at(name), Some(&body), &format!("created stream {name}"))
+                cx.change(
+                    Method::PUT,
+                    &resource_of(name),
+                    Some(&body),
+                    &format!("created stream {name}"),
+                )
             }
             Self::CreateView { name, filter } => {
                 let view = Resource::new(["views", name]);
@@ -221,13 +235,14 @@ impl StreamCommand {
             Self::Produce(args) => args.run(cx),
             Self::Consume(args) => args.run(cx),
             Self::Republish(args) => args.run(cx),
-            Self::Alter { name, settings } => {
-                if settings.0.is_empty() {
+            Self::Alter { name, settings: SettingArgs(settings) } => {
+                if settings.is_empty() {
                     return Err(CliError::usage(format!("no settings given for stream {name}"))
                         .hint("pass at least one setting, such as --max-age 7d"));
                 }
+
                 let done = format!("updated stream {name}");
-                cx.change(Method::PATCH, &at(name), Some(&settings.0), &done)
+                cx.change(Method::PATCH, &resource_of(name), Some(settings), &done)
             }
             Self::Move { name, partition, to } => {
                 let body = json!({ "partition": partition, "shard": to });
@@ -236,10 +251,17 @@ impl StreamCommand {
                 cx.change(Method::POST, &resource, Some(&body), &done)
             }
             Self::Moves(part) => cx.list(&Resource::new(["moves"]), part, MOVES),
-            Self::Delete { name } => cx.delete(&at(name), &format!("stream {name}")),
+            Self::Delete { name } => cx.delete(&resource_of(name), &format!("stream {name}")),
             Self::Purge { name, partition, below, filter, keep, lost } => {
                 cx.confirm(&format!("permanently delete records of stream {name}"))?;
-                let body = json!({ "partition": partition, "below": below, "filter": filter, "keep": keep, "lost": lost });
+
+                let body = json!({
+                    "partition": partition,
+                    "below": below,
+                    "filter": filter,
+                    "keep": keep,
+                    "lost": lost,
+                });
                 cx.purge(&Resource::new(["streams", name, "purge"]), &body, "record")
             }
         }

@@ -150,6 +150,7 @@ impl RetainedCommand {
             Self::Delete { subject } => {
                 let name = mqtt_spelling(subject);
                 cx.confirm(&format!("delete the retained message of {name}"))?;
+
                 // As in MQTT, a retained message with an empty payload deletes the stored one.
                 let body = json!({ "subject": subject, "value": { "text": "" }, "retain": true });
                 let done = format!("deleted the retained message of {name}");

@@ -107,7 +107,8 @@ const IMPORTS: &[Column] = &[
 impl TenantCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        let at = |name: &str| Resource::new(["tenants", name]);
+        let resource_of = |name: &str| Resource::new(["tenants", name]);
+
         match self {
             Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),
             Self::Usage(part) => cx.list(&Resource::new(["usage"]), part, USAGE),
@@ -123,10 +124,10 @@ impl TenantCommand {
                 cx.show_item(&Resource::new(["tenants"]), "tenant", text("name"), name)
             }
             Self::Create { name, shard } => {
-                let resource = at(name).with("shard", *shard);
+                let resource = resource_of(name).with("shard", *shard);
                 cx.change(Method::PUT, &resource, None::<&()>, &format!("created tenant {name}"))
             }
-            Self::Delete { name } => cx.delete(&at(name), &format!("tenant {name}")),
+            Self::Delete { name } => cx.delete(&resource_of(name), &format!("tenant {name}")),
         }
     }
 }

@@ -41,10 +41,12 @@ pub(crate) fn run(cx: &CommandContext) -> CliResult {
         return Err(CliError::usage("top needs a terminal")
             .hint("use `robust-ctl status --watch` or `robust-ctl metrics` instead"));
     }
+
     let interval = cx.watch_interval().unwrap_or(DEFAULT_INTERVAL);
     // Fetch once before switching screens, so that an early error stays visible.
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
     let mut view = Dashboard { at: Instant::now(), metrics, before: None, error: None };
+
     let mut terminal = ratatui::init();
     let outcome = loop {
         if let Err(error) = terminal.draw(|frame| view.draw(frame, cx.api.url())) {
@@ -56,6 +58,7 @@ pub(crate) fn run(cx: &CommandContext) -> CliResult {
             Err(error) => break Err(error),
         }
     };
+
     ratatui::restore();
     outcome.map_err(|error| CliError::local("terminal error", error))
 }
@@ -111,6 +114,7 @@ impl Dashboard {
                 .areas(frame.area());
         frame.render_widget(Paragraph::new(self.head(url)), head);
         frame.render_widget(self.protocols(), protocols);
+
         let halves = [Constraint::Percentage(50), Constraint::Percentage(50)];
         let [queues, readers] = Layout::horizontal(halves).areas(lists);
         let longest = self.highest("queue_messages_ready", &["queue"]);
@@ -119,13 +123,15 @@ impl Dashboard {
         frame.render_widget(ranking("highest consumer lag", "RECORDS", lagging), readers);
     }
 
+    /// Returns the three lines at the top: the state of the server, its totals and its alarms.
     fn head(&self, url: &str) -> Vec<Line<'static>> {
         let metrics = &self.metrics;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let nodes = metrics.nodes();
         let missing = metrics.missing_nodes();
         let started = nodes.iter().map(|(_, node)| node.count("process_start_time_seconds")).min();
-        let up = now.as_secs().saturating_sub(started.unwrap_or_default());
+        let uptime_secs = now.as_secs().saturating_sub(started.unwrap_or_default());
+
         let count = nodes.len() + missing.len();
         let state = match (&self.error, metrics.count("ready")) {
             (Some(failure), _) => escape(failure).red(),
@@ -134,45 +140,50 @@ impl Dashboard {
             (None, ready) if ready == count as u64 => format!("{count} nodes ready").green(),
             (None, ready) => format!("{ready} of {count} nodes ready").yellow(),
         };
-        let alarms: Vec<_> =
-            metrics.by_label("alarm", "alarm").into_iter().filter(|a| a.1 > 0.0).collect();
-        let alarms = alarms.iter().map(|(name, _)| escape(name)).collect::<Vec<_>>().join(", ");
-        vec![
-            Line::from(vec![
-                format!("{url}  ").bold(),
-                state,
-                format!("  up {}", duration(up * 1000)).into(),
-                match missing.is_empty() {
-                    true => "".into(),
-                    false => format!("  no answer from {}", escape(&missing.join(", "))).red(),
-                },
-            ]),
-            Line::from(format!(
-                "connections {}  sessions {}  streams {}  queues {}  memory {}  disk {}",
-                metrics.count("connections"),
-                metrics.count("broker_sessions"),
-                metrics.count("broker_streams"),
-                metrics.count("broker_queues"),
-                size(metrics.count("process_resident_memory_bytes")),
-                size(metrics.count("storage_disk_bytes")),
-            )),
-            if alarms.is_empty() {
-                "press q to quit".to_owned().dim().into()
-            } else {
-                format!("alarms: {alarms}").red().into()
-            },
-        ]
+        let mut status = vec![
+            format!("{url}  ").bold(),
+            state,
+            format!("  up {}", duration(uptime_secs * 1000)).into(),
+        ];
+        if !missing.is_empty() {
+            status.push(format!("  no answer from {}", escape(&missing.join(", "))).red());
+        }
+
+        let totals = format!(
+            "connections {}  sessions {}  streams {}  queues {}  memory {}  disk {}",
+            metrics.count("connections"),
+            metrics.count("broker_sessions"),
+            metrics.count("broker_streams"),
+            metrics.count("broker_queues"),
+            size(metrics.count("process_resident_memory_bytes")),
+            size(metrics.count("storage_disk_bytes")),
+        );
+        vec![Line::from(status), Line::from(totals), self.alarm_line()]
     }
 
+    /// Returns the raised alarms, or a usage hint if there are none.
+    fn alarm_line(&self) -> Line<'static> {
+        let gauges = self.metrics.by_label("alarm", "alarm");
+        let raised = gauges.into_iter().filter(|(_, value)| *value > 0.0);
+        let alarms = raised.map(|(name, _)| escape(&name)).collect::<Vec<_>>().join(", ");
+        if alarms.is_empty() {
+            "press q to quit".to_owned().dim().into()
+        } else {
+            format!("alarms: {alarms}").red().into()
+        }
+    }
+
+    /// Returns a table with the open connections and the [`RATES`] of each protocol.
     fn protocols(&self) -> Table<'static> {
         let connections = by_protocol(self.metrics.by_label("connections", "protocol"));
         let rates = RATES.map(|(_, family, _)| by_protocol(self.rates(family, "protocol")));
         let names: BTreeSet<_> = connections.keys().cloned().collect();
+
         let rows = names.into_iter().map(|name| {
             let open = connections.get(&name).copied().unwrap_or(0.0);
             let mut cells = vec![Cell::from(escape(&name)), Cell::from(format!("{open:.0}"))];
-            for (rates, (_, _, is_bytes)) in rates.iter().zip(RATES) {
-                cells.push(Cell::from(match rates.get(&name) {
+            for (column, (_, _, is_bytes)) in rates.iter().zip(RATES) {
+                cells.push(Cell::from(match column.get(&name) {
                     None => "-".to_owned(),
                     Some(rate) if is_bytes => size(rate.max(0.0) as u64),
                     Some(rate) => format!("{rate:.0}"),
@@ -180,6 +191,7 @@ impl Dashboard {
             }
             Row::new(cells)
         });
+
         let titles = ["PROTOCOL", "OPEN"].into_iter().chain(RATES.map(|(title, ..)| title));
         Table::new(rows, [Constraint::Fill(1); 6])
             .header(Row::new(titles).style(title_style()))
@@ -195,9 +207,9 @@ impl Dashboard {
             let names = labels.iter().filter_map(|label| sample.label(label));
             (names.map(escape).collect::<Vec<_>>().join(" "), sample.value)
         });
-        let mut all: Vec<_> = named.filter(|(_, value)| *value > 0.0).collect();
-        all.sort_by(|one, other| other.1.total_cmp(&one.1));
-        all
+        let mut ranked: Vec<_> = named.filter(|(_, value)| *value > 0.0).collect();
+        ranked.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+        ranked
     }
 }
 

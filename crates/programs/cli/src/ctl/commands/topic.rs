@@ -48,33 +48,40 @@ pub(crate) struct ProduceArgs {
 impl ProduceArgs {
     /// Writes the records and prints their positions.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
-        if !self.values.is_empty() {
-            let records: Vec<_> = self.values.iter().map(|it| self.record(it.as_bytes())).collect();
-            return records.chunks(BATCH_RECORDS).try_for_each(|batch| self.send(cx, batch));
+        if self.values.is_empty() {
+            return self.send_standard_input(cx);
         }
+        let records: Vec<_> =
+            self.values.iter().map(|value| self.record(value.as_bytes())).collect();
+        records.chunks(BATCH_RECORDS).try_for_each(|batch| self.send(cx, batch))
+    }
+
+    /// Writes each line of standard input as a record.
+    fn send_standard_input(&self, cx: &CommandContext) -> CliResult {
         let mut input = BufReader::with_capacity(BATCH_BYTES, io::stdin().lock());
         let mut batch = Vec::new();
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         let mut line = Vec::new();
         loop {
             line.clear();
-            let read = input.read_until(b'\n', &mut line);
-            let read =
-                read.map_err(|error| CliError::local("failed to read standard input", error))?;
-            if read > 0 {
+            let line_bytes = input
+                .read_until(b'\n', &mut line)
+                .map_err(|error| CliError::local("failed to read standard input", error))?;
+            let is_end = line_bytes == 0;
+            if !is_end {
                 let text = line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n"));
                 batch.push(self.record(text.unwrap_or(&line)));
-                bytes += read;
+                batch_bytes += line_bytes;
             }
+
             // A line must not wait for further input.
             let would_wait = !input.buffer().contains(&b'\n');
-            if !batch.is_empty()
-                && (would_wait || batch.len() == BATCH_RECORDS || bytes >= BATCH_BYTES)
-            {
+            let is_full = batch.len() == BATCH_RECORDS || batch_bytes >= BATCH_BYTES;
+            if !batch.is_empty() && (would_wait || is_full) {
                 self.send(cx, &std::mem::take(&mut batch))?;
-                bytes = 0;
+                batch_bytes = 0;
             }
-            if read == 0 {
+            if is_end {
                 return Ok(());
             }
         }
@@ -82,8 +89,9 @@ impl ProduceArgs {
 
     fn record(&self, line: &[u8]) -> Value {
         let split = self.key_separator.map(String::from).and_then(|separator| {
-            let at = line.windows(separator.len()).position(|it| it == separator.as_bytes())?;
-            Some((Some(&line[..at]), &line[at + separator.len()..]))
+            let key_end =
+                line.windows(separator.len()).position(|part| part == separator.as_bytes())?;
+            Some((Some(&line[..key_end]), &line[key_end + separator.len()..]))
         });
         let (key, value) = split.unwrap_or((self.key.as_deref().map(str::as_bytes), line));
         json!({
@@ -99,11 +107,14 @@ impl ProduceArgs {
         let resource = Resource::new(["streams", &self.name, "records"]);
         let body = json!({ "records": records });
         let mut response = cx.api.send(Method::POST, &resource, Some(&body))?;
-        items(&mut response).iter().try_for_each(|at| {
-            let partition = &at["partition"];
-            let offset = &at["offset"];
-            cx.printer.event(at, || format!("stored in partition {partition} at offset {offset}\n"))
-        })
+
+        for position in items(&mut response) {
+            let partition = &position["partition"];
+            let offset = &position["offset"];
+            let line = || format!("stored in partition {partition} at offset {offset}\n");
+            cx.printer.event(&position, line)?;
+        }
+        Ok(())
     }
 }
 
@@ -149,13 +160,15 @@ impl ConsumeArgs {
     /// Prints the records of all partitions, merged by their time. No group position changes.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let mut cursors = Vec::new();
-        let mut left = self.limit.unwrap_or(u64::MAX);
+        let mut remaining = self.limit.unwrap_or(u64::MAX);
         loop {
             self.refresh(cx, &mut cursors)?;
-            let page = (BUFFERED_RECORDS / cursors.len().max(1) as u64).clamp(1, PAGE_RECORDS);
-            while left > 0 {
+            let page_size = (BUFFERED_RECORDS / cursors.len().max(1) as u64).clamp(1, PAGE_RECORDS);
+
+            while remaining > 0 {
+                // The oldest record is known only when each partition has its next one buffered.
                 for cursor in &mut cursors {
-                    self.fill(cx, cursor, page.min(left))?;
+                    self.fill(cx, cursor, page_size.min(remaining))?;
                 }
                 let heads = cursors.iter_mut().filter(|cursor| !cursor.buffered.is_empty());
                 let oldest = heads.min_by_key(|cursor| cursor.buffered[0]["time_ms"].as_i64());
@@ -163,9 +176,11 @@ impl ConsumeArgs {
                     break;
                 };
                 cx.printer.event(&record, || self.line(&record))?;
-                left -= 1;
+                remaining -= 1;
             }
-            if left == 0 || !(self.follow || self.new) {
+
+            let is_following = self.follow || self.new;
+            if remaining == 0 || !is_following {
                 return Ok(());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -175,49 +190,61 @@ impl ConsumeArgs {
     /// Reads the end of each partition, and adds a cursor for each new one.
     fn refresh(&self, cx: &CommandContext, cursors: &mut Vec<Cursor>) -> CliResult {
         let stream = cx.api.get(&Resource::new(["streams", &self.name]))?;
-        let all = stream["partition_details"].as_array().into_iter().flatten();
-        let selected = all.filter(|it| self.partition.is_none_or(|only| it["partition"] == only));
-        let is_first = cursors.is_empty();
+        let partitions = stream["partition_details"].as_array().into_iter().flatten();
+        let selected = partitions
+            .filter(|details| self.partition.is_none_or(|only| details["partition"] == only));
+
+        let is_first_round = cursors.is_empty();
         for (index, details) in selected.enumerate() {
             let [partition, start, end] = ["partition", "start_offset", "end_offset"]
                 .map(|field| details[field].as_u64().unwrap_or(0));
             if let Some(cursor) = cursors.get_mut(index) {
+                // Retention can have removed the records at the cursor.
                 cursor.next = cursor.next.map(|next| next.max(start));
                 cursor.end = end;
                 continue;
             }
-            let next = match self.time {
-                _ if !is_first => Some(start),
-                Some(_) => None,
-                None if self.new => Some(end),
-                None => Some(self.offset.unwrap_or(0).max(start)),
+
+            let next = if !is_first_round {
+                // The partition was added while following, so all its records are new.
+                Some(start)
+            } else if self.time.is_some() {
+                None
+            } else if self.new {
+                Some(end)
+            } else {
+                Some(self.offset.unwrap_or(0).max(start))
             };
             cursors.push(Cursor { partition, next, end, buffered: VecDeque::new() });
         }
-        match self.partition.filter(|_| cursors.is_empty()) {
-            Some(only) => Err(CliError::new(
-                ErrorClass::NotFound,
-                format!("partition {only} of stream {:?} not found", self.name),
-            )),
-            None => Ok(()),
+
+        if cursors.is_empty()
+            && let Some(partition) = self.partition
+        {
+            let text = format!("partition {partition} of stream {:?} not found", self.name);
+            return Err(CliError::new(ErrorClass::NotFound, text));
         }
+        Ok(())
     }
 
     /// Fetches records until the cursor has one or has reached its end.
     fn fill(&self, cx: &CommandContext, cursor: &mut Cursor, limit: u64) -> CliResult {
         while cursor.buffered.is_empty() && cursor.next.is_none_or(|next| next < cursor.end) {
+            let start_time = if cursor.next.is_none() { self.time } else { None };
             let resource = Resource::new(["streams", &self.name, "records"])
                 .with("partition", Some(cursor.partition))
                 .with("offset", cursor.next)
-                .with("time", self.time.filter(|_| cursor.next.is_none()))
+                .with("time", start_time)
                 .with("limit", Some(limit));
             let mut page = cx.api.get(&resource)?;
+
             let next = page["next"].as_u64().unwrap_or(u64::MAX);
-            // An open transaction hides the rest of the partition.
+            // Without progress, an open transaction hides the rest of the partition.
             if cursor.next.is_some_and(|before| next <= before) {
                 cursor.end = next;
             }
             cursor.next = cursor.next.max(Some(next));
+
             for mut record in items(&mut page) {
                 record["partition"] = cursor.partition.into();
                 cursor.buffered.push_back(record);
@@ -269,9 +296,11 @@ impl RepublishArgs {
             let result = cx.api.send(Method::POST, &resource, Some(&body))?;
             republished += result["republished"].as_u64().unwrap_or(0);
             skipped += result["skipped"].as_u64().unwrap_or(0);
+
             let Some(next) = result["next"].as_u64().filter(|next| *next > offset) else { break };
             offset = next;
         }
+
         cx.printer.one(&json!({ "republished": republished, "skipped": skipped }))
     }
 }

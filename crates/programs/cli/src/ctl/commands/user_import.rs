@@ -74,11 +74,15 @@ impl ImportArgs {
         let unsaved = |error: io::Error| CliError::local("failed to save the secrets", error);
         let secrets = self.generate_secrets.as_deref().map(open_secrets);
         let mut secrets = secrets.transpose().map_err(unsaved)?;
+
+        // A generated secret, which has this prefix, needs no slow hash.
         let mut passwords = users.iter().filter_map(|user| user.password.as_ref());
         let is_fast = passwords.all(|password| password.starts_with("rmq_"));
+        let batch_size = if is_fast { BATCH_USERS } else { SLOW_BATCH_USERS };
+
         let mut new = 0;
         let mut failed = 0;
-        for batch in users.chunks(if is_fast { BATCH_USERS } else { SLOW_BATCH_USERS }) {
+        for batch in users.chunks(batch_size) {
             let tenant = self.tenant.clone();
             let roles = self.roles.clone();
             let body = NewUsers { tenant, roles, users: batch.to_vec() };
@@ -88,6 +92,8 @@ impl ImportArgs {
             if let Some(file) = &mut secrets {
                 save_secrets(file, &created.users).map_err(unsaved)?;
             }
+
+            // The response omits the users that already exist, and includes those that failed.
             new += created.users.len();
             for NewUserResult { name, error, .. } in created.users {
                 if let Some(error) = error {
@@ -96,6 +102,7 @@ impl ImportArgs {
                 }
             }
         }
+
         let summary = format!("users created: {}, existing: {}", new - failed, users.len() - new);
         if failed > 0 {
             return Err(CliError::new(ErrorClass::Failed, format!("{summary}, failed: {failed}")));
@@ -107,29 +114,42 @@ impl ImportArgs {
         let unreadable = |error: csv::Error| CliError::local(self.file.display(), error);
         let mut users = Vec::new();
         for row in csv::Reader::from_path(&self.file).map_err(unreadable)?.deserialize::<Row>() {
-            let Row { user_id: name, mut password, mut password_hash, salt } =
-                row.map_err(unreadable)?;
-            let invalid = |reason: &str| CliError::usage(format!("cannot import {name}: {reason}"));
-            let salt = salt.unwrap_or_default();
-            if let Some(salted) = password_hash.take_if(|_| self.hash.as_deref() == Some("plain")) {
-                password
-                    .get_or_insert(self.without_salt(&salted, &salt).map_err(invalid)?.to_owned());
-            }
-            let converted = password_hash.map(|hash| self.convert(hash, &salt));
-            let short = password.take_if(|it| {
-                self.hash.as_deref() == Some("plain")
-                    && (1..PASSWORD_MIN).contains(&it.chars().count())
-            });
-            let password_hash = converted
-                .transpose()
-                .map_err(invalid)?
-                .or_else(|| Some(salted_hash(&name, &short?)));
-            if password.is_none() && password_hash.is_none() && self.generate_secrets.is_none() {
-                return Err(invalid("the user has no password; pass --generate-secrets FILE"));
-            }
-            users.push(NewUser { name, password, password_hash });
+            users.push(self.new_user(row.map_err(unreadable)?)?);
         }
         Ok(users)
+    }
+
+    /// Converts a row of the file to a user of the admin API.
+    fn new_user(&self, row: Row) -> CliResult<NewUser> {
+        let Row { user_id: name, mut password, password_hash: hash_column, salt } = row;
+        let invalid = |reason: &str| CliError::usage(format!("cannot import {name}: {reason}"));
+        let salt = salt.unwrap_or_default();
+        let is_plain = self.hash.as_deref() == Some("plain");
+
+        let mut password_hash = None;
+        match hash_column {
+            // With `plain`, the column has the password itself.
+            Some(salted) if is_plain => {
+                let unsalted = self.without_salt(&salted, &salt).map_err(invalid)?;
+                password.get_or_insert_with(|| unsalted.to_owned());
+            }
+            Some(hash) => password_hash = Some(self.convert(hash, &salt).map_err(invalid)?),
+            None => {}
+        }
+
+        // The server rejects a short password, but accepts its hash.
+        if is_plain
+            && let Some(text) = &password
+            && (1..PASSWORD_MIN).contains(&text.chars().count())
+        {
+            password_hash = Some(salted_hash(&name, text));
+            password = None;
+        }
+
+        if password.is_none() && password_hash.is_none() && self.generate_secrets.is_none() {
+            return Err(invalid("the user has no password; pass --generate-secrets FILE"));
+        }
+        Ok(NewUser { name, password, password_hash })
     }
 
     /// Returns the password in a value of the algorithm `plain`.
@@ -150,15 +170,18 @@ impl ImportArgs {
             "pbkdf2-sha" => "pbkdf2-sha1",
             other => other,
         };
+
         let (scheme, salt) = match self.salt_position.as_deref() {
             _ if algorithm.starts_with("pbkdf2") => {
                 (format!("{algorithm}${}", self.iterations), salt)
             }
             Some("prefix") => (format!("salted-{algorithm}"), salt),
             Some("suffix") => (format!("suffixed-{algorithm}"), salt),
+            // The remaining position is `disable`.
             Some(_) => (format!("salted-{algorithm}"), ""),
             None => return Err("this algorithm needs --salt-position"),
         };
+
         let hash = hex::decode(hash).map_err(|_| "the hash is not hexadecimal")?;
         Ok(format!("${scheme}${}${}", STANDARD.encode(salt), STANDARD.encode(hash)))
     }

@@ -73,15 +73,9 @@ impl Printer {
                 self.text(&format!("{TITLE}{titles}{TITLE:#}\n{rest}"))
             }
             OutputFormat::Json | OutputFormat::Yaml => self.value(&Value::Array(items.to_vec())),
-            OutputFormat::Csv => {
-                let line = |cells: Vec<String>| cells.join(",") + "\n";
-                let mut text = line(columns.iter().map(|c| c.field.to_owned()).collect());
-                for item in items {
-                    text += &line(columns.iter().map(|c| csv_cell(&c.raw(item))).collect());
-                }
-                self.text(&text)
-            }
+            OutputFormat::Csv => self.text(&csv_rows(items, columns)),
             OutputFormat::Name => {
+                // The first column identifies an item.
                 let Some(name) = columns.first() else { return Ok(()) };
                 let names = items.iter().map(|item| table::escape(&name.raw(item)) + "\n");
                 self.text(&names.collect::<String>())
@@ -203,6 +197,16 @@ pub(crate) fn output_failed(error: &io::Error) -> CliError {
     let is_broken_pipe = error.kind() == ErrorKind::BrokenPipe;
     let kind = if is_broken_pipe { ErrorClass::BrokenPipe } else { ErrorClass::Failed };
     CliError::new(kind, format!("failed to write the output: {error}"))
+}
+
+/// Formats items as CSV, under a header with the names of the fields.
+fn csv_rows(items: &[Value], columns: &[Column]) -> String {
+    let line = |cells: Vec<String>| cells.join(",") + "\n";
+    let mut text = line(columns.iter().map(|column| column.field.to_owned()).collect());
+    for item in items {
+        text += &line(columns.iter().map(|column| csv_cell(&column.raw(item))).collect());
+    }
+    text
 }
 
 /// Quotes a cell according to RFC 4180, and prevents spreadsheets from evaluating it as a formula.

@@ -110,6 +110,7 @@ pub(crate) fn rows(items: &[Value], columns: &[Column], is_wide: bool) -> String
     for item in items {
         table.add_row(columns.iter().map(|column| column.cell(item)).collect::<Vec<_>>());
     }
+
     for (shown, column) in table.column_iter_mut().zip(&columns) {
         shown.set_padding((0, 2));
         if column.unit != Unit::Text {
@@ -123,20 +124,22 @@ pub(crate) fn rows(items: &[Value], columns: &[Column], is_wide: bool) -> String
 ///
 /// The `leading` fields come first, in that order.
 pub(crate) fn fields(item: &Value, leading: &[&str]) -> String {
-    let mut found = Vec::new();
-    flatten("", item, &mut found);
+    let mut rows = Vec::new();
+    flatten("", item, &mut rows);
     let rank = |name: &str| leading.iter().position(|field| *field == name);
-    found.sort_by_key(|(name, _)| rank(name).unwrap_or(leading.len()));
+    rows.sort_by_key(|(name, _)| rank(name).unwrap_or(leading.len()));
+
     let mut table = Table::new();
     table.load_style(TableStyle::new());
-    table.add_rows(found.into_iter().map(|(name, value)| vec![name.replace('_', " "), value]));
+    table.add_rows(rows.into_iter().map(|(name, value)| vec![name.replace('_', " "), value]));
     for shown in table.column_iter_mut() {
         shown.set_padding((0, 2));
     }
     lines(&table)
 }
 
-fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
+/// Adds the name and the text of each nested value to `rows`. The suffix of a name gives the unit.
+fn flatten(name: &str, value: &Value, rows: &mut Vec<(String, String)>) {
     let Value::Object(fields) = value else {
         let (name, text) = match (name.rsplit_once('_'), value.as_u64()) {
             (Some((_, "bytes")), Some(bytes)) => (name, size(bytes)),
@@ -146,13 +149,15 @@ fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
             (Some((name, "ms")), None) => (name, plain(value)),
             _ => (name, plain(value)),
         };
-        return found.push((name.to_owned(), text));
+        rows.push((name.to_owned(), text));
+        return;
     };
+
     for (field, value) in fields {
         // A field does not repeat the name of its object: `a.a_b` is shown as `a.b`.
         let field = field.strip_prefix(&format!("{name}_")).unwrap_or(field);
         let name = if name.is_empty() { field.to_owned() } else { format!("{name}.{field}") };
-        flatten(&name, value, found);
+        flatten(&name, value, rows);
     }
 }
 

@@ -11,10 +11,12 @@ pub(super) type Claims = Map<String, Value>;
 /// Returns a claim, or `None` for an empty path. Dots separate the names of nested claims, as in
 /// `realm_access.roles`. A name can also contain dots, as URLs do, and the longest name is preferred.
 pub(super) fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
+    if path.is_empty() {
+        return None;
+    }
     let nested =
         |(dot, _): (usize, &str)| find(claims.get(&path[..dot])?.as_object()?, &path[dot + 1..]);
-    let whole = claims.get(path).filter(|_| !path.is_empty());
-    whole.or_else(|| path.rmatch_indices('.').find_map(nested))
+    claims.get(path).or_else(|| path.rmatch_indices('.').find_map(nested))
 }
 
 /// Returns the items of a claim that is a list or a single value.
@@ -66,16 +68,20 @@ impl ClaimMapping {
         if self.user_claim == "email" && !claims.get("email_verified").is_some_and(is_true) {
             return Err(ClaimError::UnverifiedEmail);
         }
+
         let roles = self.roles.of(groups);
         if roles.is_empty() && !self.roles.is_empty() {
             return Err(ClaimError::NoMappedRole);
         }
+
+        // Inside the server, the default tenant has the empty name.
         let tenant = match find(claims, &self.tenant_claim).and_then(Value::as_str) {
             None if self.tenant_claim.is_empty() => "",
             None | Some("") => return Err(ClaimError::MissingTenant),
             Some(security::DEFAULT_TENANT) => "",
             Some(name) => name,
         };
+
         #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
         let expires_ms = claims.get("exp").and_then(Value::as_f64).map(|end| (end * 1000.0) as i64);
         let tenant = tenant.to_owned();

@@ -37,6 +37,7 @@ impl HttpClient {
         if rest.is_none_or(|rest| rest.is_empty() || rest.contains('@')) {
             return Err(AuthConfigError::new(key, "expected a URL such as https://host/path"));
         }
+
         let roots = CaCertificates::load(ca_file)
             .map_err(|reason| AuthConfigError::new(ca_key, &reason))?;
         let config = Agent::config_builder()

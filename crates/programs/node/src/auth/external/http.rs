@@ -74,6 +74,7 @@ impl HttpAuthenticator {
         Ok(Some(Self { client, authorization: token.map(|token| format!("Bearer {token}")) }))
     }
 
+    /// Asks the service about a password or a token. JSON can carry only those that are UTF-8.
     pub(super) fn authenticate(&self, attempt: &AuthAttempt, until: Instant) -> BackendResult {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
         let (user, password, token) = match &attempt.credentials {
@@ -93,6 +94,7 @@ impl HttpAuthenticator {
                 return BackendResult::Unknown;
             }
         };
+
         let request = json!({
             "user": user,
             "password": password,
@@ -101,6 +103,7 @@ impl HttpAuthenticator {
             "address": attempt.origin.remote.map(|address| address.to_string()),
             "encrypted": attempt.origin.encrypted,
         });
+
         let body = request.to_string();
         let response = match self.client.post(body.as_bytes(), self.authorization.as_deref(), until)
         {
@@ -118,6 +121,7 @@ impl HttpAuthenticator {
                 return BackendResult::Unavailable;
             }
         };
+
         match serde_json::from_slice(&response) {
             Ok(response @ AuthResponse { result: AuthDecision::Allow, .. }) => {
                 response.into_user(user).map_or(BackendResult::Rejected, BackendResult::Accepted)

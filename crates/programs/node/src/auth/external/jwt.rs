@@ -87,6 +87,7 @@ pub(super) enum JwtError {
 }
 
 impl JwtAuthenticator {
+    /// Validates the settings. Returns `None` if neither a secret nor a key set is configured.
     pub(super) fn open(keys: &JwtConfig) -> Result<Option<Self>, AuthConfigError> {
         let secret =
             keys.secret.read_key().map_err(|reason| AuthConfigError::new("jwt.secret", &reason))?;
@@ -100,9 +101,11 @@ impl JwtAuthenticator {
                 return Err(AuthConfigError::new(key, message));
             }
         }
+
         let secret = secret.map(|secret| DecodingKey::from_secret(&secret)).transpose();
         let secret =
             secret.map_err(|reason| AuthConfigError::new("jwt.secret", &reason.to_string()))?;
+
         let is_address = keys.jwks.starts_with("https://") || keys.jwks.starts_with("http://");
         let ca_file = ("jwt.ca_file", &*keys.ca_file);
         let mut cache = JwksCache::default();
@@ -117,9 +120,11 @@ impl JwtAuthenticator {
             let set = file
                 .get(Instant::now())
                 .map_err(|reason| AuthConfigError::new("jwt.jwks", &reason))?;
-            (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now()));
+            cache.set = Some(set);
+            cache.fetched_at = Some(Instant::now());
             Some(file)
         };
+
         let cache = Mutex::new(cache);
         let fetch_done = Condvar::new();
         let verifier = JwtVerifier { config: keys.clone(), secret, source, cache, fetch_done };
@@ -139,8 +144,12 @@ impl JwtAuthenticator {
         until: Instant,
     ) -> Result<ExternalUser, JwtError> {
         let config = &self.verifier.config;
-        let audiences: Vec<&str> = resource.into_iter().chain([&*config.audience]).collect();
+        let audiences: Vec<&str> = match resource {
+            Some(resource) => vec![resource, config.audience.as_str()],
+            None => vec![config.audience.as_str()],
+        };
         let claims = self.verifier.verify(token, &audiences, until)?;
+
         let groups = match claims::find(&claims, &config.roles_claim) {
             // Spaces separate scopes (RFC 8693 §4.2), but can be part of a group's name.
             Some(Value::String(text)) if matches!(&*config.roles_claim, "scope" | "scp") => {
@@ -157,6 +166,7 @@ impl JwtAuthenticator {
             };
             reject(&claims, reason)
         })?;
+
         for item in claims::items(claims::find(&claims, &config.grants_claim)) {
             // An unparsable grant could be a denial, so it invalidates the token.
             let grant = config::spelling::grant(item.as_str().unwrap_or_default());
@@ -190,13 +200,15 @@ impl JwtVerifier {
         if !given.iter().any(|audience| audiences.contains(&audience.as_str())) {
             return Err(reject(&claims, &format!("its audience (aud) is not in {audiences:?}")));
         }
+
         let now = Duration::from_secs(jsonwebtoken::get_current_timestamp()).as_secs_f64();
+        // `nbf` is optional, but must be a number if it is present. `exp` is required.
         let start = claims.get("nbf").map_or(Some(0.0), Value::as_f64);
         let end = claims.get("exp").and_then(Value::as_f64);
-        match start.zip(end) {
+        match (start, end) {
             // Expiry is routine, so it is not logged.
-            Some((_, end)) if end < now - LEEWAY_SECONDS => Err(JwtError::Invalid),
-            Some((start, _)) if start <= now + LEEWAY_SECONDS => Ok(claims),
+            (Some(_), Some(end)) if end < now - LEEWAY_SECONDS => Err(JwtError::Invalid),
+            (Some(start), Some(_)) if start <= now + LEEWAY_SECONDS => Ok(claims),
             _ => Err(reject(&claims, "it is not valid yet (nbf), or has no expiry (exp)")),
         }
     }
@@ -209,10 +221,13 @@ impl JwtVerifier {
         let token = str::from_utf8(token).ok().filter(|token| token.len() <= TOKEN_MAX);
         let (message, signature) = token.and_then(|token| token.rsplit_once('.')).ok_or(Invalid)?;
         let (header, payload) = message.split_once('.').ok_or(Invalid)?;
+
         // No critical extension is supported (RFC 7515 §4.1.11).
         let header = decode(header).filter(|header| !header.contains_key("crit")).ok_or(Invalid)?;
         let text = |name: &str| header.get(name).and_then(Value::as_str);
         let algorithm = text("alg").ok_or(Invalid)?;
+
+        // HMAC uses only the configured secret, so a public key can never serve as one.
         let key = if algorithm.starts_with("HS") {
             self.secret.clone()
         } else {
@@ -233,40 +248,50 @@ impl JwtVerifier {
         let now = Instant::now();
         let refresh = Duration::from_millis(self.config.jwks_refresh_interval.0);
         let mut cache = self.cache.lock().expect(LOCKED);
-        let found = cache.key(kid);
-        let is_new = cache.fetched_at.is_some_and(|got| now.duration_since(got) < refresh);
-        let Some(source) = self.source.as_ref().filter(|_| found.is_none() || !is_new) else {
-            return Ok(found);
-        };
-        if cache
-            .attempted_at
-            .is_none_or(|attempt| now.duration_since(attempt) >= REFETCH_INTERVAL_MIN)
-        {
+        let cached = cache.key(kid);
+        let is_fresh = cache.fetched_at.is_some_and(|time| now.duration_since(time) < refresh);
+        if cached.is_some() && is_fresh {
+            return Ok(cached);
+        }
+        let Some(source) = &self.source else { return Ok(cached) };
+
+        let may_fetch =
+            cache.attempted_at.is_none_or(|time| now.duration_since(time) >= REFETCH_INTERVAL_MIN);
+        if may_fetch {
             cache.attempted_at = Some(now);
             cache.is_fetching = true;
             drop(cache);
-            let set =
-                source.get(if found.is_some() { until.min(now + REFRESH_TIMEOUT) } else { until });
+
+            // A stale key is still usable, so its token waits only briefly.
+            let deadline = if cached.is_some() { until.min(now + REFRESH_TIMEOUT) } else { until };
+            let set = source.get(deadline);
+
             cache = self.cache.lock().expect(LOCKED);
             cache.is_fetching = false;
             self.fetch_done.notify_all();
             match set {
-                Ok(set) => (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now())),
+                Ok(set) => {
+                    cache.set = Some(set);
+                    cache.fetched_at = Some(Instant::now());
+                }
                 Err(reason) => tracing::warn!(
                     "failed to fetch the key set (JWKS): {reason}; keeping the previous keys"
                 ),
             }
-        } else if found.is_none() {
+        } else if cached.is_none() {
+            // Another attempt can be fetching a key set that has this key.
             let waits = self
                 .fetch_done
                 .wait_timeout_while(cache, FETCH_WAIT_TIMEOUT, |keys| keys.is_fetching);
             cache = waits.expect(LOCKED).0;
         }
-        let found = cache.key(kid);
-        if found.is_none() && (cache.is_fetching || cache.fetched_at.is_none()) {
+
+        // A missing key makes the token invalid only if the key set is known.
+        let key = cache.key(kid);
+        if key.is_none() && (cache.is_fetching || cache.fetched_at.is_none()) {
             return Err(JwtError::Unavailable);
         }
-        Ok(found)
+        Ok(key)
     }
 }
 
@@ -308,6 +333,7 @@ pub(super) fn reject(claims: &Claims, reason: &str) -> JwtError {
 }
 
 impl JwksSource {
+    /// Fetches or reads the key set.
     fn get(&self, until: Instant) -> Result<JwkSet, String> {
         #[derive(Deserialize)]
         struct Document {
@@ -321,6 +347,7 @@ impl JwksSource {
         };
         let Document { keys } = serde_json::from_slice(&text)
             .map_err(|error| format!("{origin} is not a valid JWKS: {error}"))?;
+
         // Unreadable keys are ignored (RFC 7517 §5). An encryption key can have a signing key's id.
         let keys = keys.into_iter().filter_map(|key| Jwk::deserialize(key).ok());
         let can_sign = |key: &Jwk| key.common.public_key_use != Some(PublicKeyUse::Encryption);

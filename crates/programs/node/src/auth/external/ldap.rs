@@ -16,11 +16,15 @@ use super::group_roles::GroupRoles;
 use super::{AuthConfigError, BackendResult, ExternalUser};
 use config::LdapConfig;
 
+/// The LDAP result code for success.
+const SUCCESS: u32 = 0;
 /// The LDAP result code for a wrong name or password.
 const INVALID_CREDENTIALS: u32 = 49;
 /// The LDAP result code for a missing entry.
 const NO_SUCH_OBJECT: u32 = 32;
 
+/// The attribute list with which a search returns only DNs (RFC 4511 §4.5.1.8).
+const NO_ATTRIBUTES: [&str; 1] = ["1.1"];
 /// Maximum number of entries in a search result.
 const ENTRIES_MAX: i32 = 1000;
 
@@ -34,6 +38,7 @@ pub(super) struct LdapAuthenticator {
 }
 
 impl LdapAuthenticator {
+    /// Validates the settings. Returns `None` if this backend is disabled.
     pub(super) fn open(keys: &LdapConfig) -> Result<Option<Self>, AuthConfigError> {
         if keys.url.is_empty() {
             return Ok(None);
@@ -46,15 +51,17 @@ impl LdapAuthenticator {
                  uid={user},ou=people,dc=example,dc=org) and ldap.search_base";
             return Err(AuthConfigError::new("ldap.user_dn", message));
         }
+
         let group_roles = GroupRoles::parse("ldap.roles", &keys.roles)?;
         let password = keys.bind_password.read();
         let password =
             password.map_err(|reason| AuthConfigError::new("ldap.bind_password", &reason))?;
         let bind_password = String::from_utf8_lossy(&password.unwrap_or_default()).into_owned();
-        let tls = (!keys.ca_file.is_empty()).then(|| tls_config(&keys.ca_file)).transpose()?;
+        let tls = if keys.ca_file.is_empty() { None } else { Some(tls_config(&keys.ca_file)?) };
         Ok(Some(Self { config: keys.clone(), group_roles, bind_password, tls }))
     }
 
+    /// Verifies a password, and blocks the thread until the deadline at most.
     pub(super) fn authenticate(&self, user: &str, password: &str, until: Instant) -> BackendResult {
         // A bind without a password succeeds for any name (RFC 4513, section 5.1.2).
         if password.is_empty() || user.is_empty() {
@@ -65,10 +72,12 @@ impl LdapAuthenticator {
             return BackendResult::Unknown;
         }
         let user = user.to_ascii_lowercase();
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let Ok(runtime) = runtime else { return BackendResult::Unavailable };
-        let left = until.saturating_duration_since(Instant::now());
-        let lookup = async { tokio::time::timeout(left, self.find(&user, password, left)).await };
+        let timeout = until.saturating_duration_since(Instant::now());
+        let lookup =
+            async { tokio::time::timeout(timeout, self.log_in(&user, password, timeout)).await };
         let result = match runtime.block_on(lookup) {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => {
@@ -76,62 +85,77 @@ impl LdapAuthenticator {
                 BackendResult::Unavailable
             }
             Err(_) => {
-                tracing::warn!("ldap.url: timed out after {} ms", left.as_millis());
+                tracing::warn!("ldap.url: timed out after {} ms", timeout.as_millis());
                 BackendResult::Unavailable
             }
         };
+
         // A DNS lookup may still be running.
         runtime.shutdown_background();
         result
     }
 
-    async fn find(
+    /// Binds as the user, and looks up the roles.
+    async fn log_in(
         &self,
         user: &str,
         password: &str,
-        left: Duration,
+        timeout: Duration,
     ) -> Result<BackendResult, LdapError> {
-        let mut settings =
-            LdapConnSettings::new().set_conn_timeout(left).set_starttls(self.config.start_tls);
-        if let Some(tls) = &self.tls {
-            settings = settings.set_config(tls.clone());
-        }
-        let (connection, mut ldap) =
-            LdapConnAsync::with_settings(settings, &self.config.url).await?;
-        tokio::spawn(async move {
-            if let Err(error) = connection.drive().await {
-                tracing::debug!(%error, "LDAP connection closed");
-            }
-        });
-        let dn = if self.config.user_dn.is_empty() {
-            self.bind_for_search(&mut ldap).await?;
-            let filter = self.config.search_filter.replace("{user}", &ldap_escape(user));
-            let found = limited(&mut ldap)
-                .search(&self.config.search_base, Scope::Subtree, &filter, ["1.1"])
-                .await?;
-            let (mut entries, _) = found.success()?;
-            match (entries.pop(), entries.pop()) {
-                (Some(entry), None) => SearchEntry::construct(entry).dn,
-                // The search found no entry, or several.
-                _ => return Ok(BackendResult::Unknown),
-            }
-        } else {
-            self.config.user_dn.replace("{user}", &dn_escape(user))
+        let mut ldap = self.connect(timeout).await?;
+        let Some(dn) = self.user_dn(&mut ldap, user).await? else {
+            return Ok(BackendResult::Unknown);
         };
+
         match ldap.simple_bind(&dn, password).await?.rc {
-            0 => {}
+            SUCCESS => {}
             INVALID_CREDENTIALS | NO_SUCH_OBJECT => return Ok(BackendResult::Rejected),
             code => {
                 tracing::warn!("ldap.url: bind failed with result code {code}");
                 return Ok(BackendResult::Unavailable);
             }
         }
+
         let roles = self.roles(&mut ldap, &dn).await?;
         Ok(BackendResult::Accepted(ExternalUser {
             user: user.to_owned(),
             roles,
             ..ExternalUser::default()
         }))
+    }
+
+    async fn connect(&self, timeout: Duration) -> Result<Ldap, LdapError> {
+        let mut settings =
+            LdapConnSettings::new().set_conn_timeout(timeout).set_starttls(self.config.start_tls);
+        if let Some(tls) = &self.tls {
+            settings = settings.set_config(tls.clone());
+        }
+
+        let (connection, ldap) = LdapConnAsync::with_settings(settings, &self.config.url).await?;
+        tokio::spawn(async move {
+            if let Err(error) = connection.drive().await {
+                tracing::debug!(%error, "LDAP connection closed");
+            }
+        });
+        Ok(ldap)
+    }
+
+    /// Returns the DN of a user, or `None` if a search finds no entry, or several.
+    async fn user_dn(&self, ldap: &mut Ldap, user: &str) -> Result<Option<String>, LdapError> {
+        if !self.config.user_dn.is_empty() {
+            return Ok(Some(self.config.user_dn.replace("{user}", &dn_escape(user))));
+        }
+
+        self.bind_for_search(ldap).await?;
+        let filter = self.config.search_filter.replace("{user}", &ldap_escape(user));
+        let response = limited(ldap)
+            .search(&self.config.search_base, Scope::Subtree, &filter, NO_ATTRIBUTES)
+            .await?;
+        let (mut entries, _) = response.success()?;
+        if entries.len() > 1 {
+            return Ok(None);
+        }
+        Ok(entries.pop().map(|entry| SearchEntry::construct(entry).dn))
     }
 
     async fn bind_for_search(&self, ldap: &mut Ldap) -> Result<(), LdapError> {
@@ -146,6 +170,7 @@ impl LdapAuthenticator {
         if self.config.group_base.is_empty() {
             return Ok(Vec::new());
         }
+
         self.bind_for_search(ldap).await?;
         let filter = self.config.group_filter.replace("{dn}", &ldap_escape(dn));
         let found =

@@ -130,6 +130,7 @@ impl OidcClient {
         if let Some((key, _)) = required.into_iter().find(|(_, is_missing)| *is_missing) {
             return Err(AuthConfigError::new(key, "a value is required when oidc.issuer is set"));
         }
+
         let invalid = |key| move |reason: String| AuthConfigError::new(key, &reason);
         secure_url(&config.issuer).map_err(invalid("oidc.issuer"))?;
         let redirect_urls: Result<_, _> =
@@ -137,6 +138,7 @@ impl OidcClient {
         let secret = config.client_secret.read().map_err(invalid("oidc.client_secret"))?;
         let url =
             format!("{}/.well-known/openid-configuration", config.issuer.trim_end_matches('/'));
+
         Ok(Some(Self {
             config: config.clone(),
             client_secret: secret.map(|secret| String::from_utf8_lossy(&secret).into_owned()),
@@ -159,14 +161,17 @@ impl OidcClient {
         until: Instant,
     ) -> Result<String, OidcError> {
         let redirect_url = self.redirect_url(flow)?;
-        let further = self.config.scopes.iter().filter(|scope| *scope != "openid");
-        let scope = further.fold("openid".to_owned(), |all, scope| all + " " + scope);
+        let mut scopes = vec!["openid"];
+        scopes.extend(
+            self.config.scopes.iter().map(String::as_str).filter(|scope| *scope != "openid"),
+        );
+
         let mut url = self.provider(until)?.authorization.clone();
         url.query_pairs_mut()
             .append_pair("response_type", "code")
             .append_pair("client_id", &self.config.client_id)
             .append_pair("redirect_uri", redirect_url)
-            .append_pair("scope", &scope)
+            .append_pair("scope", &scopes.join(" "))
             .append_pair("state", &flow.derive("state"))
             .append_pair("nonce", &flow.derive("nonce"))
             .append_pair("code_challenge", &digest(flow.derive("verifier").as_bytes()))
@@ -186,9 +191,12 @@ impl OidcClient {
                 "the login has expired or was started in another browser; log in again",
             ));
         }
+
         let provider = self.provider(until)?;
         let tokens = self.redeem(provider, flow, &callback.code, until)?;
         let mut claims = self.verify(provider, flow, &tokens.id_token, until)?;
+
+        // A provider can leave claims out of the ID token, and serve them as UserInfo instead.
         let OidcConfig { user_claim, groups_claim, tenant_claim, .. } = &self.config;
         let is_missing = |name: &String| !name.is_empty() && claims::find(&claims, name).is_none();
         if let Some(endpoint) = &provider.userinfo
@@ -201,8 +209,10 @@ impl OidcClient {
             }
             claims.extend(more);
         }
-        let user = self.mapping.name(&claims).map(str::to_owned);
-        let user = self.user(&claims).map_err(|reason| OidcError::Rejected { user, reason })?;
+
+        let name = self.mapping.name(&claims).map(str::to_owned);
+        let user =
+            self.user(&claims).map_err(|reason| OidcError::Rejected { user: name, reason })?;
         let end = unix_ms().saturating_add_unsigned(self.config.session_lifetime.0);
         Ok(ExternalUser { expires_ms: Some(end), ..user })
     }
@@ -232,16 +242,19 @@ impl OidcClient {
         self.redirect_urls.iter().find(is_own).map(Url::as_str).ok_or(rejected(reason))
     }
 
+    /// Returns the provider, which is discovered at its first use.
     fn provider(&self, until: Instant) -> Result<&Provider, OidcError> {
         if let Some(provider) = self.provider.get() {
             return Ok(provider);
         }
+
         let failure = || self.failed_discovery.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, reason)) =
-            failure().clone().filter(|(at, _)| at.elapsed() < DISCOVERY_PAUSE)
+        if let Some((failed_at, reason)) = failure().clone()
+            && failed_at.elapsed() < DISCOVERY_PAUSE
         {
             return Err(OidcError::Provider(reason));
         }
+
         let _permit = DISCOVERIES.try_acquire().map_err(|_| OidcError::Busy)?;
         let provider = self.discover(until).map_err(|reason| {
             *failure() = Some((Instant::now(), reason.clone()));
@@ -250,12 +263,14 @@ impl OidcClient {
         Ok(self.provider.get_or_init(|| provider))
     }
 
+    /// Fetches and validates the provider's metadata.
     fn discover(&self, until: Instant) -> Result<Provider, String> {
         let metadata: Metadata = parse("discovery document", self.discovery.get(None, until))?;
         let issuer = metadata.issuer;
         if issuer != self.config.issuer {
             return Err(format!("the provider's issuer is {issuer:?}; oidc.issuer must equal it"));
         }
+
         let client = |url: &str| secure_url(url).map(|url| self.discovery.with_url(url.into()));
         let rules = JwtConfig { issuer, ..JwtConfig::default() };
         let methods = metadata.token_endpoint_auth_methods_supported;
@@ -265,7 +280,7 @@ impl OidcClient {
             userinfo: metadata.userinfo_endpoint.as_deref().map(client).transpose()?,
             verifier: JwtVerifier::with_remote_keys(rules, client(&metadata.jwks_uri)?),
             accepts_basic: methods
-                .is_none_or(|all| all.iter().any(|one| one == "client_secret_basic")),
+                .is_none_or(|names| names.iter().any(|name| name == "client_secret_basic")),
         })
     }
 
@@ -285,6 +300,7 @@ impl OidcClient {
             ("redirect_uri", self.redirect_url(flow)?),
             ("code_verifier", &verifier),
         ];
+
         let mut authorization = None;
         match self.client_secret.as_deref() {
             Some(secret) if provider.accepts_basic => {
@@ -297,6 +313,7 @@ impl OidcClient {
             Some(secret) => form.extend([("client_id", client_id), ("client_secret", secret)]),
             None => form.push(("client_id", client_id)),
         }
+
         let body = provider.token.post_form(&form, authorization.as_deref(), until);
         let response: TokenResponse = parse("token response", body).map_err(OidcError::Provider)?;
         match response.error.as_deref() {
@@ -325,9 +342,14 @@ impl OidcClient {
             ),
             JwtError::Unavailable => OidcError::Provider("the key set is unavailable".to_owned()),
         })?;
+
+        // A token with several audiences must name this client as its authorized party (`azp`).
         let is_for_client = match claims.get("azp") {
             Some(party) => *party == self.config.client_id,
-            None => claims.get("aud").and_then(Value::as_array).is_none_or(|all| all.len() == 1),
+            None => claims
+                .get("aud")
+                .and_then(Value::as_array)
+                .is_none_or(|audiences| audiences.len() == 1),
         };
         let is_for_flow = claims.get("nonce").is_some_and(|nonce| *nonce == flow.derive("nonce"));
         if !(is_for_client && is_for_flow && claims.contains_key("sub")) {

@@ -46,12 +46,14 @@ impl Account {
             disk_storage: NO_LIMIT,
             ..JetStreamClaims::default()
         };
-        let subs = NO_LIMIT;
-        let payload = NO_LIMIT;
-        let conn = NO_LIMIT;
-        let leaf = NO_LIMIT;
-        let limits =
-            AccountLimits { subs, payload, conn, leaf, jetstream, ..AccountLimits::default() };
+        let limits = AccountLimits {
+            subs: NO_LIMIT,
+            payload: NO_LIMIT,
+            conn: NO_LIMIT,
+            leaf: NO_LIMIT,
+            jetstream,
+            ..AccountLimits::default()
+        };
         let claims = AccountClaims { limits, ..AccountClaims::default() };
         Self { key: key.to_owned(), claims, ..Self::default() }
     }
@@ -143,10 +145,10 @@ impl Account {
     /// streams have the same number of replicas, so the lowest limits of all tiers apply.
     pub(super) fn stream_limits(&self, server: &StreamLimits) -> Option<StreamLimits> {
         let is_disabled = !self.has_jetstream() || server.disabled_tenants.contains(&self.tenant);
-        let disabled_tenants = is_disabled.then(|| self.tenant.clone()).into_iter().collect();
+        let disabled_tenants = if is_disabled { vec![self.tenant.clone()] } else { Vec::new() };
         let base = StreamLimits { disabled_tenants: Vec::new(), ..server.clone() };
         let mut limits = StreamLimits { disabled_tenants, ..base.clone() };
-        let lower = |own: &mut Option<u64>, other| *own = own.iter().copied().chain(other).min();
+
         // Zero is a limit only for storage.
         let positive = |value| limit(value).filter(|value| *value > 0);
         for tier in self.tiers() {
@@ -157,22 +159,43 @@ impl Account {
             lower(&mut limits.memory_stream_bytes, positive(tier.mem_max_stream_bytes));
             lower(&mut limits.disk_stream_bytes, positive(tier.disk_max_stream_bytes));
             let pending = positive(tier.max_ack_pending).and_then(|max| u32::try_from(max).ok());
-            limits.max_pending = limits.max_pending.into_iter().chain(pending).min();
+            lower(&mut limits.max_pending, pending);
             limits.requires_max_bytes |= tier.max_bytes_required;
         }
+
         (limits != base).then_some(limits)
     }
+}
+
+/// Lowers a limit to `other` if that is stricter. `None` means unlimited.
+fn lower<T: Copy + Ord>(current: &mut Option<T>, other: Option<T>) {
+    if let Some(other) = other
+        && current.is_none_or(|value| other < value)
+    {
+        *current = Some(other);
+    }
+}
+
+/// Returns the name of the first claim that is unknown and could be a restriction.
+fn unknown_claim(claims: &AccountClaims) -> Option<&String> {
+    let of_account = claims.other.keys().filter(|name| !INFORMATIONAL.contains(&name.as_str()));
+    let of_exports = claims
+        .exports
+        .iter()
+        .flat_map(|export| export.other.keys())
+        .filter(|name| !INFORMATIONAL_OF_EXPORT.contains(&name.as_str()));
+    let tiers = claims.limits.tiered_limits.values().chain([&claims.limits.jetstream]);
+    let of_tiers = tiers.flat_map(|tier| tier.unknown.keys());
+    of_account.chain(of_exports).chain(of_tiers).next()
 }
 
 /// Fails if the server would have to ignore a claim, or if the account exceeds its own limits.
 fn check_supported(claims: &AccountClaims) -> Result<(), String> {
     let AccountClaims { limits, imports, exports, .. } = claims;
-    let tiers = limits.tiered_limits.values().chain([&limits.jetstream]);
-    let of_exports = exports.iter().flat_map(|export| export.other.keys());
-    let unknown = (claims.other.keys().filter(|name| !INFORMATIONAL.contains(&name.as_str())))
-        .chain(of_exports.filter(|name| !INFORMATIONAL_OF_EXPORT.contains(&name.as_str())))
-        .chain(tiers.flat_map(|tier| tier.unknown.keys()))
-        .next();
+    if let Some(name) = unknown_claim(claims) {
+        return Err(format!("the server does not support the claim {name:?}"));
+    }
+
     let has_unknown_scope = claims.signing_keys.iter().any(|key| match key {
         SigningKey::Scoped { kind, .. } => kind != "user_scope",
         SigningKey::Plain(_) => false,
@@ -185,12 +208,10 @@ fn check_supported(claims: &AccountClaims) -> Result<(), String> {
         (!claims.mappings.is_empty(), "subject mappings"),
         (limits.data > 0, "the limit `data`"),
     ];
-    if let Some(name) = unknown {
-        return Err(format!("the server does not support the claim {name:?}"));
-    }
     if let Some((_, feature)) = unsupported.into_iter().find(|(is_used, _)| *is_used) {
         return Err(format!("the server does not support {feature}"));
     }
+
     let exceeds = |max, count: usize| limit(max).is_some_and(|max| count as u64 > max);
     let mut tokens = exports.iter().flat_map(|export| export.subject.split('.'));
     let forbids_wildcards = limits.exports != NO_LIMIT && !limits.wildcards;

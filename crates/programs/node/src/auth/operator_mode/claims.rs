@@ -69,16 +69,20 @@ impl Jwt {
             model::json_memory::check_keys(&decoded).map_err(|_| MALFORMED)?;
             serde_json::from_slice::<Value>(&decoded).map_err(|_| MALFORMED)
         };
-        let (signed, signature) = text.rsplit_once('.').ok_or(MALFORMED)?;
-        let (header, payload) = signed.split_once('.').ok_or(MALFORMED)?;
+
+        let (header_and_payload, signature) = text.rsplit_once('.').ok_or(MALFORMED)?;
+        let (header, payload) = header_and_payload.split_once('.').ok_or(MALFORMED)?;
         if !matches!(json(header)?["alg"].as_str(), Some("ed25519" | "ed25519-nkey")) {
             return Err(MALFORMED);
         }
+
         let fields = without_nulls(json(payload)?);
         let mut jwt = Self::deserialize(&fields).map_err(|_| MALFORMED)?;
         if let Some(claims) = fields.get(JWT_CLAIMS_FIELD) {
             jwt.claims = claims.as_object().ok_or(MALFORMED)?.clone();
         }
+
+        // Only version 1 has the type at the top level.
         jwt.is_version_1 = !jwt.kind.is_empty();
         if !jwt.is_version_1 {
             if jwt.take::<u32>("version") != Some(2) {
@@ -88,7 +92,8 @@ impl Jwt {
             jwt.tags = jwt.take("tags").ok_or(MALFORMED)?;
             jwt.issuer_account = jwt.take("issuer_account").ok_or(MALFORMED)?;
         }
-        let signed = if jwt.is_version_1 { payload } else { signed };
+
+        let signed = if jwt.is_version_1 { payload } else { header_and_payload };
         match is_signed_by(&jwt.issuer, signed.as_bytes(), &decode(signature)?) {
             true => Ok(jwt),
             false => Err("its signature is not valid"),

@@ -73,18 +73,21 @@ impl CopyCommands {
     ) -> Result<(), CopyError> {
         let asked_at = Instant::now();
         let mut slot = self.started.lock().await;
-        if let Some(old) = slot.take_if(|old| {
-            old.command != command
-                || (old.task.is_finished() && old.asked_at.elapsed() > RESULT_LIFETIME)
-        }) {
+        let replaced = slot.take_if(|old| {
+            let is_outdated = old.task.is_finished() && old.asked_at.elapsed() > RESULT_LIFETIME;
+            old.command != command || is_outdated
+        });
+        if let Some(old) = replaced {
             old.task.abort();
         }
+
         let started = slot.get_or_insert_with(|| Started {
             command,
             asked_at,
             task: self.monitor.spawn(work),
         });
         started.asked_at = asked_at;
+
         let Ok(result) = timeout_at(asked_at + RESULT_WAIT, &mut started.task).await else {
             return Err(CopyError::Pending(
                 "the command is still running on the server".to_owned(),

@@ -17,11 +17,14 @@ use service::task::TaskError;
 use service::{LocalClient, calls};
 
 use super::{LocalTopic, Origin};
+use crate::kafka::METADATA_VERSION_MAX;
 use crate::kafka::connection::Connection;
 use crate::kafka::source::bootstrap;
 
 /// The last version of OffsetFetch for a single group, and the first with `require_stable` (KIP-447).
 const OFFSET_FETCH: i16 = 7;
+/// The highest version of ListGroups that a copy sends.
+const LIST_GROUPS_VERSION_MAX: i16 = 4;
 
 /// An offset for each topic and partition.
 type Offsets = HashMap<(Bytes, u32), u64>;
@@ -44,16 +47,20 @@ pub(super) async fn copy_groups(
 ) -> Result<(), TaskError> {
     let ends = local_ends(client, topics).await;
     let ends = ends.map_err(|error| TaskError::failed("consume the copied topics", error))?;
+
     let remote = &origin.definition.remote;
     let mut connection = bootstrap(remote, &origin.client_id).await?;
     let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
-    let version = connection.version(ApiKey::Metadata, 12)?;
-    for broker in connection.call(&request, version).await?.brokers {
+    let version = connection.version(ApiKey::Metadata, METADATA_VERSION_MAX)?;
+    let brokers = connection.call(&request, version).await?.brokers;
+
+    for broker in brokers {
         let address = format!("{}:{}", broker.host, broker.port);
         let coordinator = &mut Connection::open(remote, &address, &origin.client_id).await?;
-        let version = coordinator.version(ApiKey::ListGroups, 4)?;
+        let version = coordinator.version(ApiKey::ListGroups, LIST_GROUPS_VERSION_MAX)?;
         let listed = coordinator.call(&ListGroupsRequest::default(), version).await?;
         check(coordinator, "its groups", listed.error_code)?;
+
         for group in listed.groups {
             // Share groups and the workers of Kafka Connect commit no offsets.
             if matches!(group.protocol_type.as_str(), "share" | "connect") {
@@ -108,15 +115,18 @@ async fn fetch_offsets(
     };
     let response = coordinator.call(&request, version).await?;
     let object = format!("the offsets of group {group:?}");
-    let mut positions = Vec::new();
     check(coordinator, &object, response.error_code)?;
+
+    let mut positions = Vec::new();
     for topic in response.topics {
-        for found in topic.partitions {
+        for result in topic.partitions {
             let stream = topic.name.bytes().clone();
-            let partition = found.partition_index.cast_unsigned();
+            let partition = result.partition_index.cast_unsigned();
+            // The group can also consume topics that are not copied.
             let Some(end) = ends.get(&(stream.clone(), partition)) else { continue };
-            check(coordinator, &object, found.error_code)?;
-            if let Ok(offset) = u64::try_from(found.committed_offset) {
+            check(coordinator, &object, result.error_code)?;
+            // A partition without a commit has the offset -1.
+            if let Ok(offset) = u64::try_from(result.committed_offset) {
                 positions.push(GroupPosition { stream, partition, offset: offset.min(*end) });
             }
         }
@@ -143,10 +153,16 @@ async fn commit(
     if !positions.is_empty() {
         let local =
             admin.decode_fetch_offsets(execute(client, admin.fetch_offsets(group)).await?)?;
-        let local: Offsets =
-            local.into_iter().map(|at| ((at.stream, at.partition), at.offset)).collect();
-        positions.retain(|at| local.get(&(at.stream.clone(), at.partition)) < Some(&at.offset));
+        let local: Offsets = local
+            .into_iter()
+            .map(|position| ((position.stream, position.partition), position.offset))
+            .collect();
+        positions.retain(|remote| {
+            let committed = local.get(&(remote.stream.clone(), remote.partition));
+            committed.is_none_or(|offset| *offset < remote.offset)
+        });
     }
+
     if positions.is_empty() {
         return Ok(());
     }

@@ -13,7 +13,7 @@ use service::task::{CheckpointSlot, TaskError, encode_position};
 
 use super::{LocalTopic, Origin};
 use crate::kafka::batches::{COPIED_BYTES_MAX, Cursor};
-use crate::kafka::source::{KafkaSource, bootstrap, read_metadata};
+use crate::kafka::source::{KafkaSource, MissingTopic, bootstrap, read_metadata};
 
 /// The key does not name the connector, so another one can continue a copy.
 const CHECKPOINT_KEY: &str = "kafka-copy";
@@ -86,12 +86,15 @@ impl<'a> TopicCopy<'a> {
         for number in 0..topic.status.partitions {
             partitions.push(Partition::read(client, topic, number).await?);
         }
+
         let mut connection = bootstrap(remote, &origin.client_id).await?;
-        let metadata = read_metadata(&mut connection, name, false).await?;
+        let metadata = read_metadata(&mut connection, name, MissingTopic::Fail).await?;
         let mut source =
             KafkaSource::new(remote, name, &origin.client_id, &origin.monitor, metadata);
-        let topic_id = partitions.iter().find_map(|one| one.stored?.topic_id).map(Uuid);
-        let cursors: Vec<_> = partitions.iter().map(|one| Some(one.stored?.cursor)).collect();
+
+        let topic_id = partitions.iter().find_map(|partition| partition.stored?.topic_id).map(Uuid);
+        let cursors: Vec<_> =
+            partitions.iter().map(|partition| Some(partition.stored?.cursor)).collect();
         source.resume_copy(topic_id, &cursors).await?;
         Ok(Self { origin, client, name, source, partitions })
     }
@@ -104,6 +107,7 @@ impl<'a> TopicCopy<'a> {
             true => source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?,
             false => Vec::new(),
         };
+
         let mut batches = BTreeMap::<_, Vec<_>>::new();
         let mut records = 0;
         let mut bytes = 0;
@@ -112,9 +116,13 @@ impl<'a> TopicCopy<'a> {
             bytes += batch.len();
             batches.entry(index).or_default().push(batch);
         }
+
         let mut memory = origin.context.memory(&origin.definition.tenant);
         // The broker makes a copy of each batch.
-        memory.iter_mut().for_each(|memory| memory.set(2 * bytes));
+        if let Some(memory) = &mut memory {
+            memory.set(2 * bytes);
+        }
+
         if source.cursors.len() > partitions.len() {
             return Err(TaskError(format!("topic {name} has got more partitions")));
         }

@@ -16,10 +16,12 @@ use service::{LocalClient, calls};
 use super::records::Partition;
 use super::{LocalTopic, Origin};
 use crate::kafka::connection::Connection;
-use crate::kafka::source::{bootstrap, check_code, read_metadata};
+use crate::kafka::source::{MissingTopic, bootstrap, check_code, read_metadata};
 
 /// The resource type of a topic in DescribeConfigs.
 const TOPIC_RESOURCE: i8 = 2;
+/// The highest version of DescribeConfigs that a copy sends.
+const DESCRIBE_CONFIGS_VERSION_MAX: i16 = 4;
 
 /// The last change of each topic's settings.
 pub(super) type AppliedConfigs = HashMap<String, AppliedConfig>;
@@ -47,6 +49,8 @@ pub(super) async fn find_copies<'a>(
             }
             Err(error) => return Err(TaskError::failed(format!("describe topic {name}"), error)),
         };
+
+        // A promoted topic is no longer marked as a copy, but it still has its checkpoints.
         if topic.status.retention.rules.as_ref().is_some_and(|rules| rules.is_copy) {
             copies.push(topic);
         } else if !Partition::read(client, &topic, 0).await?.slot.exists() {
@@ -68,6 +72,7 @@ pub(super) async fn copy_settings<'a>(
     if topics.is_empty() && missing.is_empty() {
         return Ok(topics);
     }
+
     let connection = &mut bootstrap(&origin.definition.remote, &origin.client_id).await?;
     for name in missing {
         let rules = Some(Arc::new(RecordRules { is_copy: true, ..RecordRules::inherited() }));
@@ -83,6 +88,7 @@ pub(super) async fn copy_settings<'a>(
         }
         topics.push(LocalTopic { name, status });
     }
+
     for LocalTopic { name, status } in &mut topics {
         let (wanted, _) = describe(origin, connection, name, &status.retention).await?;
         if wanted.partitions < status.partitions {
@@ -97,14 +103,19 @@ pub(super) async fn copy_settings<'a>(
             let add = AddPartitions { stream, total, dry_run: false };
             *status = change(client, name, Call::add_partitions(add)).await?;
         }
+
+        // The topic is altered only if either side has changed since the last time.
         let mut config =
             AppliedConfig { requested: wanted.retention, stored: status.retention.clone() };
         if applied.get(*name) != Some(&config) {
-            *status = change(client, name, alter(status, config.requested.clone(), false)).await?;
+            let dry_run = false;
+            *status =
+                change(client, name, alter(status, config.requested.clone(), dry_run)).await?;
             config.stored = status.retention.clone();
             applied.insert((*name).to_owned(), config);
         }
     }
+
     topics.sort_by_key(|topic| topic.name);
     Ok(topics)
 }
@@ -117,19 +128,22 @@ async fn describe(
     name: &str,
     current: &Retention,
 ) -> Result<(StreamDeclaration, Vec<String>), TaskError> {
-    let partitions = read_metadata(connection, name, false).await?.leaders.len() as u32;
+    let partitions =
+        read_metadata(connection, name, MissingTopic::Fail).await?.leaders.len() as u32;
+
     let resource = DescribeConfigsResource {
         resource_type: TOPIC_RESOURCE,
         resource_name: name.into(),
         configuration_keys: None,
     };
     let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-    let version = connection.version(ApiKey::DescribeConfigs, 4)?;
+    let version = connection.version(ApiKey::DescribeConfigs, DESCRIBE_CONFIGS_VERSION_MAX)?;
     let result = connection.call(&request, version).await?.results.pop();
     let result = result.ok_or_else(|| connection.failed("its response lacks the configs"))?;
     let operation = format!("copy the configs of topic {name}");
     check_code(connection, name, result.error_code)
         .map_err(|error| TaskError::failed(&operation, error))?;
+
     let broker = origin.context.broker(&origin.definition.tenant);
     let node = broker.ok_or_else(|| TaskError::failed(&operation, "the tenant is deleted"))?.node();
     let (retention, unknown) = kafka::with_remote_configs(current, &result.configs, &node)

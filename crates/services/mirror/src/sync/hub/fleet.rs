@@ -60,9 +60,11 @@ struct Lag {
 }
 
 impl Cursor {
+    /// Returns the lag of the download, or `None` if its stream cannot be read.
     async fn measure(&self, client: &LocalClient) -> Option<Lag> {
         let id = u128::from_str_radix(&self.position.stream, 16).ok()?.to_be_bytes();
         let filter = Filter::from_bytes(&self.filter.clone().into()).ok()?;
+
         let mut lag = Lag { records: 0, oldest_ms: i64::MAX, measured_at: Instant::now() };
         for &(partition, next) in &self.position.offsets {
             let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(next));
@@ -105,7 +107,10 @@ impl Member {
 
     /// Returns the time at which the last link has ended, if the site was offline when this was stored.
     pub(super) fn offline_since(&self) -> Option<Instant> {
-        let seen_ms = self.seen_ms.filter(|_| self.announced == SiteState::Offline)?;
+        if self.announced != SiteState::Offline {
+            return None;
+        }
+        let seen_ms = self.seen_ms?;
         Instant::now().checked_sub(Duration::from_millis(u64::try_from(now_ms() - seen_ms).ok()?))
     }
 
@@ -192,17 +197,20 @@ impl Hub {
         let filter = Filter::from_bytes(&encoded.clone().into()).map_err(CopyError::other)?;
         if filter == Filter::literal(&settings_subject()?) {
             drop(client);
+            // In a request for the settings, `stream` is the id of those that the site has.
             return directory.next_settings(site, &from.stream, caller).await;
         }
-        let own = self.connect(caller)?;
+
+        let site_client = self.connect(caller)?;
         let to =
             Subject::from_tokens([PREFIX, site, "_sync", "stored"]).map_err(CopyError::other)?;
         let sent: Vec<_> = receipts
             .into_iter()
-            .map(|id| own.send(Request::Publish(publish(Address::shared(to.clone()), id))))
+            .map(|id| site_client.send(Request::Publish(publish(Address::shared(to.clone()), id))))
             .collect();
         try_join_all(sent).await.map_err(CopyError::of("publish a receipt"))?;
-        let feed = Feed::open(own, client, filter).await?;
+
+        let feed = Feed::open(site_client, client, filter).await?;
         let feed = feed.follow(&directory.selections, &self.context, &caller.tenant).await?;
         let mut cursor = Cursor {
             filter: encoded,
@@ -211,6 +219,7 @@ impl Hub {
             lag: None,
         };
         directory.set_cursor(site, cursor.clone());
+
         let frame = tokio::select! {
             biased;
             frame = feed.serve(site, from, copied, &former, frame_bytes.min(self.frame_bytes)) => frame,
@@ -234,8 +243,10 @@ impl Tenant {
                     tracing::warn!("site {site} has missed downloads; see `robust-ctl site show`");
                 }
             }
+
             listed.member.cursors.retain(|id, _| health.downloads.contains(id));
-            (listed.member.health, listed.member.seen_ms) = (health, Some(now_ms()));
+            listed.member.health = health;
+            listed.member.seen_ms = Some(now_ms());
         });
         self.directory.store_member(&self.client, site).await;
     }
@@ -273,28 +284,38 @@ impl Directory {
             Some(known) => cursor.is_waiting || known.position == cursor.position,
             None => cursor.is_waiting && cursors.len() < 2 * DOWNLOADS_MAX,
         };
-        if is_current {
-            listed.member.seen_ms = listed.member.seen_ms.max(cursor.is_waiting.then(now_ms));
-            cursors.insert(id, cursor);
-            let bytes = |own: &Cursor| {
-                size_of::<Cursor>() + own.filter.len() + size_of_val(&own.position.offsets[..])
-            };
-            listed.memory.set(SITE_BYTES + cursors.values().map(bytes).sum::<usize>());
+        if !is_current {
+            return;
         }
+
+        if cursor.is_waiting {
+            listed.member.seen_ms = listed.member.seen_ms.max(Some(now_ms()));
+        }
+        cursors.insert(id, cursor);
+        let bytes = |cursor: &Cursor| {
+            size_of::<Cursor>() + cursor.filter.len() + size_of_val(&cursor.position.offsets[..])
+        };
+        listed.memory.set(SITE_BYTES + cursors.values().map(bytes).sum::<usize>());
     }
 
     /// Updates the lags of the downloads of the sites with at least `links_min` links.
     pub(super) async fn measure(&self, client: &LocalClient, links_min: usize) {
         let mut due = Vec::new();
-        for (site, listed) in lock(&self.sites).iter().filter(|(_, own)| own.links >= links_min) {
-            for (id, cursor) in listed.member.cursors.iter().filter(|(_, own)| !own.is_waiting) {
+        for (site, listed) in
+            lock(&self.sites).iter().filter(|(_, listed)| listed.links >= links_min)
+        {
+            for (id, cursor) in
+                listed.member.cursors.iter().filter(|(_, cursor)| !cursor.is_waiting)
+            {
                 if cursor.lag.is_none_or(|lag| lag.measured_at.elapsed() >= LAG_INTERVAL) {
                     due.push((site.clone(), *id, cursor.clone()));
                 }
             }
         }
+
         for (site, id, measured) in due {
             let lag = measured.measure(client).await;
+            // The download can have moved during the measurement.
             if let Some(listed) = lock(&self.sites).get_mut(&site)
                 && let Some(cursor) = listed.member.cursors.get_mut(&id)
                 && cursor.position == measured.position
@@ -331,6 +352,7 @@ impl Directory {
         let to = Address::Subject(Exchange::named("mqtt"), subject);
         let request = Request::Write(WriteRequest::PublishSystem(publish(to, event.to_string())));
         client.send(request).await.map_err(CopyError::of("publish the event"))?;
+
         let busy = lock(&self.sites).get_mut(&name).map(|listed| {
             listed.member.announced = state;
             listed.busy.clone()
@@ -343,24 +365,30 @@ impl Directory {
     /// Publishes each change of a state and stores the selections, until the tenant is deleted.
     pub(super) async fn watch(directory: Weak<Self>, context: ServiceContext, tenant: Arc<str>) {
         let broker = || context.broker(&tenant).as_ref().map(Arc::downgrade);
-        let Some(first) = broker() else { return };
+        let Some(original_broker) = broker() else { return };
         let mut store_at = Instant::now();
+
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            let exists = broker().is_some_and(|current| current.ptr_eq(&first));
+            // A new tenant of the same name has another broker.
+            let tenant_exists = broker().is_some_and(|current| current.ptr_eq(&original_broker));
             let Some(directory) = directory.upgrade() else { return };
-            if !exists {
-                return lock(&directory.sites).clear();
+            if !tenant_exists {
+                lock(&directory.sites).clear();
+                return;
             }
+
             let Some(client) = context.connect_privileged(&tenant, SYNC_SERVICE) else { continue };
             if store_at <= Instant::now() {
                 store_at = Instant::now() + directory.selections.store(&client).await;
             }
             directory.measure(&client, 1).await;
+
             let mut events = Vec::new();
             for (name, listed) in lock(&directory.sites).iter() {
                 let site = describe((name, listed));
                 let previous = listed.member.announced;
+                // After a restart of the hub, a site gets time to return before it is offline.
                 let is_known =
                     listed.member.has_attached || listed.unlinked_at.elapsed() >= RETURN_TIME;
                 if is_known && site.state != previous && events.len() < EVENTS_MAX {

@@ -68,12 +68,14 @@ impl Site {
     /// Starts and stops downloads, so that those of these filters run.
     pub(super) fn set_downloads(self: &Arc<Self>, filters: &[Filter]) -> Result<(), CopyError> {
         let running = &mut lock(&self.downloads).running;
-        running.retain(|filter, own| {
-            if !filters.contains(filter) {
-                own.task.abort();
+        running.retain(|filter, download| {
+            let is_wanted = filters.contains(filter);
+            if !is_wanted {
+                download.task.abort();
             }
-            filters.contains(filter)
+            is_wanted
         });
+
         for filter in filters {
             if !running.contains_key(filter) {
                 let task =
@@ -88,6 +90,7 @@ impl Site {
     async fn run_download(self: Arc<Self>, mut uplink: Uplink, filter: Filter) {
         // The download reports the error if its checkpoint cannot be read.
         self.set_losses(&filter, stored_losses(&uplink.client, &filter).await.unwrap_or_default());
+
         let mut backoff = retries();
         let mut was_rejected = false;
         loop {
@@ -95,12 +98,15 @@ impl Site {
             let on_progress = |losses| {
                 self.set_losses(&filter, losses);
                 // The first response has no records, so it does not show that the site can store them.
-                if !std::mem::take(&mut was_rejected) {
+                if was_rejected {
+                    was_rejected = false;
+                } else {
                     backoff.reset();
                     self.set_error(&filter, None);
                 }
             };
             let Err(error) = Box::pin(download(&self.context, &uplink, &filter, on_progress)).await;
+
             was_rejected = matches!(error, CopyError::Rejected { .. });
             if error != CopyError::Unreachable {
                 self.set_error(&filter, Some(error));
@@ -123,11 +129,13 @@ impl Site {
     }
 
     fn set_error(&self, filter: &Filter, error: Option<CopyError>) {
-        if let Some(own) = lock(&self.downloads).running.get_mut(filter) {
-            if let Some(new) = error.as_ref().filter(|_| error != own.error) {
+        if let Some(download) = lock(&self.downloads).running.get_mut(filter) {
+            if let Some(new) = &error
+                && error != download.error
+            {
                 tracing::warn!("the download of {filter} has stopped, and is retried: {new}");
             }
-            own.error = error;
+            download.error = error;
         }
     }
 
@@ -138,6 +146,7 @@ impl Site {
         let error = running
             .iter()
             .find_map(|(filter, own)| Some(format!("download {filter}: {}", own.error.as_ref()?)));
+
         Health {
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             upload_error: upload_error.map(shorten),
@@ -151,15 +160,21 @@ impl Site {
     /// Sends the [`Health`] once per link, and whenever it has changed. Never returns.
     pub(super) async fn run_reports(self: Arc<Self>, mut uplink: Uplink) {
         let mut backoff = retries();
-        let mut reported = None;
+        let mut reported: Option<(u64, Health)> = None;
         loop {
             let generation = connected(&mut uplink).await;
-            let is_known = lock(&self.downloads).running.values().all(|own| own.losses.is_some());
-            let current = (generation, self.health(self.status().upload.error.as_deref()));
-            if is_known && reported.as_ref() != Some(&current) {
-                let frame = uplink.encode(Operation::Health(current.1.clone()), []);
-                reported = uplink.request(frame, REPORT_TIMEOUT).await.ok().map(|_| current);
-                if reported.is_none() {
+            let knows_losses =
+                lock(&self.downloads).running.values().all(|download| download.losses.is_some());
+            let health = self.health(self.status().upload.error.as_deref());
+            let is_reported = reported
+                .as_ref()
+                .is_some_and(|(link, sent)| *link == generation && *sent == health);
+            if knows_losses && !is_reported {
+                let frame = uplink.encode(Operation::Health(health.clone()), []);
+                if uplink.request(frame, REPORT_TIMEOUT).await.is_ok() {
+                    reported = Some((generation, health));
+                } else {
+                    reported = None;
                     pause(&uplink, &mut backoff).await;
                 }
             }
@@ -214,6 +229,7 @@ async fn download_settings(
         from: DownloadPosition { stream, ..DownloadPosition::default() },
         ..Download::default()
     });
+
     let (_, records) = uplink.request(uplink.encode(request, []), Duration::MAX).await?;
     let entry = records.decode().map_err(CopyError::other)?.pop();
     let (_, record) = entry.ok_or_else(CopyError::unexpected_response)?;

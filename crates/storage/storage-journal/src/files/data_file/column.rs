@@ -68,7 +68,9 @@ pub(super) fn decode(
     let mut fields = Varints { rest: bytes };
     let entries =
         read_entries(&mut fields, block).ok_or("the batches in a column do not match its block")?;
+
     let bad = "the subjects in a column do not match its block";
+    // The column of an extent with one subject has no runs of subjects.
     let spans = if subjects == 1 {
         entries
             .iter()
@@ -80,34 +82,38 @@ pub(super) fn decode(
     if fields.rest.is_empty() { Ok(Columns { entries, spans }) } else { Err(bad) }
 }
 
+/// Reads what [`put_entries`] has written. Returns `None` unless it matches the block's totals.
 fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntry>> {
     // Each batch takes at least four bytes, so reject a higher count before allocating.
     let count = usize::try_from(block.batches).ok().filter(|n| *n <= fields.rest.len() / 4)?;
     let mut entries: Vec<BatchEntry> = Vec::with_capacity(count);
+
     let mut timestamp_ms = block.max_timestamp_ms;
     let mut appended_ms = block.appended_ms;
     let mut records = 0_u64;
     for _ in 0..count {
-        let next = entries
-            .last()
-            .map_or(Some(block.base), |batch_entry| batch_entry.last.checked_add(1))?;
-        let base = next.checked_add(fields.next()?)?;
+        let next_offset = match entries.last() {
+            Some(previous) => previous.last.checked_add(1)?,
+            None => block.base,
+        };
+        let base = next_offset.checked_add(fields.next()?)?;
         let last = base.checked_add(fields.next()?)?;
         timestamp_ms = timestamp_ms.wrapping_add(unzigzag(fields.next()?));
         appended_ms = appended_ms.wrapping_add(unzigzag(fields.next()?));
         records = records.checked_add((last - base).checked_add(1)?)?;
         entries.push(BatchEntry { base, last, max_timestamp_ms: timestamp_ms, appended_ms });
     }
-    let same = entries.first()?.base == block.base
+
+    let matches_block = entries.first()?.base == block.base
         && entries.last()?.last == block.last
         && records == block.records
-        && entries.iter().map(|batch_entry| batch_entry.max_timestamp_ms).max()?
-            == block.max_timestamp_ms
-        && entries.iter().map(|batch_entry| batch_entry.appended_ms).max()? == block.appended_ms;
-    same.then_some(entries)
+        && entries.iter().map(|entry| entry.max_timestamp_ms).max()? == block.max_timestamp_ms
+        && entries.iter().map(|entry| entry.appended_ms).max()? == block.appended_ms;
+    matches_block.then_some(entries)
 }
 
 /// Decodes the runs of equal subjects and splits them at batch boundaries.
+/// Returns `None` if a run is invalid, or if the runs do not cover exactly the batches.
 fn spans(
     fields: &mut Varints<'_>,
     entries: &[BatchEntry],
@@ -115,27 +121,28 @@ fn spans(
     selection: &SubjectSelection,
 ) -> Option<Vec<Span>> {
     let mut spans = Vec::new();
-    let mut left = 0_u64;
+    let mut left_in_run = 0_u64;
     let mut subject = 0;
     for batch_entry in entries {
         let mut first = batch_entry.base;
         loop {
-            if left == 0 {
-                left = fields.next().filter(|records| *records > 0)?;
+            if left_in_run == 0 {
+                left_in_run = fields.next().filter(|records| *records > 0)?;
                 subject = u32::try_from(fields.next()?).ok().filter(|id| *id < subjects)?;
             }
-            let last = batch_entry.last.min(first.saturating_add(left - 1));
+
+            let last = batch_entry.last.min(first.saturating_add(left_in_run - 1));
             if selection.contains(subject) {
                 spans.push(Span { first, last, subject });
             }
-            left -= last - first + 1;
+            left_in_run -= last - first + 1;
             if last == batch_entry.last {
                 break;
             }
             first = last + 1;
         }
     }
-    (left == 0).then_some(spans)
+    (left_in_run == 0).then_some(spans)
 }
 
 fn zigzag(number: i64) -> u64 {
@@ -158,7 +165,8 @@ impl Varints<'_> {
             let (byte, rest) = self.rest.split_first()?;
             self.rest = rest;
             let bits = u64::from(byte & 0x7f);
-            if (bits << shift) >> shift != bits {
+            let overflows = (bits << shift) >> shift != bits;
+            if overflows {
                 return None;
             }
             number |= bits << shift;

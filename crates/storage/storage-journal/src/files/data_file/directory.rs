@@ -19,8 +19,10 @@ pub(super) fn put_extent(out: &mut Vec<u8>, extent: &ExtentMeta) {
     for clock in [extent.max_timestamp_ms, extent.appended_ms, extent.oldest_appended_ms] {
         out.put_i64_le(clock);
     }
-    out.put_u64_le(extent.section.0);
-    out.put_u32_le(extent.section.1);
+    let (section_position, section_length) = extent.section;
+    out.put_u64_le(section_position);
+    out.put_u32_le(section_length);
+
     match &extent.one_subject {
         None => out.put_u32_le(SEVERAL),
         Some(subject) => {
@@ -47,10 +49,12 @@ pub(super) fn decode(mut bytes: Bytes, count: u64) -> Option<Vec<ExtentMeta>> {
     bytes.is_empty().then_some(extents)
 }
 
+/// Takes one entry from the front of `bytes`. Returns `None` if it is invalid.
 fn extent(bytes: &mut Bytes) -> Option<ExtentMeta> {
     if bytes.len() < ENTRY_BYTES {
         return None;
     }
+
     let mut extent = ExtentMeta {
         log: LogId(bytes.get_u64_le()),
         base: bytes.get_u64_le(),
@@ -63,6 +67,7 @@ fn extent(bytes: &mut Bytes) -> Option<ExtentMeta> {
         section: (bytes.get_u64_le(), bytes.get_u32_le()),
         one_subject: None,
     };
+
     let length = bytes.get_u32_le();
     if length != SEVERAL {
         let length = usize::try_from(length).ok().filter(|length| *length <= bytes.len())?;

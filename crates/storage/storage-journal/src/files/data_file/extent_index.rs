@@ -63,44 +63,51 @@ impl Block {
         out.put_u32_le(self.gap);
     }
 
-    /// Decodes the entry that follows the block `before`. Returns `None` if it is inconsistent.
-    fn decode(entry: &[u8], before: Option<&Self>, data: u64) -> Option<Self> {
-        let number = |at| u64_at(entry, at);
-        let short = |at| u32_at(entry, at);
+    /// Decodes the entry that follows the block `previous`, in an extent whose first block is at
+    /// `extent_position`. Returns `None` if it is inconsistent.
+    fn decode(entry: &[u8], previous: Option<&Self>, extent_position: u64) -> Option<Self> {
         let mut block = Self {
-            base: number(0)?,
-            last: number(8)?,
-            records: number(16)?,
-            max_timestamp_ms: number(24)?.cast_signed(),
-            appended_ms: number(32)?.cast_signed(),
-            length: short(40)?,
-            crc: short(44)?,
-            batches: short(48)?,
-            column_length: short(52)?,
-            column_crc: short(56)?,
-            gap: short(60)?,
-            position: data,
+            base: u64_at(entry, 0)?,
+            last: u64_at(entry, 8)?,
+            records: u64_at(entry, 16)?,
+            max_timestamp_ms: u64_at(entry, 24)?.cast_signed(),
+            appended_ms: u64_at(entry, 32)?.cast_signed(),
+            length: u32_at(entry, 40)?,
+            crc: u32_at(entry, 44)?,
+            batches: u32_at(entry, 48)?,
+            column_length: u32_at(entry, 52)?,
+            column_crc: u32_at(entry, 56)?,
+            gap: u32_at(entry, 60)?,
             ..Self::default()
         };
-        (block.timestamp_so_far_ms, block.appended_so_far_ms) =
-            (block.max_timestamp_ms, block.appended_ms);
-        if let Some(before) = before {
+
+        // The other fields are not stored.
+        if let Some(previous) = previous {
             block.position =
-                before.position.checked_add(u64::from(before.length) + u64::from(block.gap))?;
-            block.column = before.column.checked_add(before.column_length.into())?;
-            block.timestamp_so_far_ms = block.max_timestamp_ms.max(before.timestamp_so_far_ms);
-            block.appended_so_far_ms = block.appended_ms.max(before.appended_so_far_ms);
+                previous.position.checked_add(u64::from(previous.length) + u64::from(block.gap))?;
+            block.column = previous.column.checked_add(previous.column_length.into())?;
+            block.timestamp_so_far_ms = block.max_timestamp_ms.max(previous.timestamp_so_far_ms);
+            block.appended_so_far_ms = block.appended_ms.max(previous.appended_so_far_ms);
+        } else {
+            block.position = extent_position;
+            block.timestamp_so_far_ms = block.max_timestamp_ms;
+            block.appended_so_far_ms = block.appended_ms;
         }
-        let span = block.last.checked_sub(block.base)?;
+
+        let is_in_sequence = match previous {
+            Some(previous) => previous.last < block.base,
+            None => block.gap == 0,
+        };
+        let records_max = block.last.checked_sub(block.base)?.saturating_add(1);
         let length = usize::try_from(block.length).ok()?;
-        let possible = before.is_none_or(|before| before.last < block.base)
-            && (1..=span.saturating_add(1)).contains(&block.records)
+        let batches = usize::try_from(block.batches).ok()?;
+        let is_consistent = is_in_sequence
+            && (1..=records_max).contains(&block.records)
             && (BATCH_HEADER_BYTES..=BATCH_BYTES_MAX).contains(&length)
-            && (1..=length / BATCH_HEADER_BYTES).contains(&usize::try_from(block.batches).ok()?)
+            && (1..=length / BATCH_HEADER_BYTES).contains(&batches)
             && block.column_length > 0
-            && block.position.checked_add(block.length.into()).is_some()
-            && (before.is_some() || block.gap == 0);
-        possible.then_some(block)
+            && block.position.checked_add(block.length.into()).is_some();
+        is_consistent.then_some(block)
     }
 }
 
@@ -125,18 +132,23 @@ impl SectionDraft<'_> {
         if !inline {
             out.put_slice(self.columns);
         }
+
         let start = out.len();
-        let names: usize = self.subjects.iter().map(|subject| subject.as_bytes().len()).sum();
+        let name_bytes: usize = self.subjects.iter().map(|subject| subject.as_bytes().len()).sum();
+        // The checksum is filled in last.
         out.put_u32_le(0);
         out.put_u32_le(u32::try_from(self.blocks.len()).ok()?);
         out.put_u32_le(u32::try_from(self.subjects.len()).ok()?);
-        out.put_u32_le(u32::try_from(names).ok()?);
+        out.put_u32_le(u32::try_from(name_bytes).ok()?);
         out.put_u64_le(self.log.0);
         out.put_u64_le(self.position);
         out.put_u64_le(self.columns.len() as u64);
+
         for block in self.blocks {
             block.put(out);
         }
+
+        // The dictionary has the end position of each name, and then the names.
         let mut end = 0;
         for subject in self.subjects {
             end += u32::try_from(subject.as_bytes().len()).ok()?;
@@ -148,6 +160,7 @@ impl SectionDraft<'_> {
         if inline {
             out.put_slice(self.columns);
         }
+
         let crc = crc32c::crc32c_append(seed(id), out.get(start + 4..)?);
         put(out, start, &crc.to_le_bytes());
         u32::try_from(out.len() - start).ok()
@@ -194,40 +207,51 @@ impl ExtentIndex {
         Self::parse(bytes, id, section).ok_or("invalid index section")
     }
 
+    /// Reads what [`SectionDraft::put`] has written. Returns `None` if it is inconsistent.
     fn parse(bytes: &Bytes, id: FileId, section: (u64, u32)) -> Option<Self> {
-        let count = |at| usize::try_from(u32_at(bytes, at)?).ok();
-        let blocks = count(4)?;
-        let subjects = count(8)?;
-        let names = count(12)?;
-        let position = u64_at(bytes, 24)?;
+        let count_at = |position| usize::try_from(u32_at(bytes, position)?).ok();
+        let block_count = count_at(4)?;
+        let subject_count = count_at(8)?;
+        let name_bytes = count_at(12)?;
+        let log = LogId(u64_at(bytes, 16)?);
+        let data_position = u64_at(bytes, 24)?;
         let column_bytes = u64_at(bytes, 32)?;
-        let ends_at = SECTION_HEADER_BYTES.checked_add(blocks.checked_mul(BLOCK_ENTRY_BYTES)?)?;
-        let names_at = ends_at.checked_add(subjects.checked_mul(4)?)?;
-        let end = names_at.checked_add(names)?;
-        let rest = bytes.len().checked_sub(end)?;
-        if blocks == 0 || subjects == 0 {
+        if block_count == 0 || subject_count == 0 {
             return None;
         }
-        let columns = if column_bytes <= INLINE_COLUMNS_MAX {
-            (rest as u64 == column_bytes)
-                .then(|| ColumnsLocation::Inline(owned(bytes, end..end + rest)))
+
+        // The header is followed by the blocks, the ends of the names, and the names.
+        let ends_at =
+            SECTION_HEADER_BYTES.checked_add(block_count.checked_mul(BLOCK_ENTRY_BYTES)?)?;
+        let names_at = ends_at.checked_add(subject_count.checked_mul(size_of::<u32>())?)?;
+        let names_end = names_at.checked_add(name_bytes)?;
+
+        // Small columns are the rest of the section. Larger ones directly precede it.
+        let is_inline = column_bytes <= INLINE_COLUMNS_MAX;
+        let inline_bytes = if is_inline { column_bytes } else { 0 };
+        if bytes.len().checked_sub(names_end)? as u64 != inline_bytes {
+            return None;
+        }
+        let columns = if is_inline {
+            ColumnsLocation::Inline(owned(bytes, names_end..bytes.len()))
         } else {
-            let before = section.0.checked_sub(column_bytes);
-            before.filter(|_| rest == 0).map(ColumnsLocation::At)
+            let (section_position, _) = section;
+            ColumnsLocation::At(section_position.checked_sub(column_bytes)?)
         };
+
         let index = Self {
             id,
-            log: LogId(u64_at(bytes, 16)?),
+            log,
             section,
-            blocks: decode_blocks(bytes.get(SECTION_HEADER_BYTES..ends_at)?, position)?,
-            columns: columns?,
-            subjects: u32::try_from(subjects).ok()?,
+            blocks: decode_blocks(bytes.get(SECTION_HEADER_BYTES..ends_at)?, data_position)?,
+            columns,
+            subjects: u32::try_from(subject_count).ok()?,
             ends: owned(bytes, ends_at..names_at),
-            names: owned(bytes, names_at..end),
+            names: owned(bytes, names_at..names_end),
         };
-        let last = index.blocks.last()?;
-        let sum = last.column.checked_add(last.column_length.into())?;
-        (sum == column_bytes && index.names_ascend()).then_some(index)
+        let last_block = index.blocks.last()?;
+        let columns_end = last_block.column.checked_add(last_block.column_length.into())?;
+        (columns_end == column_bytes && index.names_ascend()).then_some(index)
     }
 
     fn names_ascend(&self) -> bool {
@@ -307,7 +331,8 @@ impl ExtentIndex {
             return false;
         };
         let bytes: u64 = self.blocks.iter().map(|block| u64::from(block.length)).sum();
-        let records = self.blocks.iter().try_fold(0_u64, |sum, one| sum.checked_add(one.records));
+        let records =
+            self.blocks.iter().try_fold(0_u64, |sum, block| sum.checked_add(block.records));
         let one_subject = if self.subjects == 1 { self.subject(0) } else { None };
         (info.log, info.base, info.last) == (self.log, first.base, last.last)
             && Some(info.records) == records

@@ -10,6 +10,8 @@ use crate::fs::vfs::{self, Vfs, VfsFile};
 
 pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const FOOTER_BYTES: usize = 64;
+/// The position of the checksum in the footer. It covers the bytes before it.
+const FOOTER_CRC_AT: usize = 52;
 
 const MAGIC: &[u8; 8] = b"RMQUNIT\0";
 const FOOTER_MAGIC: &[u8; 8] = b"RMQUNEND";
@@ -31,8 +33,12 @@ impl NamedFile {
 
     pub(super) fn open(vfs: &dyn Vfs, name: String) -> Result<Self, DataFileError> {
         // Opening a file can read its directory and its inode from the disk.
-        let would_block = || Err(std::io::ErrorKind::WouldBlock.into());
-        match if storage::may_block() { vfs.open(&name) } else { would_block() } {
+        let opened = if storage::may_block() {
+            vfs.open(&name)
+        } else {
+            Err(std::io::ErrorKind::WouldBlock.into())
+        };
+        match opened {
             Ok(file) => Ok(Self { name, file }),
             Err(source) => Err(DataFileError::Io { file: name, source }),
         }
@@ -80,6 +86,7 @@ pub(super) fn seed(id: FileId) -> u32 {
     crc32c::crc32c(&id.0.to_le_bytes())
 }
 
+/// Returns the kind and the base offset as the header stores them.
 fn kind_byte(kind: DataFileKind) -> (u8, u64) {
     match kind {
         DataFileKind::Pack => (1, 0),
@@ -96,8 +103,10 @@ pub(super) fn header(id: FileId, kind: DataFileKind) -> [u8; HEADER_BYTES] {
     out.put_slice(MAGIC);
     out.put_u16_le(FORMAT);
     out.put_u8(kind);
+    // One unused byte, and the three sets of feature flags.
     out.put_bytes(0, 1 + 12);
     out.put_u64_le(id.0);
+    // The key id.
     out.put_u64_le(0);
     out.put_u64_le(base);
     let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
@@ -120,15 +129,19 @@ pub(super) fn check_header(
     if u32_at(&bytes, HEADER_BYTES - 4) != Some(crc32c::crc32c(checked)) {
         return Err(corrupt("header checksum mismatch"));
     }
-    let format = u32_at(&bytes, 8).and_then(|both| u16::try_from(both & 0xffff).ok());
-    let format = format.unwrap_or_default();
+
+    // The format is the lower half of these four bytes.
+    let format = u32_at(&bytes, 8).unwrap_or_default() as u16;
     let features = u32_at(&bytes, 20).unwrap_or_default();
     if format != FORMAT || features & !INCOMPAT_KNOWN != 0 {
         return Err(DataFileError::OtherVersion { file: file.name.clone(), format, features });
     }
-    let (kind, base) = kind_byte(kind);
-    let same = u64_at(&bytes, 24) == Some(id.0) && u64_at(&bytes, 40) == Some(base);
-    if !same || bytes.get(10) != Some(&kind) {
+
+    let (kind_code, base) = kind_byte(kind);
+    let is_this_file = bytes.get(10) == Some(&kind_code)
+        && u64_at(&bytes, 24) == Some(id.0)
+        && u64_at(&bytes, 40) == Some(base);
+    if !is_this_file {
         return Err(corrupt("the header belongs to another data file"));
     }
     Ok(())
@@ -168,20 +181,23 @@ impl Footer {
         kind: DataFileKind,
     ) -> Result<Self, DataFileError> {
         let length = file.length()?;
-        let at = length.checked_sub(FOOTER_BYTES as u64).filter(|at| *at >= HEADER_BYTES as u64);
-        let Some(at) = at else {
+        if length < (HEADER_BYTES + FOOTER_BYTES) as u64 {
             return Err(file.corruption(0, "too short for a data file").into());
-        };
-        let corrupt = |reason| DataFileError::from(file.corruption(at, reason));
-        let bytes = file.read(at, FOOTER_BYTES)?;
+        }
+
+        let footer_at = length - FOOTER_BYTES as u64;
+        let corrupt = |reason| DataFileError::from(file.corruption(footer_at, reason));
+        let bytes = file.read(footer_at, FOOTER_BYTES)?;
         if !bytes.ends_with(FOOTER_MAGIC) {
             return Err(corrupt("invalid magic number in footer"));
         }
-        let crc = crc32c::crc32c_append(seed(id), bytes.get(..52).unwrap_or_default());
-        if u32_at(&bytes, 52) != Some(crc) {
+        let crc = crc32c::crc32c_append(seed(id), bytes.get(..FOOTER_CRC_AT).unwrap_or_default());
+        if u32_at(&bytes, FOOTER_CRC_AT) != Some(crc) {
             return Err(corrupt("footer checksum mismatch"));
         }
+
         let number = |at| u64_at(&bytes, at).unwrap_or_default();
+        let stored_id = FileId(number(0));
         let footer = Self {
             data_end: number(8),
             directory: number(16),
@@ -189,10 +205,11 @@ impl Footer {
             extents: number(32),
             directory_crc: u32_at(&bytes, 40).unwrap_or_default(),
         };
-        let index = footer.index_start(kind);
-        let tiled = footer.directory.checked_add(footer.directory_length) == Some(at);
-        let data_start = data_start(kind);
-        if !tiled || footer.directory < index || footer.data_end < data_start || number(0) != id.0 {
+
+        let parts_are_in_order = data_start(kind) <= footer.data_end
+            && footer.index_start(kind) <= footer.directory
+            && footer.directory.checked_add(footer.directory_length) == Some(footer_at);
+        if !parts_are_in_order || stored_id != id {
             return Err(corrupt("the footer does not match the file"));
         }
         Ok(footer)

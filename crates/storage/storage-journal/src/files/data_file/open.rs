@@ -88,10 +88,9 @@ impl DataFile {
     pub fn directory(&self) -> Result<Vec<ExtentMeta>, DataFileError> {
         let Footer { directory: at, directory_length, directory_crc, extents, .. } = self.footer;
         let corrupt = |reason| DataFileError::from(self.index_file().corruption(at, reason));
-        let length = usize::try_from(directory_length);
-        let bytes = self
-            .index_file()
-            .read(at, length.map_err(|_| corrupt("the directory is too long"))?)?;
+        let length =
+            usize::try_from(directory_length).map_err(|_| corrupt("the directory is too long"))?;
+        let bytes = self.index_file().read(at, length)?;
         if crc32c::crc32c_append(seed(self.id), &bytes) != directory_crc {
             return Err(corrupt("directory checksum mismatch"));
         }
@@ -104,21 +103,27 @@ impl DataFile {
     ///
     /// Returns [`DataFileError`] if the index is unreadable or corrupt.
     pub fn index(&self, section: (u64, u32)) -> Result<ExtentIndex, DataFileError> {
-        let (at, length) = section;
-        let part = self.index_file();
-        let corrupt = |reason| DataFileError::from(part.corruption(at, reason));
-        let start = self.footer.index_start(self.kind);
-        let end = at.checked_add(length.into());
-        let within = at >= start && end.is_some_and(|end| end <= self.footer.directory);
-        let within = within || !self.has_footer;
-        let length = usize::try_from(length).ok().filter(|n| within && *n >= SECTION_HEADER_BYTES);
-        let length = length.ok_or_else(|| corrupt("index section out of bounds"))?;
-        let index = ExtentIndex::decode(&part.read(at, length)?, self.id, section);
-        let index = index.map_err(corrupt)?;
+        let (position, length) = section;
+        let file = self.index_file();
+        let corrupt = |reason| DataFileError::from(file.corruption(position, reason));
+
+        // Without a footer, the bounds of the file's parts are unknown and are not checked.
+        let index_start = self.footer.index_start(self.kind);
+        let end = position.checked_add(length.into());
+        let section_within =
+            position >= index_start && end.is_some_and(|end| end <= self.footer.directory);
+        let length = length as usize;
+        if length < SECTION_HEADER_BYTES || (self.has_footer && !section_within) {
+            return Err(corrupt("index section out of bounds"));
+        }
+
+        let bytes = file.read(position, length)?;
+        let index = ExtentIndex::decode(&bytes, self.id, section).map_err(corrupt)?;
+
         let data = index.data();
         let columns_within = match index.columns {
             ColumnsLocation::Inline(_) => true,
-            ColumnsLocation::At(position) => position >= start,
+            ColumnsLocation::At(columns_start) => columns_start >= index_start,
         };
         let data_within =
             data.start >= layout::data_start(self.kind) && data.end <= self.footer.data_end;

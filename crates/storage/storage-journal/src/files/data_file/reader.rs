@@ -128,6 +128,7 @@ impl ExtentReader<'_> {
         self.decoded(at, &self.columns(at..at + 1)?, &SubjectSelection::All)
     }
 
+    /// Like [`Self::read`], but fails on a damaged first block instead of skipping it.
     fn read_blocks(
         &self,
         from: Offset,
@@ -138,6 +139,7 @@ impl ExtentReader<'_> {
         if blocks.is_empty() {
             return Ok(batches);
         }
+
         let columns = self.columns(blocks.clone())?;
         let data = self.data(blocks.clone())?;
         let mut names = Names::new();
@@ -146,6 +148,7 @@ impl ExtentReader<'_> {
             let read = match self.batches(block, &columns, &data, &mut names, from, max_bytes) {
                 Ok(read) => read,
                 Err(error) if batches.is_empty() => return Err(error),
+                // The next read starts with this block, and reports its error.
                 Err(_) => break,
             };
             for batch in read {
@@ -155,6 +158,7 @@ impl ExtentReader<'_> {
                 }
                 batches.push(batch);
             }
+
             // The rest of the block did not fit, so no later batch must follow.
             if batches.last().is_some_and(|batch| batch.last < self.index.blocks[block].last) {
                 break;
@@ -178,24 +182,26 @@ impl ExtentReader<'_> {
         // All earlier blocks have lower timestamps.
         let first = blocks.partition_point(|block| block.timestamp_so_far_ms < timestamp_ms);
         let first = first.max(self.index.block_at(from));
+
         for (at, block) in blocks.iter().enumerate().skip(first) {
             if block.max_timestamp_ms < timestamp_ms {
                 continue;
             }
-            let fits = |last: Offset, time: i64| last >= from && time >= timestamp_ms;
+            let matches = |last: Offset, time: i64| last >= from && time >= timestamp_ms;
+
+            // The small column shows whether the block is worth reading. A damaged one is skipped.
             let Some(Columns { entries, .. }) = self.skip_damage(at, || self.column(at))? else {
                 continue;
             };
-            if !entries
-                .iter()
-                .any(|batch_entry| fits(batch_entry.last, batch_entry.max_timestamp_ms))
-            {
+            if !entries.iter().any(|entry| matches(entry.last, entry.max_timestamp_ms)) {
                 continue;
             }
+
             let batches = self.skip_damage(at, || self.block(at))?.unwrap_or_default();
-            let found = batches.into_iter().find(|one| fits(one.last, one.max_timestamp_ms));
-            if found.is_some() {
-                return Ok(found);
+            let first_match =
+                batches.into_iter().find(|batch| matches(batch.last, batch.max_timestamp_ms));
+            if first_match.is_some() {
+                return Ok(first_match);
             }
         }
         Ok(None)
@@ -222,11 +228,10 @@ impl ExtentReader<'_> {
         if lag_ms <= EXPIRY_LAG_MS && matches!(self.index.columns, ColumnsLocation::At(_)) {
             return Ok(Some(base));
         }
-        let mut entries =
-            self.skip_damage(at, || self.column(at))?.into_iter().flat_map(|column| column.entries);
-        Ok(Some(
-            entries.find(|entry| entry.appended_ms >= clock_ms).map_or(base, |entry| entry.base),
-        ))
+
+        let Some(column) = self.skip_damage(at, || self.column(at))? else { return Ok(Some(base)) };
+        let first = column.entries.iter().find(|entry| entry.appended_ms >= clock_ms);
+        Ok(Some(first.map_or(base, |entry| entry.base)))
     }
 
     /// Returns the block that contains or follows `from`, and as many more as fit into `max_bytes`.
@@ -248,9 +253,9 @@ impl ExtentReader<'_> {
         let (start, end) = self.byte_range(&blocks, |block| (block.column, block.column_length));
         let length = usize::try_from(end - start).unwrap_or(usize::MAX);
         let bytes = match &self.index.columns {
-            ColumnsLocation::Inline(all) => {
-                let at = usize::try_from(start).unwrap_or(usize::MAX);
-                all.get(at..).map_or_else(Bytes::new, |_| all.slice(at..))
+            ColumnsLocation::Inline(inline) => {
+                let start = usize::try_from(start).unwrap_or(usize::MAX);
+                if start <= inline.len() { inline.slice(start..) } else { Bytes::new() }
             }
             ColumnsLocation::At(position) => {
                 self.data_file.index_file().read_some(position + start, length)?
@@ -269,25 +274,30 @@ impl ExtentReader<'_> {
     /// Returns the byte range of some blocks or of their columns, both of which are contiguous.
     fn byte_range(&self, blocks: &Range<usize>, part: fn(&Block) -> (u64, u32)) -> (u64, u64) {
         let blocks = self.index.blocks.get(blocks.clone()).unwrap_or_default();
-        let start = blocks.first().map_or(0, |block| part(block).0);
-        let end = blocks.last().map_or(start, |block| part(block).0 + u64::from(part(block).1));
+        let start = blocks.first().map(part).map_or(0, |(position, _)| position);
+        let end = blocks
+            .last()
+            .map(part)
+            .map_or(start, |(position, length)| position + u64::from(length));
         (start, end)
     }
 
     /// Validates and decodes the column part of a block.
     pub(super) fn decoded(
         &self,
-        at: usize,
+        block_index: usize,
         columns: &Chunk,
         selection: &SubjectSelection,
     ) -> Result<Columns, DataFileError> {
-        let block = self.index.blocks.get(at).copied().unwrap_or_default();
-        let part = self.data_file.index_file();
-        let position = match self.index.columns {
-            ColumnsLocation::Inline(_) => self.index.section.0,
+        let block = self.index.blocks.get(block_index).copied().unwrap_or_default();
+        let file = self.data_file.index_file();
+        let (section_position, _) = self.index.section;
+        let error_position = match self.index.columns {
+            ColumnsLocation::Inline(_) => section_position,
             ColumnsLocation::At(position) => position + block.column,
         };
-        let corrupt = |reason| DataFileError::from(part.corruption(position, reason));
+        let corrupt = |reason| DataFileError::from(file.corruption(error_position, reason));
+
         let bytes = columns.slice(block.column, block.column_length);
         let bytes = bytes.ok_or_else(|| corrupt("unexpected end of file in a column"))?;
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.column_crc {
@@ -300,14 +310,14 @@ impl ExtentReader<'_> {
     /// fit into `max_bytes`, and at least one. All batches are validated against the column part.
     pub(super) fn batches(
         &self,
-        at: usize,
+        block_index: usize,
         columns: &Chunk,
         data: &Chunk,
         names: &mut Names,
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<FlushedBatch>, DataFileError> {
-        let block = self.index.blocks.get(at).copied().unwrap_or_default();
+        let block = self.index.blocks.get(block_index).copied().unwrap_or_default();
         let corrupt =
             |reason| DataFileError::from(self.data_file.data.corruption(block.position, reason));
         let bytes = data.slice(block.position, block.length);
@@ -315,28 +325,33 @@ impl ExtentReader<'_> {
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.crc {
             return Err(corrupt("block checksum mismatch"));
         }
-        let Columns { entries, spans } = self.decoded(at, columns, &SubjectSelection::All)?;
+
+        let Columns { entries, spans } =
+            self.decoded(block_index, columns, &SubjectSelection::All)?;
         let mut spans = spans.as_slice();
         let mut batches: Vec<FlushedBatch> = Vec::with_capacity(entries.len());
         let mut wanted_bytes = 0;
         for batch_entry in entries {
-            let one = split_batch(&mut bytes, &batch_entry);
-            let one = one.ok_or_else(|| corrupt("the batches do not match the column"))?;
-            let count = spans.partition_point(|span| span.last <= batch_entry.last);
-            let (own, rest) = spans.split_at(count);
-            spans = rest;
+            let batch_bytes = split_batch(&mut bytes, &batch_entry)
+                .ok_or_else(|| corrupt("the batches do not match the column"))?;
+            let span_count = spans.partition_point(|span| span.last <= batch_entry.last);
+            let (batch_spans, later_spans) = spans.split_at(span_count);
+            spans = later_spans;
+
             if batch_entry.last < from {
                 continue;
             }
-            wanted_bytes += one.len();
-            if batches
-                .last()
-                .is_some_and(|it| wanted_bytes > max_bytes || self.part.ends_by(it.last))
-            {
+            wanted_bytes += batch_bytes.len();
+            let has_enough = batches.last().is_some_and(|previous| {
+                wanted_bytes > max_bytes || self.part.ends_by(previous.last)
+            });
+            if has_enough {
+                // The remaining batches are only validated.
                 continue;
             }
+
             let (base, last) = self.part.narrow(batch_entry.base, batch_entry.last);
-            let subjects = self.subjects(own, base, last, names);
+            let subjects = self.subjects(batch_spans, base, last, names);
             let subjects = subjects.ok_or_else(|| {
                 self.data_file.section_corruption(self.index, "invalid subject in dictionary")
             })?;
@@ -345,10 +360,11 @@ impl ExtentReader<'_> {
                 last,
                 max_timestamp_ms: batch_entry.max_timestamp_ms,
                 appended_ms: batch_entry.appended_ms,
-                bytes: one,
+                bytes: batch_bytes,
                 subjects,
             });
         }
+
         if bytes.is_empty() {
             Ok(batches)
         } else {
@@ -357,6 +373,7 @@ impl ExtentReader<'_> {
     }
 
     /// Returns the subjects of a batch's records from `first` to `last`.
+    /// Returns `None` if a stored subject or the number of records is invalid.
     fn subjects(
         &self,
         spans: &[Span],
@@ -366,6 +383,7 @@ impl ExtentReader<'_> {
     ) -> Option<Subjects> {
         let spans = &spans[spans.partition_point(|span| span.last < first)..];
         let spans = &spans[..spans.partition_point(|span| span.first <= last)];
+
         names.reserve(spans.len().min(self.index.subject_count() as usize));
         let mut name = |id: u32| match names.get(&id) {
             Some(subject) => Some(subject.clone()),
@@ -375,9 +393,10 @@ impl ExtentReader<'_> {
                 Some(subject)
             }
         };
-        if let [one] = spans {
-            return Some(Subjects::One(name(one.subject)?));
+        if let [span] = spans {
+            return Some(Subjects::One(name(span.subject)?));
         }
+
         let mut each = Vec::new();
         for span in spans {
             let records = usize::try_from(span.last.min(last) - span.first.max(first) + 1).ok()?;

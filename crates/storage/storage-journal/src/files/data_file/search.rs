@@ -93,7 +93,11 @@ impl ExtentReader<'_> {
         limit: usize,
         out: &mut Vec<Offset>,
     ) -> Result<(), DataFileError> {
-        let Some(last) = last_of(&range).filter(|_| limit > 0) else { return Ok(()) };
+        if limit == 0 {
+            return Ok(());
+        }
+        let Some(last) = last_of(&range) else { return Ok(()) };
+
         let end = out.len().saturating_add(limit);
         self.scan(range.start, last, records)?.forward(|span| {
             let offsets = (span.first..=span.last).filter(|at| !is_hidden(records.hidden, *at));
@@ -112,29 +116,32 @@ impl ExtentReader<'_> {
         &self,
         hidden: Hidden<'_>,
     ) -> Result<Vec<(Subject, Offset)>, DataFileError> {
-        let mut found = vec![None; self.index.subject_count() as usize];
-        let mut left = found.len();
+        let mut last_offsets = vec![None; self.index.subject_count() as usize];
+        let mut missing = last_offsets.len();
         self.scan_each().backward(|span| {
-            if let Some(place @ None) = found.get_mut(span.subject as usize) {
-                *place = last_visible(span, hidden);
-                left -= usize::from(place.is_some());
+            if let Some(last_offset) = last_offsets.get_mut(span.subject as usize)
+                && last_offset.is_none()
+                && let Some(offset) = last_visible(span, hidden)
+            {
+                *last_offset = Some(offset);
+                missing -= 1;
             }
-            if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if missing > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        self.named(found)
+        self.named(last_offsets)
     }
 
-    fn named<T>(&self, found: Vec<Option<T>>) -> Result<Vec<(Subject, T)>, DataFileError> {
-        let named = (0..).zip(found).filter_map(|(id, one)| Some((id, one?)));
-        named
-            .map(|(id, one)| {
-                let subject = self.index.subject(id);
-                let corruption = || {
-                    self.data_file.section_corruption(self.index, "invalid subject in dictionary")
-                };
-                Ok((subject.ok_or_else(corruption)?, one))
-            })
-            .collect()
+    /// Pairs each value that is present with the subject that has its index in the dictionary.
+    fn named<T>(&self, values: Vec<Option<T>>) -> Result<Vec<(Subject, T)>, DataFileError> {
+        let corruption =
+            || self.data_file.section_corruption(self.index, "invalid subject in dictionary");
+        let mut named = Vec::new();
+        for (id, value) in (0..).zip(values) {
+            if let Some(value) = value {
+                named.push((self.index.subject(id).ok_or_else(corruption)?, value));
+            }
+        }
+        Ok(named)
     }
 
     fn scan(
@@ -191,6 +198,12 @@ fn last_of(range: &Range<Offset>) -> Option<Offset> {
     range.end.checked_sub(1).filter(|last| *last >= range.start)
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Direction {
+    Forward,
+    Backward,
+}
+
 /// A scan over the spans of the selected subjects between two offsets.
 struct Scan<'a> {
     reader: ExtentReader<'a>,
@@ -209,6 +222,7 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
+    /// Visits the selected spans in ascending order, until `visit` breaks.
     fn forward(
         &mut self,
         mut visit: impl FnMut(Span) -> ControlFlow<()>,
@@ -216,16 +230,18 @@ impl Scan<'_> {
         if matches!(self.selection, SubjectSelection::None) {
             return Ok(());
         }
+
         let blocks = &self.reader.index.blocks;
         let first = self.reader.index.block_at(self.first);
         for (at, block) in blocks.iter().enumerate().skip(first) {
             if block.base > self.last {
                 break;
             }
-            if self.counted(block) {
+            if self.can_count_whole(block) {
+                self.skipped = self.skipped.saturating_add(block.records);
                 continue;
             }
-            for span in self.spans(at, block, true)? {
+            for span in self.spans(at, block, Direction::Forward)? {
                 if let Some(span) = self.clipped(span)
                     && visit(span).is_break()
                 {
@@ -236,6 +252,7 @@ impl Scan<'_> {
         Ok(())
     }
 
+    /// Visits the selected spans in descending order, until `visit` breaks.
     fn backward(
         &mut self,
         mut visit: impl FnMut(Span) -> ControlFlow<()>,
@@ -243,13 +260,14 @@ impl Scan<'_> {
         if matches!(self.selection, SubjectSelection::None) {
             return Ok(());
         }
+
         let blocks = &self.reader.index.blocks;
         let end = blocks.partition_point(|block| block.base <= self.last);
         for (at, block) in blocks.iter().enumerate().take(end).rev() {
             if block.last < self.first {
                 break;
             }
-            for span in self.spans(at, block, false)?.into_iter().rev() {
+            for span in self.spans(at, block, Direction::Backward)?.into_iter().rev() {
                 if let Some(span) = self.clipped(span)
                     && visit(span).is_break()
                 {
@@ -260,13 +278,9 @@ impl Scan<'_> {
         Ok(())
     }
 
-    fn counted(&mut self, block: &Block) -> bool {
+    fn can_count_whole(&self, block: &Block) -> bool {
         let within = block.base >= self.first && block.last <= self.last;
-        let counted = self.whole_blocks && self.ignores_subjects && within;
-        if counted {
-            self.skipped = self.skipped.saturating_add(block.records);
-        }
-        counted
+        self.whole_blocks && self.ignores_subjects && within
     }
 
     /// Returns the part of a span that is within the range, if its subject is selected.
@@ -276,11 +290,17 @@ impl Scan<'_> {
         (clipped.first <= clipped.last && self.selection.contains(span.subject)).then_some(clipped)
     }
 
-    fn spans(&mut self, at: usize, block: &Block, ahead: bool) -> Result<Vec<Span>, DataFileError> {
+    /// Returns the spans of the block with the index `at`. A skipped damaged block has none.
+    fn spans(
+        &mut self,
+        at: usize,
+        block: &Block,
+        direction: Direction,
+    ) -> Result<Vec<Span>, DataFileError> {
         if self.ignores_subjects && block.is_dense() {
             return Ok(vec![Span { first: block.base, last: block.last, subject: 0 }]);
         }
-        match self.read_spans(at, ahead) {
+        match self.read_spans(at, direction) {
             Err(error) if self.reader.damage.is_some() && error.is_damage() => {
                 let column = self.reader.skip_damage(at, || self.reader.column(at))?;
                 Ok(column.map(|column| column.spans).unwrap_or_default())
@@ -289,11 +309,11 @@ impl Scan<'_> {
         }
     }
 
-    fn read_spans(&mut self, at: usize, ahead: bool) -> Result<Vec<Span>, DataFileError> {
+    fn read_spans(&mut self, at: usize, direction: Direction) -> Result<Vec<Span>, DataFileError> {
         let chunk = match self.chunk.take().filter(|chunk| chunk.blocks.contains(&at)) {
             Some(chunk) => chunk,
             None => {
-                let blocks = self.blocks_near(at, ahead);
+                let blocks = self.blocks_near(at, direction);
                 self.reader.columns(blocks)?
             }
         };
@@ -303,24 +323,35 @@ impl Scan<'_> {
     }
 
     /// Returns the blocks to read next: `at` and its neighbors in the scan direction.
-    fn blocks_near(&mut self, at: usize, ahead: bool) -> Range<usize> {
-        let mut bytes = 0_usize;
+    fn blocks_near(&mut self, at: usize, direction: Direction) -> Range<usize> {
         let budget = self.budget;
-        let mut fits = |block: &&Block| {
-            let first = bytes == 0;
-            bytes =
-                bytes.saturating_add(usize::try_from(block.column_length).unwrap_or(usize::MAX));
-            first || bytes <= budget
-        };
-        let blocks = &self.reader.index.blocks;
-        let range = if ahead {
-            let rest = blocks.get(at..).unwrap_or_default();
-            at..at + rest.iter().take_while(&mut fits).count()
-        } else {
-            let rest = blocks.get(..=at).unwrap_or_default();
-            at + 1 - rest.iter().rev().take_while(&mut fits).count()..at + 1
-        };
         self.budget = (budget * 2).min(SCAN_BYTES_MAX);
-        range
+
+        let blocks = &self.reader.index.blocks;
+        match direction {
+            Direction::Forward => {
+                let later = blocks.get(at..).unwrap_or_default();
+                at..at + count_fitting(later.iter(), budget)
+            }
+            Direction::Backward => {
+                let earlier = blocks.get(..=at).unwrap_or_default();
+                let end = at + 1;
+                end - count_fitting(earlier.iter().rev(), budget)..end
+            }
+        }
     }
+}
+
+/// Returns the number of blocks whose columns fit into `budget` bytes. The first one always counts.
+fn count_fitting<'a>(blocks: impl Iterator<Item = &'a Block>, budget: usize) -> usize {
+    let mut count = 0;
+    let mut bytes = 0_usize;
+    for block in blocks {
+        bytes = bytes.saturating_add(usize::try_from(block.column_length).unwrap_or(usize::MAX));
+        if count > 0 && bytes > budget {
+            break;
+        }
+        count += 1;
+    }
+    count
 }

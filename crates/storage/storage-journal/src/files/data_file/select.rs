@@ -16,6 +16,7 @@ pub(super) enum SubjectSelection {
     None,
     All,
     Range(Range<u32>),
+    /// One bit for each subject.
     Several(Vec<u64>),
 }
 
@@ -60,21 +61,35 @@ impl ExtentIndex {
         if *filter == Filter::everything(WildcardScope::All) {
             return Some(SubjectSelection::All);
         }
+
         let prefix = literal_prefix(filter);
         let first = self.lower_bound(&prefix);
-        let matches_prefix =
+        let prefix_is_match =
             self.bytes_of(first) == Some(&prefix[..]) && filter.matches_canonical(&prefix);
         if filter.is_literal() {
-            return Some(self.select_range(first..first + u32::from(matches_prefix)));
+            let end = if prefix_is_match { first + 1 } else { first };
+            return Some(self.select_range(first..end));
         }
-        if is_prefix_filter(filter) && !matches_prefix {
+
+        // The subjects below `a` are a range, but `a-b` sorts between `a` itself and `a/b`.
+        if is_prefix_filter(filter) && !prefix_is_match {
             let bound = |next: u8| self.lower_bound(&[&prefix[..], &[next]].concat());
             return Some(self.select_range(bound(b'/')..bound(b'/' + 1)));
         }
+        self.select_by_scan(filter, &prefix, first)
+    }
+
+    /// Tests each subject that starts with `prefix`. `first` is the index of the first of them.
+    fn select_by_scan(
+        &self,
+        filter: &Filter,
+        prefix: &[u8],
+        first: u32,
+    ) -> Option<SubjectSelection> {
         let mut selection = Vec::new();
         let mut count = 0_u32;
         for id in first..self.subject_count() {
-            if !self.bytes_of(id)?.starts_with(&prefix) {
+            if !self.bytes_of(id)?.starts_with(prefix) {
                 break;
             }
             if filter.matches(&self.subject(id)?) {
@@ -84,6 +99,7 @@ impl ExtentIndex {
                 count += 1;
             }
         }
+
         Some(match count {
             0 => SubjectSelection::None,
             all if all == self.subject_count() => SubjectSelection::All,
@@ -105,7 +121,7 @@ impl ExtentIndex {
         let mut high = self.subject_count();
         while low < high {
             let middle = low + (high - low) / 2;
-            if self.bytes_of(middle).is_some_and(|one| one < name) {
+            if self.bytes_of(middle).is_some_and(|stored| stored < name) {
                 low = middle + 1;
             } else {
                 high = middle;

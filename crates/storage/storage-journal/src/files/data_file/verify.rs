@@ -56,6 +56,7 @@ impl Verifier {
             *at += 1;
             return Ok(Some(block.length.into()));
         }
+
         let Some(&section) = self.sections.last() else {
             if !self.was_cached {
                 // The next scan then reads from the disk again, and not from memory.
@@ -65,7 +66,8 @@ impl Verifier {
         };
         self.extent = Some((self.data_file.index(section)?, 0));
         self.sections.pop();
-        Ok(Some(section.1.into()))
+        let (_, section_length) = section;
+        Ok(Some(section_length.into()))
     }
 }
 
@@ -93,25 +95,28 @@ impl DataFile {
 
     /// Checks the extents and their sections, which must cover the file without gaps.
     fn verify_extents(&self, extents: &[ExtentMeta], corruptions: &mut Corruptions) {
-        let mut data = layout::data_start(self.kind());
-        let mut section = self.footer.index_start(self.kind());
+        let mut expected_data = layout::data_start(self.kind());
+        let mut expected_index = self.footer.index_start(self.kind());
+        // An adopted segment has other bytes between its batches.
         let is_dense = self.kind() != DataFileKind::Adopted;
+
         for info in extents {
+            let (section_position, section_length) = info.section;
+            let data_end = expected_data.saturating_add(info.bytes);
             match self.index(info.section) {
                 Ok(index) => {
-                    let before = match index.columns {
-                        ColumnsLocation::Inline(_) => index.section.0,
+                    // Columns that are not inline precede their section.
+                    let index_start = match index.columns {
+                        ColumnsLocation::Inline(_) => section_position,
                         ColumnsLocation::At(position) => position,
                     };
-                    if before != section {
-                        corruptions.push(
-                            self.index_file().corruption(before, "an index section is misplaced"),
-                        );
+                    if index_start != expected_index {
+                        let reason = "an index section is misplaced";
+                        corruptions.push(self.index_file().corruption(index_start, reason));
                     }
-                    if is_dense && index.data() != (data..data.saturating_add(info.bytes)) {
-                        corruptions.push(
-                            self.data.corruption(index.data().start, "an extent is misplaced"),
-                        );
+                    if is_dense && index.data() != (expected_data..data_end) {
+                        let reason = "an extent is misplaced";
+                        corruptions.push(self.data.corruption(index.data().start, reason));
                     }
                     if !index.agrees_with(info) {
                         let reason = "the index section does not match the directory";
@@ -121,15 +126,16 @@ impl DataFile {
                 }
                 Err(error) => corruptions.add(error),
             }
-            data = data.saturating_add(info.bytes);
-            section = info.section.0.saturating_add(info.section.1.into());
+            expected_data = data_end;
+            expected_index = section_position.saturating_add(section_length.into());
         }
-        if is_dense && data != self.footer.data_end {
-            corruptions.push(self.data.corruption(data, "bytes outside any extent"));
+
+        if is_dense && expected_data != self.footer.data_end {
+            corruptions.push(self.data.corruption(expected_data, "bytes outside any extent"));
         }
-        if section != self.footer.directory {
-            corruptions
-                .push(self.index_file().corruption(section, "bytes outside any index section"));
+        if expected_index != self.footer.directory {
+            let reason = "bytes outside any index section";
+            corruptions.push(self.index_file().corruption(expected_index, reason));
         }
     }
 
@@ -140,6 +146,8 @@ impl DataFile {
             Ok(length) => corruptions.push(self.index_file().corruption(length.min(end), "length")),
             Err(error) => corruptions.add(error),
         }
+
+        // A pack has its batches in the same file as its index.
         if self.kind() == DataFileKind::Pack {
             return;
         }
@@ -153,22 +161,25 @@ impl DataFile {
 }
 
 impl ExtentReader<'_> {
+    /// Checks all blocks and subjects, and the oldest append time that the directory states.
     fn verify(&self, info: &ExtentMeta, corruptions: &mut Corruptions) {
         let mut oldest = i64::MAX;
-        let mut valid = true;
+        let mut has_read_all = true;
         for at in 0..self.index.blocks.len() {
             match self.block(at) {
                 Ok(batches) => {
-                    oldest = batches.iter().map(|one| one.appended_ms).fold(oldest, i64::min);
+                    oldest = batches.iter().map(|batch| batch.appended_ms).fold(oldest, i64::min);
                 }
                 Err(error) => {
-                    valid = false;
+                    has_read_all = false;
                     corruptions.add(error);
                 }
             }
         }
-        let named = (0..self.index.subject_count()).all(|id| self.index.subject(id).is_some());
-        if !named || (valid && oldest != info.oldest_appended_ms) {
+
+        let has_valid_subjects =
+            (0..self.index.subject_count()).all(|id| self.index.subject(id).is_some());
+        if !has_valid_subjects || (has_read_all && oldest != info.oldest_appended_ms) {
             let reason = "invalid subject or append time";
             corruptions.push(self.data_file.section_corruption(self.index, reason));
         }

@@ -160,8 +160,10 @@ impl DataFileWriter {
         extent.take(entry, position, self.id)
     }
 
+    /// Indexes a batch, and writes or buffers it.
     fn take(&mut self, entry: &Entry<'_>) -> io::Result<()> {
         self.index_batch(entry, self.end())?;
+
         let large = entry.bytes.len() >= LARGE_BYTES;
         if large || self.buffer.len() + entry.bytes.len() > BUFFER_BYTES {
             self.flush()?;
@@ -172,6 +174,7 @@ impl DataFileWriter {
         } else {
             self.buffer.extend_from_slice(entry.bytes);
         }
+
         if self.written - self.synced >= SYNC_BYTES {
             self.data.fdatasync()?;
             self.synced = self.written;
@@ -210,10 +213,13 @@ impl DataFileWriter {
         Ok(())
     }
 
+    /// Ends the data part, writes the index, the directory and the footer, and syncs the files.
     fn write_index(&mut self) -> io::Result<()> {
         self.end_extent()?;
         self.flush()?;
         let data_end = self.written;
+
+        // The index follows the batches in a pack, and the header in a separate index file.
         let (file, position) = match &self.index_file {
             None => (&self.data, data_end),
             Some(file) => {
@@ -223,10 +229,13 @@ impl DataFileWriter {
                 (file, header.len() as u64)
             }
         };
+
         let directory = position + self.index.len() as u64;
         let mut bytes = Vec::new();
         for extent in &mut self.extents {
-            extent.section.0 += position;
+            // Until now, the position was relative to the index part.
+            let (section_position, _) = &mut extent.section;
+            *section_position += position;
             directory::put_extent(&mut bytes, extent);
         }
         let footer = Footer {
@@ -237,6 +246,7 @@ impl DataFileWriter {
             extents: self.extents.len() as u64,
         };
         footer.put(&mut bytes, self.id);
+
         vfs::write_all(file.as_ref(), &self.index, position)?;
         vfs::write_all(file.as_ref(), &bytes, directory)?;
         file.fdatasync()
@@ -257,6 +267,7 @@ fn check(entry: &Entry<'_>) -> io::Result<()> {
     if entry.bytes.len() > BATCH_BYTES_MAX {
         return Err(invalid("the batch is too long"));
     }
+
     let last = header.base.checked_add(header.last_delta.into());
     if header.base != entry.base || last != Some(entry.last) {
         return Err(invalid("the batch's offsets do not match its entry"));
@@ -320,6 +331,7 @@ impl OpenExtent {
         }
     }
 
+    /// Adds the batch at a file position to the last block, or to a new one.
     fn take(&mut self, entry: &Entry<'_>, position: u64, id: FileId) -> io::Result<()> {
         if self.info.records > 0 && entry.base <= self.info.last {
             return Err(invalid("offsets must be in ascending order"));
@@ -327,6 +339,8 @@ impl OpenExtent {
         let gap = position.checked_sub(self.end).and_then(|gap| u32::try_from(gap).ok());
         let gap = gap.ok_or_else(|| invalid("positions must be in ascending order"))?;
         self.end = position + entry.bytes.len() as u64;
+
+        // The batches of a block are contiguous, so a gap also starts a new block.
         let fits = self.blocks.last().is_some_and(|draft| {
             let length = usize::try_from(draft.block.length).unwrap_or(usize::MAX);
             length.saturating_add(entry.bytes.len()) <= BLOCK_BYTES
@@ -335,11 +349,12 @@ impl OpenExtent {
             self.close_block();
             self.open_block(entry.base, gap, id);
         }
+
         let records = entry.last - entry.base + 1;
         self.add_subjects(entry.subjects, records)?;
-        let end = self.subjects.len();
         let draft = self.blocks.last_mut().expect("a block is open");
-        draft.subjects.end = end;
+        draft.subjects.end = self.subjects.len();
+
         let block = &mut draft.block;
         block.last = entry.last;
         block.records += records;
@@ -354,6 +369,7 @@ impl OpenExtent {
             max_timestamp_ms: entry.max_timestamp_ms,
             appended_ms: entry.appended_ms,
         });
+
         let info = &mut self.info;
         info.last = entry.last;
         info.records += records;
@@ -400,8 +416,7 @@ impl OpenExtent {
             }
             Subjects::Each(each) => {
                 for run in each.chunk_by(|one, other| one == other) {
-                    let Some(subject) = run.first() else { continue };
-                    let id = self.dictionary.number(subject)?;
+                    let id = self.dictionary.number(&run[0])?;
                     let records = u32::try_from(run.len());
                     self.add_run(records.map_err(|_| invalid("too many subjects"))?, id);
                 }
@@ -410,6 +425,7 @@ impl OpenExtent {
         Ok(())
     }
 
+    /// Adds records with one subject to the open block, and extends its last run if possible.
     fn add_run(&mut self, records: u32, id: u32) {
         let start = self.blocks.last().map_or(0, |draft| draft.subjects.start);
         if let Some((sum, before)) = self.subjects.get_mut(start..).and_then(<[_]>::last_mut)
@@ -422,29 +438,33 @@ impl OpenExtent {
         }
     }
 
-    /// Appends columns and section to `index`.
+    /// Appends the columns and the section to `index`, and returns the directory entry.
     fn finish(mut self, index: &mut Vec<u8>, id: FileId) -> io::Result<ExtentMeta> {
         self.close_block();
-        let (subjects, numbers) = self.dictionary.sorted();
+        let (subjects, sorted_positions) = self.dictionary.sorted();
+
+        // A column has the batches of its block, and then their subjects if the extent has several.
         let mut columns = Vec::new();
         let mut blocks = Vec::with_capacity(self.blocks.len());
         for draft in &self.blocks {
             let start = columns.len();
             columns.extend_from_slice(self.columns.get(draft.entries.clone()).unwrap_or_default());
             if subjects.len() > 1 {
-                for (records, id) in self.subjects.get(draft.subjects.clone()).unwrap_or_default() {
-                    let number = numbers
-                        .get(*id as usize)
-                        .copied()
+                let runs = self.subjects.get(draft.subjects.clone()).unwrap_or_default();
+                for &(records, number) in runs {
+                    let position = sorted_positions
+                        .get(number as usize)
                         .expect("every subject is in the dictionary");
-                    column::put_subject(&mut columns, *records, number);
+                    column::put_subject(&mut columns, records, *position);
                 }
             }
+
             let column = columns.get(start..).unwrap_or_default();
             let length = u32::try_from(column.len()).map_err(|_| invalid("too many subjects"))?;
             let column_crc = crc32c::crc32c_append(seed(id), column);
             blocks.push(Block { column_length: length, column_crc, ..draft.block });
         }
+
         let draft = SectionDraft {
             log: self.info.log,
             position: self.position,
@@ -453,9 +473,10 @@ impl OpenExtent {
             columns: &columns,
         };
         let length = draft.put(index, id).ok_or_else(|| invalid("the index is too long"))?;
+
         self.info.section = (index.len() as u64 - u64::from(length), length);
         self.info.one_subject = match subjects.as_slice() {
-            [one] => Some(one.clone()),
+            [subject] => Some(subject.clone()),
             _ => None,
         };
         Ok(self.info)
@@ -470,12 +491,14 @@ struct Dictionary {
 }
 
 impl Dictionary {
+    /// Returns the number of a subject, which is added if it is new.
     fn number(&mut self, subject: &Subject) -> io::Result<u32> {
         if let Some((last, number)) = &self.last
             && last == subject
         {
             return Ok(*number);
         }
+
         let number = match self.numbers.get(subject) {
             Some(number) => *number,
             None => {
@@ -493,14 +516,15 @@ impl Dictionary {
     /// Returns the sorted subjects, and the sorted position for each subject number.
     fn sorted(&mut self) -> (Vec<Subject>, Vec<u32>) {
         self.last = None;
-        let mut all: Vec<_> = std::mem::take(&mut self.numbers).into_iter().collect();
-        all.sort_unstable();
-        let mut places = vec![0; all.len()];
-        for ((_, number), place) in all.iter().zip(0..) {
-            if let Some(slot) = places.get_mut(*number as usize) {
-                *slot = place;
+        let mut numbered: Vec<_> = std::mem::take(&mut self.numbers).into_iter().collect();
+        numbered.sort_unstable();
+
+        let mut positions = vec![0; numbered.len()];
+        for ((_, number), position) in numbered.iter().zip(0..) {
+            if let Some(slot) = positions.get_mut(*number as usize) {
+                *slot = position;
             }
         }
-        (all.into_iter().map(|(subject, _)| subject).collect(), places)
+        (numbered.into_iter().map(|(subject, _)| subject).collect(), positions)
     }
 }

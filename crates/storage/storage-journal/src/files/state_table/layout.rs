@@ -183,6 +183,7 @@ impl Footer {
         if bytes.get(..8)? != MAGIC_END || u32_at(bytes, 60)? != crc || u64_at(bytes, 40)? != id.0 {
             return None;
         }
+
         let footer = Self {
             index_position: u64_at(bytes, 8)?,
             index_length: u64_at(bytes, 16)?,
@@ -190,6 +191,7 @@ impl Footer {
             blocks: u32_at(bytes, 28)?,
             entries: u64_at(bytes, 32)?,
         };
+
         let end = footer.index_position.checked_add(footer.index_length)?;
         // Any two adjacent blocks are together longer than one full block.
         let blocks_max = 2 * (length / BLOCK_BYTES as u64) + 2;
@@ -224,28 +226,37 @@ impl BlockRef {
 /// Decodes the index, and checks that its blocks are sorted and cover the file without gaps.
 pub(super) fn read_index(bytes: &Bytes, footer: &Footer) -> Option<Vec<BlockRef>> {
     let mut blocks: Vec<BlockRef> = Vec::with_capacity(bytes.len() / INDEX_ENTRY_BYTES);
-    let mut at = 0_usize;
-    let mut position = HEADER_BYTES as u64;
-    while at < bytes.len() {
-        let length = u32_at(bytes, at + 8)?;
-        let fence_length = usize::from(u16_at(bytes, at + 16)?);
-        let start = at + INDEX_ENTRY_BYTES;
-        bytes.get(start..start + fence_length)?;
-        let fence = bytes.slice(start..start + fence_length);
-        let sorted = blocks.last().is_none_or(|before| before.fence <= fence);
-        let valid = u64_at(bytes, at)? == position
-            && (BLOCK_HEADER_BYTES..=BLOCK_BYTES_MAX).contains(&(length as usize))
-            && fence_length <= FENCE_BYTES_MAX;
-        if !valid || !sorted {
+    let mut entry_at = 0_usize;
+    let mut expected_position = HEADER_BYTES as u64;
+    while entry_at < bytes.len() {
+        let position = u64_at(bytes, entry_at)?;
+        let length = u32_at(bytes, entry_at + 8)?;
+        let crc = u32_at(bytes, entry_at + 12)?;
+        let fence_length = usize::from(u16_at(bytes, entry_at + 16)?);
+        let fence_at = entry_at + INDEX_ENTRY_BYTES;
+        let entry_end = fence_at + fence_length;
+        if entry_end > bytes.len() {
             return None;
         }
-        blocks.push(BlockRef { position, length, crc: u32_at(bytes, at + 12)?, fence });
-        position += u64::from(length);
-        at = start + fence_length;
+        let fence = bytes.slice(fence_at..entry_end);
+
+        let is_valid = position == expected_position
+            && (BLOCK_HEADER_BYTES..=BLOCK_BYTES_MAX).contains(&(length as usize))
+            && fence_length <= FENCE_BYTES_MAX
+            && blocks.last().is_none_or(|previous| previous.fence <= fence);
+        if !is_valid {
+            return None;
+        }
+
+        blocks.push(BlockRef { position, length, crc, fence });
+        expected_position += u64::from(length);
+        entry_at = entry_end;
     }
+
     blocks.shrink_to_fit();
-    let whole = position == footer.index_position && blocks.len() == footer.blocks as usize;
-    whole.then_some(blocks)
+    let is_complete =
+        expected_position == footer.index_position && blocks.len() == footer.blocks as usize;
+    is_complete.then_some(blocks)
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -269,8 +280,8 @@ pub(super) fn block_crc(seed: u32, block: &[u8]) -> u32 {
 #[derive(Clone, Debug)]
 pub(super) struct Block {
     bytes: Bytes,
-    at: usize,
-    left: u32,
+    position: usize,
+    entries_left: u32,
 }
 
 impl Block {
@@ -280,29 +291,37 @@ impl Block {
         if !same || bytes.len() != entry.length as usize || block_crc(seed, &bytes) != entry.crc {
             return Err(TableCorruption::Checksum);
         }
-        let left = u32_at(&bytes, 8).ok_or(TableCorruption::Length)?;
-        if left == 0 { Err(TableCorruption::Length) } else { Ok(Self { bytes, at: 16, left }) }
+        let entries_left = u32_at(&bytes, 8).ok_or(TableCorruption::Length)?;
+        if entries_left == 0 {
+            return Err(TableCorruption::Length);
+        }
+        Ok(Self { bytes, position: BLOCK_HEADER_BYTES, entries_left })
     }
 
     /// Returns the next entry, which shares the block's buffer, or `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Entry>, TableCorruption> {
-        if self.left == 0 {
-            let filled = self.at == self.bytes.len();
-            return if filled { Ok(None) } else { Err(TableCorruption::Length) };
+        if self.entries_left == 0 {
+            let is_at_end = self.position == self.bytes.len();
+            return if is_at_end { Ok(None) } else { Err(TableCorruption::Length) };
         }
-        let length = |at| u32_at(&self.bytes, at).map(|length| length as usize);
-        let key_length = length(self.at).ok_or(TableCorruption::Length)?;
-        let value_length = length(self.at + 4).ok_or(TableCorruption::Length)?;
-        let key = self.at + ENTRY_HEADER_BYTES;
-        let valid = key_length <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX + 1;
-        let value = key + key_length;
-        let end = key + key_length + value_length.saturating_sub(1);
-        if !valid || end > self.bytes.len() {
+
+        let length_at = |position| u32_at(&self.bytes, position).ok_or(TableCorruption::Length);
+        let key_length = length_at(self.position)? as usize;
+        // This field is 0 for a tombstone, and otherwise the length of the value plus 1.
+        let value_field = length_at(self.position + 4)? as usize;
+        let value_length = value_field.saturating_sub(1);
+
+        let key_at = self.position + ENTRY_HEADER_BYTES;
+        let value_at = key_at + key_length;
+        let end = value_at + value_length;
+        if key_length > KEY_BYTES_MAX || value_length > VALUE_BYTES_MAX || end > self.bytes.len() {
             return Err(TableCorruption::Length);
         }
-        self.at = end;
-        self.left -= 1;
-        let bytes = &self.bytes;
-        Ok(Some((bytes.slice(key..value), (value_length > 0).then(|| bytes.slice(value..end)))))
+
+        self.position = end;
+        self.entries_left -= 1;
+        let key = self.bytes.slice(key_at..value_at);
+        let value = (value_field > 0).then(|| self.bytes.slice(value_at..end));
+        Ok(Some((key, value)))
     }
 }

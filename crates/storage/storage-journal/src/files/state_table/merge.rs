@@ -63,6 +63,7 @@ enum State {
 }
 
 impl Merged<'_> {
+    /// Returns the newest entry of the next key, and skips the older entries of that key.
     fn step(&mut self) -> Result<Option<Entry>, ReadError> {
         if self.state == State::Fresh {
             for source in &mut self.sources {
@@ -70,15 +71,16 @@ impl Merged<'_> {
             }
             self.state = State::Running;
         }
+
         loop {
             // The first of several equal keys is the newest. There are too few tables to need a
             // heap.
             let heads = self.sources.iter().filter_map(|source| source.head.as_ref());
-            let Some((key, value)) = heads.min_by(|one, other| one.0.cmp(&other.0)).cloned() else {
-                return Ok(None);
-            };
+            let smallest = heads.min_by(|(key, _), (other_key, _)| key.cmp(other_key));
+            let Some((key, value)) = smallest.cloned() else { return Ok(None) };
+
             for source in &mut self.sources {
-                if source.head.as_ref().is_some_and(|head| head.0 == key) {
+                if source.head.as_ref().is_some_and(|(head_key, _)| *head_key == key) {
                     source.advance()?;
                 }
             }

@@ -15,6 +15,9 @@ use crate::fs::vfs::{self, Vfs, VfsFile};
 
 /// The maximum read-ahead of a scan.
 const READ_AHEAD_BYTES: usize = 1 << 20;
+/// The read-ahead of a short scan grows by this factor with each read, starting from this size.
+const READ_AHEAD_GROWTH: usize = 4;
+const READ_AHEAD_START_BYTES: usize = 16 << 10;
 
 /// An open state table. Its index is in memory and its entries are on disk.
 #[derive(Clone, Debug)]
@@ -45,10 +48,12 @@ impl Table {
             .checked_sub(FOOTER_BYTES as u64)
             .filter(|at| *at >= HEADER_BYTES as u64)
             .ok_or(corrupt(0, TableCorruption::Short))?;
+
         let read = |position, length| read_exactly(file.as_ref(), id, position, length);
         let seed = read_header(&read(0, HEADER_BYTES)?, id)?;
         let footer = Footer::decode(&read(footer_at, FOOTER_BYTES)?, id, seed, bytes)
             .ok_or(corrupt(footer_at, TableCorruption::Footer))?;
+
         let bad_index = || corrupt(footer.index_position, TableCorruption::Index);
         let index_length = usize::try_from(footer.index_length).map_err(|_| bad_index())?;
         let index = Bytes::from(read(footer.index_position, index_length)?);
@@ -122,37 +127,38 @@ impl Table {
     ///
     /// This detects every flipped bit, missing byte and added byte.
     pub fn verify(&self) -> Vec<ReadError> {
+        // Loading the table again checks its header, footer and index.
         match Self::load(self.file.clone(), self.id) {
             Err(error) => return vec![error],
-            Ok(now) if now.seed != self.seed || now.index != self.index => {
+            Ok(reloaded) if reloaded.seed != self.seed || reloaded.index != self.index => {
                 let reason = TableCorruption::Index;
                 return vec![ReadError::Corrupt { id: self.id, position: 0, reason }];
             }
             Ok(_) => {}
         }
-        let mut found = Vec::new();
+
+        let mut errors = Vec::new();
         let mut entries = 0;
-        let mut last: Option<Bytes> = None;
+        let mut last_key: Option<Bytes> = None;
         for block_ref in self.index.iter() {
-            match self.verify_block(block_ref, &mut last) {
+            match self.verify_block(block_ref, &mut last_key) {
                 Ok(count) => entries += count,
                 Err(error) => {
-                    found.push(error);
-                    last = None;
+                    errors.push(error);
+                    last_key = None;
                 }
             }
         }
-        if found.is_empty() && entries != self.entries {
+
+        if errors.is_empty() && entries != self.entries {
             let position = self.bytes - FOOTER_BYTES as u64;
-            found.push(ReadError::Corrupt {
-                id: self.id,
-                position,
-                reason: TableCorruption::Count,
-            });
+            let reason = TableCorruption::Count;
+            errors.push(ReadError::Corrupt { id: self.id, position, reason });
         }
-        found
+        errors
     }
 
+    /// Checks a block that follows the key `last`, updates that key, and returns the entry count.
     fn verify_block(
         &self,
         block_ref: &BlockRef,
@@ -162,9 +168,10 @@ impl Table {
         let mut entries = 0;
         while let Some((key, _)) = block.next().map_err(|reason| self.bad(block_ref, reason))? {
             // After a corrupt block the previous key is unknown, so the fence cannot be checked.
-            let known = last.is_some() || block_ref.position == HEADER_BYTES as u64;
-            let fits = entries > 0 || !known || fence(last.as_deref(), &key) == block_ref.fence;
-            if last.as_ref().is_some_and(|last| *last >= key) || !fits {
+            let can_check_fence = last.is_some() || block_ref.position == HEADER_BYTES as u64;
+            let has_wrong_fence =
+                entries == 0 && can_check_fence && fence(last.as_deref(), &key) != block_ref.fence;
+            if has_wrong_fence || last.as_ref().is_some_and(|last| *last >= key) {
                 return Err(self.bad(block_ref, TableCorruption::Order));
             }
             *last = Some(key);
@@ -199,7 +206,8 @@ impl Table {
         if last.fence.len() < FENCE_BYTES_MAX || !key.starts_with(&last.fence) {
             return Ok(Some(end - 1));
         }
-        // These blocks have truncated fences, so they may start after the key.
+
+        // The blocks with this truncated fence may start after the key, so their first keys decide.
         let mut start = self.index.partition_point(|block| block.fence < last.fence);
         while start < end {
             let middle = start + (end - start) / 2;
@@ -264,11 +272,10 @@ pub struct Entries<'a> {
 
 impl<'a> Entries<'a> {
     fn new(table: &'a Table, next_block: usize, ahead: usize) -> Self {
-        let block = None;
-        let from = None;
-        Self { table, next_block, block, buffer: Vec::new(), buffer_at: 0, ahead, from }
+        Self { table, next_block, block: None, buffer: Vec::new(), buffer_at: 0, ahead, from: None }
     }
 
+    /// Returns the next entry, and loads the next block when the current one has ended.
     fn step(&mut self) -> Result<Option<Entry>, ReadError> {
         loop {
             let Some(block) = &mut self.block else {
@@ -279,6 +286,7 @@ impl<'a> Entries<'a> {
                 self.next_block += 1;
                 continue;
             };
+
             match block.next() {
                 Ok(Some((key, _))) if self.from.as_ref().is_some_and(|from| key < *from) => {}
                 Ok(Some(entry)) => {
@@ -300,7 +308,9 @@ impl<'a> Entries<'a> {
         if block_ref.length as usize > READ_AHEAD_BYTES {
             return self.table.read_block(block_ref);
         }
-        if self.ahead_of(block_ref).is_none() {
+
+        if self.buffered(block_ref).is_none() {
+            // The read includes as many whole following blocks as the read-ahead permits.
             let mut length = block_ref.length as usize;
             for next in self.table.index.iter().skip(self.next_block + 1) {
                 if length + next.length as usize > self.ahead {
@@ -308,18 +318,22 @@ impl<'a> Entries<'a> {
                 }
                 length += next.length as usize;
             }
-            self.ahead = (self.ahead.max(16 << 10) * 4).min(READ_AHEAD_BYTES);
+
+            let grown = self.ahead.max(READ_AHEAD_START_BYTES) * READ_AHEAD_GROWTH;
+            self.ahead = grown.min(READ_AHEAD_BYTES);
             self.buffer.resize(length, 0);
             self.buffer_at = block_ref.position;
             let table = self.table;
             read_into(table.file.as_ref(), table.id, block_ref.position, &mut self.buffer)?;
         }
-        let bytes = Bytes::copy_from_slice(self.ahead_of(block_ref).unwrap_or_default());
+
+        let bytes = Bytes::copy_from_slice(self.buffered(block_ref).unwrap_or_default());
         let table = self.table;
         Block::new(bytes, block_ref, table.seed).map_err(|reason| table.bad(block_ref, reason))
     }
 
-    fn ahead_of(&self, block_ref: &BlockRef) -> Option<&[u8]> {
+    /// Returns the bytes of a block if the read-ahead buffer has all of them.
+    fn buffered(&self, block_ref: &BlockRef) -> Option<&[u8]> {
         let start = usize::try_from(block_ref.position.checked_sub(self.buffer_at)?).ok()?;
         self.buffer.get(start..start.checked_add(block_ref.length as usize)?)
     }

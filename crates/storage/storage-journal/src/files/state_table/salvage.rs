@@ -13,11 +13,12 @@ use super::layout::{
     self, BLOCK_BYTES, Block, BlockRef, FOOTER_BYTES, Footer, HEADER_BYTES, ReadError,
 };
 use crate::files::FileId;
+use crate::format::flipped_bit;
 use crate::format::frame::{put, u32_at, u64_at};
 use crate::fs::vfs::{self, Vfs};
 
-/// The CRC-32C polynomial in reflected form (RFC 3720, appendix B.4).
-const POLYNOMIAL: u32 = 0x82f6_3b78;
+/// A block starts with its length and its checksum, which the checksum does not cover.
+const UNCHECKED_BYTES: usize = 8;
 
 /// The readable part of a table.
 #[derive(Debug, Default)]
@@ -39,15 +40,22 @@ pub(crate) fn salvage(vfs: &dyn Vfs, id: FileId) -> Result<Salvaged, ReadError> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Salvaged::default()),
         Err(source) => return Err(ReadError::Io { id, source }),
     };
+
     let seed = match layout::read_header(&bytes, id) {
-        Err(error) if error.is_damage() => layout::header(id).1,
+        // The header follows from the file id, so its seed can be computed again.
+        Err(error) if error.is_damage() => {
+            let (_, seed) = layout::header(id);
+            seed
+        }
         seed => seed?,
     };
+
     let tail = bytes.get(bytes.len().saturating_sub(FOOTER_BYTES)..).unwrap_or_default();
     let footer = Footer::decode(tail, id, seed, bytes.len() as u64);
     let Some(index) = footer.and_then(|footer| read_index(&bytes, &footer, seed)) else {
         return Ok(walk(&bytes, footer, seed));
     };
+
     let mut salvaged = Salvaged { entries: Vec::new(), is_complete: true };
     for block in &index {
         match corrected(&bytes, block, seed).and_then(|bytes| entries(bytes, block, seed)) {
@@ -66,7 +74,9 @@ fn slice(bytes: &Bytes, position: u64, length: u64) -> Option<Bytes> {
 
 fn read_index(bytes: &Bytes, footer: &Footer, seed: u32) -> Option<Vec<BlockRef>> {
     let index = slice(bytes, footer.index_position, footer.index_length)?;
-    (crc32c::crc32c_append(seed, &index) == footer.index_crc).then_some(())?;
+    if crc32c::crc32c_append(seed, &index) != footer.index_crc {
+        return None;
+    }
     layout::read_index(&index, footer)
 }
 
@@ -77,28 +87,33 @@ fn entries(bytes: Bytes, block: &BlockRef, seed: u32) -> Option<Vec<Entry>> {
 
 /// Reads the blocks by their own headers, up to the first invalid one.
 fn walk(bytes: &Bytes, footer: Option<Footer>, seed: u32) -> Salvaged {
-    let mut at = HEADER_BYTES;
-    let mut all = Vec::new();
-    let read = |at: usize| {
-        let length = u32_at(bytes, at)?;
-        let crc = u32_at(bytes, at + 4)?;
-        let block = BlockRef { position: at as u64, length, crc, fence: Bytes::new() };
-        Some((entries(slice(bytes, block.position, length.into())?, &block, seed)?, length))
+    let read_block = |position: usize| {
+        let length = u32_at(bytes, position)?;
+        let crc = u32_at(bytes, position + 4)?;
+        let block = BlockRef { position: position as u64, length, crc, fence: Bytes::new() };
+        let block_bytes = slice(bytes, block.position, length.into())?;
+        Some((entries(block_bytes, &block, seed)?, length))
     };
-    while let Some((entries, length)) = read(at) {
-        all.extend(entries);
-        at += length as usize;
+
+    let mut position = HEADER_BYTES;
+    let mut recovered = Vec::new();
+    while let Some((entries, length)) = read_block(position) {
+        recovered.extend(entries);
+        position += length as usize;
     }
+
+    // Nothing is lost if the valid blocks end where the index begins.
     let is_complete = match footer {
-        Some(footer) => footer.index_position == at as u64,
-        None if at == HEADER_BYTES => bytes.len() == HEADER_BYTES + FOOTER_BYTES,
-        // The index follows the last block, and begins with a reference to the first.
+        Some(footer) => footer.index_position == position as u64,
+        // An empty table has neither blocks nor an index.
+        None if position == HEADER_BYTES => bytes.len() == HEADER_BYTES + FOOTER_BYTES,
+        // The index begins with the position of the first block, and then its length and checksum.
         None => {
-            u64_at(bytes, at) == Some(HEADER_BYTES as u64)
-                && u64_at(bytes, at + 8) == u64_at(bytes, HEADER_BYTES)
+            u64_at(bytes, position) == Some(HEADER_BYTES as u64)
+                && u64_at(bytes, position + 8) == u64_at(bytes, HEADER_BYTES)
         }
     };
-    Salvaged { entries: all, is_complete }
+    Salvaged { entries: recovered, is_complete }
 }
 
 /// Returns the bytes of a block with at most one bit corrected, or `None` if that is not enough.
@@ -107,19 +122,18 @@ fn walk(bytes: &Bytes, footer: Option<Footer>, seed: u32) -> Salvaged {
 /// grows with the length, so oversized blocks are not corrected.
 fn corrected(bytes: &Bytes, block: &BlockRef, seed: u32) -> Option<Bytes> {
     let mut bytes = slice(bytes, block.position, block.length.into())?.to_vec();
+    // The index has verified copies of these two fields.
     put(&mut bytes, 0, &block.length.to_le_bytes());
     put(&mut bytes, 4, &block.crc.to_le_bytes());
+
     let syndrome = layout::block_crc(seed, &bytes) ^ block.crc;
     if syndrome != 0 {
-        (bytes.len() <= BLOCK_BYTES).then_some(())?;
-        // The checksum is linear: each bit changes it by a value that depends only on the distance
-        // of that bit from the end.
-        let mut change = 1_u32;
-        let bit = (8 * 8..bytes.len() * 8).rev().find(|_| {
-            change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
-            change == syndrome
-        })?;
-        *bytes.get_mut(bit / 8)? ^= 1 << (bit % 8);
+        if bytes.len() > BLOCK_BYTES {
+            return None;
+        }
+        let checked = bytes.get_mut(UNCHECKED_BYTES..)?;
+        let bit = flipped_bit::locate(syndrome, checked.len())?;
+        *checked.get_mut(bit / 8)? ^= 1 << (bit % 8);
     }
     Some(bytes.into())
 }

@@ -121,6 +121,7 @@ impl Writer {
             let reason = if ascends { "entry too long" } else { "keys are not ascending" };
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
+
         let length = ENTRY_HEADER_BYTES + key.len() + value_length;
         if self.block_entries > 0 && self.block.len() + length > BLOCK_BYTES {
             self.close_block(&[])?;
@@ -130,14 +131,18 @@ impl Writer {
             self.fence = Bytes::copy_from_slice(fence(last, key));
             self.block.resize(BLOCK_HEADER_BYTES, 0);
         }
+
+        // The length is stored plus 1, because 0 marks a tombstone.
         let value_wire = value.map_or(0, |value| value.len() as u32 + 1);
         self.block.extend_from_slice(&(key.len() as u32).to_le_bytes());
         self.block.extend_from_slice(&value_wire.to_le_bytes());
         self.block.extend_from_slice(key);
+
         self.block_entries += 1;
         self.entries += 1;
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
+
         let value = value.map_or(&[][..], |value| value);
         if BLOCK_HEADER_BYTES + length > BLOCK_BYTES {
             // The entry fills a block by itself, so write the value without copying it.
@@ -154,9 +159,11 @@ impl Writer {
         put(&mut self.block, 8, &self.block_entries.to_le_bytes());
         let crc = crc32c::crc32c_append(block_crc(self.seed, &self.block), rest);
         put(&mut self.block, 4, &crc.to_le_bytes());
+
         let position = self.flushed + self.buffer.len() as u64;
         let fence = std::mem::take(&mut self.fence);
         BlockRef { position, length, crc, fence }.encode(&mut self.index);
+
         let mut block = std::mem::take(&mut self.block);
         self.emit(&block)?;
         self.emit(rest)?;
@@ -171,6 +178,7 @@ impl Writer {
         if self.block_entries > 0 {
             self.close_block(&[])?;
         }
+
         let index = std::mem::take(&mut self.index);
         let footer = Footer {
             index_position: self.flushed + self.buffer.len() as u64,
@@ -179,6 +187,7 @@ impl Writer {
             blocks: self.blocks,
             entries: self.entries,
         };
+
         self.emit(&index)?;
         self.emit(&footer.encode(self.id, self.seed))?;
         self.flush()?;

@@ -57,12 +57,15 @@ impl Chunks {
     pub(super) fn write(&mut self, position: usize, bytes: &[u8]) {
         let end = position + bytes.len();
         self.grow(end);
+
         let mut at = position;
         while at < end {
             let index = at / BLOCK;
             let start = at % BLOCK;
             let count = (BLOCK - start).min(end - at);
             let from = &bytes[at - position..at - position + count];
+
+            // Replacing a whole block avoids a copy of the old one, which a clone can share.
             if count == BLOCK
                 && let Ok(whole) = <[u8; BLOCK]>::try_from(from)
             {

@@ -182,12 +182,14 @@ impl Disk {
         if self.files.len() <= self.names.files.len() {
             return;
         }
+
         let mut known: BTreeSet<u64> = self.names.files.values().copied().collect();
         known.extend(self.durable_names.files.values());
         known.extend(self.pending_names.iter().filter_map(|change| match change {
             NameChange::Create { inode, .. } | NameChange::Rename { inode, .. } => Some(*inode),
             NameChange::MakeDir { .. } | NameChange::Remove { .. } => None,
         }));
+
         let Self { files, garbage, .. } = self;
         files.retain(|inode, file| {
             let kept = file.handles > 0 || known.contains(inode);
@@ -204,6 +206,7 @@ impl Disk {
         if !self.is_free_name(name) {
             return;
         }
+        // A file that no longer exists has no content to replace.
         let Some(file) = self.files.get_mut(&inode) else { return };
         let length = file.volatile().length();
         self.garbage.keep(file.volatile().blocks(0, length));
@@ -217,19 +220,24 @@ impl Disk {
         self.free_names.iter().any(|free| name.contains(free.as_str()))
     }
 
+    /// Keeps a random part of the unsynced name changes and writes, and discards the rest.
     pub(super) fn lose_power(&mut self) {
+        // This is the chance that an unsynced change survives.
         let percent = [0, 10, 50, 90, 100][self.random.below(5) as usize];
         for change in std::mem::take(&mut self.pending_names) {
             if self.random.chance(percent) {
                 self.durable_names.apply(&change);
             }
         }
+
+        // A file is lost with its directory.
         let dirs = self.durable_names.dirs.clone();
         self.durable_names.files.retain(|name, _| {
             let dir = parent(name);
             dir.is_empty() || dirs.contains(dir)
         });
         self.names = self.durable_names.clone();
+
         let named: BTreeSet<_> = self.names.files.values().copied().collect();
         let sector = if self.random.chance(50) { 512 } else { BLOCK };
         let Self { files, random, garbage, garbage_tails, .. } = self;

@@ -69,9 +69,10 @@ impl Inode {
     /// failed sync left in the same pages.
     pub(super) fn sync(&mut self) {
         let pending = std::mem::take(&mut self.pending);
-        let (lost, good): (Vec<_>, Vec<_>) = pending.into_iter().partition(|write| write.lost);
+        let (lost, intact): (Vec<_>, Vec<_>) = pending.into_iter().partition(|write| write.lost);
+
         let mut pages = BTreeSet::new();
-        for write in good {
+        for write in intact {
             if write.bytes.is_none() {
                 self.durable.reserve(write.position, write.end);
                 continue;
@@ -81,6 +82,7 @@ impl Inode {
                 pages.extend(write.position / BLOCK..write.end.div_ceil(BLOCK));
             }
         }
+
         self.pending = lost.iter().flat_map(|write| write.outside(&pages)).collect();
         self.has_lost_writes = !self.pending.is_empty();
     }
@@ -130,40 +132,63 @@ impl Inode {
             self.volatile = self.durable.clone();
             return;
         }
+
         let synced = self.durable.length();
         if let Some(garbage) = &mut loss.garbage {
+            // These blocks can reappear in other places as garbage with valid checksums.
             for write in &pending {
                 garbage.keep(self.volatile.blocks(write.position, write.end));
             }
         }
+
         let length = chosen_length(&pending, synced, loss);
-        let mut touched: BTreeMap<usize, Vec<&PendingWrite>> = BTreeMap::new();
-        for write in pending.iter().filter(|write| write.bytes.is_some() || loss.garbage.is_some())
-        {
-            for index in write.position / loss.sector..write.end.div_ceil(loss.sector) {
-                touched.entry(index).or_default().push(write);
-            }
+        for allocation in pending.iter().filter(|write| write.bytes.is_none()) {
+            self.durable.reserve(allocation.position.min(length), allocation.end.min(length));
         }
-        for write in pending.iter().filter(|write| write.bytes.is_none()) {
-            self.durable.reserve(write.position.min(length), write.end.min(length));
-        }
-        for (index, writes) in touched {
-            let all = writes.len();
-            let kept = loss.random.chance(loss.percent);
-            let count = if kept { all } else { loss.random.below(all as u64) as usize };
-            let start = index * loss.sector;
-            let end = (index + 1) * loss.sector;
-            let written = writes.iter().take(count).any(|write| write.bytes.is_some());
-            if let Some(garbage) = loss.garbage.as_mut().filter(|_| start >= synced && !written) {
+
+        for (sector, writes) in writes_by_sector(&pending, loss) {
+            // A sector keeps the oldest of its writes, up to a random one.
+            let keeps_all = loss.random.chance(loss.percent);
+            let count = if keeps_all {
+                writes.len()
+            } else {
+                loss.random.below(writes.len() as u64) as usize
+            };
+            let surviving = &writes[..count];
+
+            let start = sector * loss.sector;
+            let end = start + loss.sector;
+            let is_uninitialized =
+                start >= synced && surviving.iter().all(|write| write.bytes.is_none());
+            if is_uninitialized && let Some(garbage) = &mut loss.garbage {
                 self.durable.write(start, &garbage.sector(start, loss.sector));
             }
-            for write in writes.iter().take(count) {
+            for write in surviving {
                 write.put_within(&mut self.durable, start, end);
             }
         }
+
         self.durable.resize(length);
         self.volatile = self.durable.clone();
     }
+}
+
+/// Returns the writes that can change each sector, in order.
+fn writes_by_sector<'a>(
+    pending: &'a [PendingWrite],
+    loss: &PowerLoss<'_>,
+) -> BTreeMap<usize, Vec<&'a PendingWrite>> {
+    let mut sectors: BTreeMap<usize, Vec<&PendingWrite>> = BTreeMap::new();
+    for write in pending {
+        // An allocation changes the contents only by exposing garbage.
+        if write.bytes.is_none() && loss.garbage.is_none() {
+            continue;
+        }
+        for sector in write.position / loss.sector..write.end.div_ceil(loss.sector) {
+            sectors.entry(sector).or_default().push(write);
+        }
+    }
+    sectors
 }
 
 /// Chooses one of the lengths that the file has had since its last sync, favoring the longest.
@@ -187,13 +212,13 @@ impl PendingWrite {
     fn outside(&self, pages: &BTreeSet<usize>) -> Vec<Self> {
         let mut parts = Vec::new();
         for page in self.position / BLOCK..self.end.div_ceil(BLOCK) {
-            let start = page * BLOCK;
-            let end = (page + 1) * BLOCK;
-            let position = start.max(self.position);
-            let end = end.min(self.end);
+            let position = self.position.max(page * BLOCK);
+            let end = self.end.min((page + 1) * BLOCK);
+
             if pages.contains(&page) {
                 continue;
             }
+
             let part = position - self.position..end - self.position;
             let bytes = self.bytes.as_ref().map(|bytes| bytes[part].to_vec());
             parts.push(Self { position, end, bytes, lost: self.lost });
@@ -201,6 +226,7 @@ impl PendingWrite {
         parts
     }
 
+    /// Applies the part of this write that lies in `start..end`. An allocation has no such part.
     fn put_within(&self, into: &mut Chunks, start: usize, end: usize) {
         let Some(bytes) = &self.bytes else { return };
         let from = start.max(self.position);

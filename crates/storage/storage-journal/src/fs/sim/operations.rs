@@ -67,6 +67,7 @@ impl SimFs {
     }
 }
 
+/// Applies a change of names, which is not durable until its directory is synced.
 fn change(disk: &mut Disk, change: NameChange, dies: bool) -> io::Result<()> {
     disk.names.apply(&change);
     disk.pending_names.push(change);
@@ -88,6 +89,7 @@ impl Vfs for SimFs {
         if !dies && (disk.fault_fires(Fault::NoSpace) || disk.free_bytes() == 0) {
             return Err(disk.fail(io::ErrorKind::StorageFull));
         }
+
         let inode = disk.next_inode;
         disk.next_inode += 1;
         disk.files.insert(inode, super::inode::Inode::default());
@@ -152,18 +154,21 @@ impl Vfs for SimFs {
         if !dies && disk.fault_fires(Fault::SyncFails) {
             return Err(disk.fail_sync());
         }
-        let (done, open): (Vec<_>, Vec<_>) = std::mem::take(&mut disk.pending_names)
+
+        let (synced, unsynced): (Vec<_>, Vec<_>) = std::mem::take(&mut disk.pending_names)
             .into_iter()
             .partition(|change| change.dir() == dir);
-        disk.pending_names = open;
-        for change in done {
+        disk.pending_names = unsynced;
+        for change in synced {
             disk.durable_names.apply(&change);
+            // A file that has been durably renamed to a free one gets garbage as its contents.
             if let NameChange::Rename { to, inode, .. } = change
                 && disk.names.files.get(&to) == Some(&inode)
             {
                 disk.fill_if_free(&to, inode);
             }
         }
+
         disk.reap();
         if dies { Err(dead()) } else { Ok(()) }
     }
@@ -173,6 +178,7 @@ impl Vfs for SimFs {
         if disk.read_only {
             return Err(disk.fail(io::ErrorKind::ReadOnlyFilesystem));
         }
+
         if disk.gone {
             return Err(disk.fail(io::ErrorKind::NotFound));
         }
@@ -228,12 +234,14 @@ impl VfsFile for SimFile {
             disk.counts.failures += 1;
             return Err(io::Error::other("simulated read failure"));
         }
+
         let file = disk.file(self.inode)?;
         let end = position.saturating_add(buffer.len());
         if file.bad.iter().any(|(from, to)| position < *to && *from < end) {
             disk.counts.failures += 1;
             return Err(rustix::io::Errno::IO.into());
         }
+
         let count = file.volatile().read(position, buffer);
         disk.counts.reads += 1;
         disk.counts.bytes_read += count as u64;
@@ -243,25 +251,28 @@ impl VfsFile for SimFile {
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
         let position = index(position)?;
         let (mut disk, dies) = self.process.changing()?;
+
         // A failed write may have applied none, some or all of its bytes.
-        let part = |disk: &mut Disk| match disk.random.chance(15) {
+        let random_length = |disk: &mut Disk| match disk.random.chance(15) {
             true => bytes.len(),
             false => disk.random.below(bytes.len() as u64) as usize,
         };
         let free = disk.free_bytes();
         let fitting = disk.file(self.inode)?.volatile().fitting(position, bytes.len(), free);
+
         let (taken, result) = if dies {
-            (part(&mut disk).min(fitting), Err(dead()))
+            (random_length(&mut disk).min(fitting), Err(dead()))
         } else if disk.fault_fires(Fault::NoSpace) {
-            (part(&mut disk).min(fitting), Err(disk.fail(io::ErrorKind::StorageFull)))
+            (random_length(&mut disk).min(fitting), Err(disk.fail(io::ErrorKind::StorageFull)))
         } else if fitting == 0 && !bytes.is_empty() {
             (0, Err(disk.fail(io::ErrorKind::StorageFull)))
         } else if disk.fault_fires(Fault::ShortWrite) {
-            let taken = part(&mut disk).clamp(1, fitting);
+            let taken = random_length(&mut disk).clamp(1, fitting);
             (taken, Ok(taken))
         } else {
             (fitting, Ok(fitting))
         };
+
         disk.counts.writes += 1;
         disk.counts.bytes_written += taken as u64;
         let file = disk.file_mut(self.inode)?;
@@ -272,16 +283,20 @@ impl VfsFile for SimFile {
     }
 
     fn fdatasync(&self) -> io::Result<()> {
+        // A read-only disk accepts a sync that has nothing to write.
         {
             let disk = self.process.alive()?;
             if disk.read_only && !disk.file(self.inode)?.is_dirty() {
                 return Ok(());
             }
         }
+
         let (mut disk, dies) = self.process.changing()?;
         disk.counts.syncs += 1;
         let fails = !dies && disk.fault_fires(Fault::SyncFails);
+        // A process that crashes during the call may or may not complete it.
         let finishes = !dies || disk.random.chance(50);
+
         let file = disk.file_mut(self.inode)?;
         if fails {
             file.fail_sync();
@@ -299,6 +314,7 @@ impl VfsFile for SimFile {
         if dies && disk.random.chance(50) {
             return Err(dead());
         }
+
         let free = disk.free_bytes();
         let fits = disk.file(self.inode)?.volatile().fitting(0, length, free) == length;
         if !dies && (disk.fault_fires(Fault::NoSpace) || !fits) {
@@ -318,9 +334,11 @@ impl VfsFile for SimFile {
 }
 
 impl Disk {
+    /// Extends a file. If its name marks it as free, the new space contains garbage.
     fn allocate(&mut self, inode: u64, length: usize) -> io::Result<()> {
         let before = self.file(inode)?.volatile().length();
         self.file_mut(inode)?.allocate(length);
+
         let names = self.names.files.iter();
         let name = names.filter(|(_, named)| **named == inode).map(|(name, _)| name).next();
         if name.is_some_and(|name| self.is_free_name(name)) && before < length {

@@ -3,7 +3,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::iter::{RecordView, put_varint, records, varlong_bytes, write_varlong};
-use super::{BROKER_BUILT, BatchError, BatchHeader, CONTROL, HEADER_BYTES, LENGTH_FROM, crc};
+use super::{
+    BROKER_BUILT, BatchError, BatchHeader, CONTROL, HEADER_BYTES, LENGTH_FROM, MAGIC, reseal,
+};
 
 /// Builds an uncompressed batch from `(offset, timestamp, tail)` triples in ascending offset order.
 ///
@@ -87,16 +89,19 @@ pub fn rewritten(
     if kept.is_empty() {
         return Ok(None);
     }
+
     let mut out = BytesMut::with_capacity(batch.len());
     out.put_bytes(0, HEADER_BYTES);
     let mut tail = BytesMut::new();
     for record in &kept {
         tail.clear();
         put_tail(&mut tail, record);
-        let delta = record.offset.wrapping_sub(original.base);
-        let time = record.timestamp_ms.wrapping_sub(original.base_timestamp_ms);
-        put_record(&mut out, time, i32::try_from(delta).map_err(|_| BatchError::Count)?, &tail);
+        let offset_delta = i32::try_from(record.offset.wrapping_sub(original.base))
+            .map_err(|_| BatchError::Count)?;
+        let timestamp_delta = record.timestamp_ms.wrapping_sub(original.base_timestamp_ms);
+        put_record(&mut out, timestamp_delta, offset_delta, &tail);
     }
+
     let count = u32::try_from(kept.len()).map_err(|_| BatchError::Count)?;
     let attributes = original.attributes & !super::CODEC_BITS;
     seal(&mut out, &BatchHeader { attributes, count, ..original });
@@ -159,13 +164,14 @@ pub fn with_append_time(batch: &Bytes, unix_ms: i64) -> Bytes {
 pub fn without_producer(batch: &Bytes, header: &BatchHeader) -> Bytes {
     let mut copy = batch.to_vec();
     let attributes = header.attributes & super::CODEC_BITS;
-    let producer_id = -1;
-    let producer_epoch = -1;
-    let base_sequence = -1;
-    seal(
-        &mut copy,
-        &BatchHeader { attributes, producer_id, producer_epoch, base_sequence, ..*header },
-    );
+    let header = BatchHeader {
+        attributes,
+        producer_id: -1,
+        producer_epoch: -1,
+        base_sequence: -1,
+        ..*header
+    };
+    seal(&mut copy, &header);
     copy.into()
 }
 
@@ -192,6 +198,8 @@ fn empty(base: u64) -> BatchHeader {
     }
 }
 
+/// Appends a batch of `(offset, timestamp, tail)` records, or nothing if there are none. `finish`
+/// can change the header before it is written.
 fn put_batch<T: AsRef<[u8]>>(
     out: &mut (impl BufMut + AsMut<[u8]>),
     records: impl IntoIterator<Item = (u64, i64, T)>,
@@ -200,6 +208,7 @@ fn put_batch<T: AsRef<[u8]>>(
     let start = out.as_mut().len();
     let mut header: Option<BatchHeader> = None;
     for (offset, timestamp_ms, tail) in records {
+        // The first record reserves the space of the header, and sets the base of the deltas.
         let header = header.get_or_insert_with(|| {
             out.put_bytes(0, HEADER_BYTES);
             let mut header = empty(offset);
@@ -207,14 +216,17 @@ fn put_batch<T: AsRef<[u8]>>(
             header.max_timestamp_ms = timestamp_ms;
             header
         });
+
         header.last_delta = u32::try_from(offset.wrapping_sub(header.base))
             .expect("a batch spans fewer than 2^31 offsets");
         header.count += 1;
         header.max_timestamp_ms = header.max_timestamp_ms.max(timestamp_ms);
-        let delta = i32::try_from(header.last_delta).expect("fewer than 2^31 offsets");
-        let time = timestamp_ms.wrapping_sub(header.base_timestamp_ms);
-        put_record(out, time, delta, tail.as_ref());
+
+        let offset_delta = i32::try_from(header.last_delta).expect("fewer than 2^31 offsets");
+        let timestamp_delta = timestamp_ms.wrapping_sub(header.base_timestamp_ms);
+        put_record(out, timestamp_delta, offset_delta, tail.as_ref());
     }
+
     if let Some(mut header) = header {
         finish(&mut header);
         seal(out.as_mut().get_mut(start..).unwrap_or_default(), &header);
@@ -268,10 +280,12 @@ fn seal(batch: &mut [u8], header: &BatchHeader) {
     if out.len() < HEADER_BYTES {
         return;
     }
+
     out.put_u64(header.base);
     out.put_i32(length);
     out.put_i32(header.leader_epoch);
-    out.put_i8(2);
+    out.put_i8(MAGIC);
+    // The checksum covers the following fields, so it is filled in last.
     out.put_u32(0);
     out.put_i16(header.attributes);
     out.put_u32(header.last_delta);
@@ -281,8 +295,6 @@ fn seal(batch: &mut [u8], header: &BatchHeader) {
     out.put_i16(header.producer_epoch);
     out.put_i32(header.base_sequence);
     out.put_u32(header.count);
-    let crc = crc(batch).unwrap_or_default();
-    if let Some(field) = batch.get_mut(17..21) {
-        field.copy_from_slice(&crc.to_be_bytes());
-    }
+
+    reseal(batch);
 }

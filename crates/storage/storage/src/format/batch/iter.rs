@@ -111,6 +111,7 @@ impl IndexedRecords {
     pub fn new(batch: &Bytes) -> Result<Self, BatchError> {
         let header = BatchHeader::decode(batch)?;
         let block = block(batch, &header, DecodeLimits::default())?;
+
         let mut rest = &block[..];
         let mut index = Vec::new();
         for number in 0..header.count as usize {
@@ -134,6 +135,7 @@ impl IndexedRecords {
         let intervals = self.index.partition_point(|(offset, _)| *offset <= from);
         let position = self.index[..intervals].last().map_or(0, |(_, position)| *position);
         let mut rest = &self.block[position..];
+
         (intervals * INDEX_INTERVAL..self.header.count as usize)
             .map_while(move |number| Some((number, RawRecord::read(&mut rest, &self.header).ok()?)))
             .filter(move |(_, record)| record.offset >= from)
@@ -163,6 +165,7 @@ pub(super) fn block(
     if !(HEADER_BYTES..=batch.len()).contains(&end) {
         return Err(BatchError::Length);
     }
+
     let body = batch.slice(HEADER_BYTES..end);
     let codec = header.codec()?;
     if codec == Codec::None {
@@ -246,6 +249,7 @@ impl<'a> RawTail<'a> {
         if self.header_count > DECODED_HEADERS_MAX {
             return Err(BatchError::Record);
         }
+
         let slice = |part: &[u8]| block.slice_ref(part);
         let mut headers = Vec::with_capacity(self.header_count);
         self.each_header(|name, value| headers.push((slice(name), value.map(slice))))?;
@@ -291,12 +295,12 @@ fn varlong(rest: &mut &[u8]) -> Result<i64, BatchError> {
 #[inline(always)]
 fn unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
     // Most lengths and deltas of a record have one or two bytes.
-    let number;
-    (number, *rest) = match *rest {
+    let (number, after) = match *rest {
         [low @ ..0x80, after @ ..] => (u64::from(*low), after),
         [low, high @ ..0x80, after @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, after),
         _ => long_unsigned(rest, bytes_max)?,
     };
+    *rest = after;
     Ok(number)
 }
 
@@ -308,6 +312,7 @@ fn long_unsigned(mut rest: &[u8], bytes_max: u32) -> Result<(u64, &[u8]), BatchE
         let byte = *rest.split_off_first().ok_or(BatchError::Record)?;
         let bits = u64::from(byte & 0x7f);
         let shifted = bits << (7 * index);
+        // The number must fit into 64 bits.
         if shifted >> (7 * index) != bits {
             return Err(BatchError::Record);
         }

@@ -6,6 +6,8 @@ use super::{Codec, DecodeError};
 
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const XERIAL_HEADER_BYTES: usize = 16;
+/// The default compression level of Zstandard.
+const ZSTD_LEVEL: i32 = 3;
 
 /// Decompresses `input` to at most `cap` bytes.
 pub(super) fn decode(codec: Codec, input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
@@ -36,6 +38,8 @@ fn decode_snappy(input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
         decode_snappy_block(input, cap, &mut output)?;
         return Ok(output);
     }
+
+    // In Xerial's framing, each block follows its length.
     let mut rest = input.get(XERIAL_HEADER_BYTES..).ok_or(DecodeError::Invalid)?;
     while !rest.is_empty() {
         let (length, after) = rest.split_first_chunk::<4>().ok_or(DecodeError::Invalid)?;
@@ -57,6 +61,7 @@ fn decode_snappy_block(block: &[u8], cap: usize, output: &mut Vec<u8>) -> Result
     if output.len() + length > cap {
         return Err(DecodeError::TooLarge(cap));
     }
+
     let start = output.len();
     output.resize(start + length, 0);
     let target = output.get_mut(start..).unwrap_or_default();
@@ -82,6 +87,7 @@ pub fn encode(codec: Codec, input: &[u8]) -> io::Result<Vec<u8>> {
             let block = snap::raw::Encoder::new().compress_vec(input).map_err(io::Error::other)?;
             let length = i32::try_from(block.len()).map_err(io::Error::other)?;
             let mut output = XERIAL_MAGIC.to_vec();
+            // The version of the framing and the oldest compatible version are both 1.
             output.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 1]);
             output.extend_from_slice(&length.to_be_bytes());
             output.extend_from_slice(&block);
@@ -92,7 +98,7 @@ pub fn encode(codec: Codec, input: &[u8]) -> io::Result<Vec<u8>> {
             encoder.write_all(input)?;
             encoder.finish().map_err(io::Error::other)
         }
-        Codec::Zstd => zstd::stream::encode_all(input, 3),
+        Codec::Zstd => zstd::stream::encode_all(input, ZSTD_LEVEL),
     }
 }
 

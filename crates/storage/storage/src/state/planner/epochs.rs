@@ -1,6 +1,5 @@
 //! Begins an epoch when a log first grows after a start of the engine (ADR 111), and notes its losses.
 
-use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -9,7 +8,6 @@ use super::Planner;
 use crate::engine::{LogId, WriteMode};
 use crate::removals::{self, RemovalReason};
 use crate::state::Location;
-use crate::state::mutation::Mutation;
 use crate::unknown_gaps::GapRow;
 use crate::{epochs, repair_losses, unknown_gaps};
 
@@ -26,7 +24,12 @@ impl<P: Location> Planner<'_, P> {
         let pending = self.pending_log_mut(log);
         let was_entered = std::mem::replace(&mut pending.is_in_epoch, true);
         let first = pending.row.next;
-        let Some(seed) = self.epoch_seed.filter(|_| !was_entered) else { return };
+        if was_entered {
+            return;
+        }
+        // An engine that has no seed records no epochs.
+        let Some(seed) = self.epoch_seed else { return };
+
         if self.state.logs.get(log).is_none_or(|log| log.row.epoch_tag != epochs::tag(seed)) {
             let row = self.stored_epochs(log).unwrap_or_default();
             self.set_row(epochs::TABLE, log, Some(epochs::begin(&row, seed, first)));
@@ -74,7 +77,9 @@ impl<P: Location> Planner<'_, P> {
     /// so the stored row is the latest one.
     pub(super) fn note_skipped(&mut self, log: LogId, ranges: Vec<Range<u64>>) {
         let mut row = GapRow::decode(self.state.get(unknown_gaps::TABLE, &log.0.to_be_bytes()));
-        ranges.into_iter().for_each(|offsets| row.skip(offsets));
+        for offsets in ranges {
+            row.skip(offsets);
+        }
         self.set_row(unknown_gaps::TABLE, log, Some(row.encode()));
     }
 
@@ -84,6 +89,6 @@ impl<P: Location> Planner<'_, P> {
 
     fn set_row(&mut self, table: &'static str, log: LogId, value: Option<Bytes>) {
         let key = Bytes::copy_from_slice(&log.0.to_be_bytes());
-        self.push_mutation(Mutation::Row { table: Cow::Borrowed(table), key, value });
+        self.push_row(table, key, value);
     }
 }

@@ -65,25 +65,30 @@ impl<P: Location> Log<P> {
         if !filter.is_literal() && self.matches_all(filter) {
             return SearchScope::Range(range);
         }
+
+        // A longer range costs more to scan, which justifies examining more subjects.
         let affordable = usize::try_from((end - range.start) / OFFSETS_PER_EXAMINED);
         let examined = affordable.unwrap_or(usize::MAX).clamp(EXAMINED_MIN, EXAMINED_MAX);
         let Some(slots) = self.subjects.few_matching(filter, examined) else {
             return SearchScope::Unknown;
         };
+
+        // Each subject adds all its offsets, or else only the bounds of the range that has them.
         let mut offsets = Vec::new();
         let mut is_complete = true;
         for slot in slots {
             let Some(last) = slot.last.filter(|last| *last >= range.start) else { continue };
             let is_short = slot.history.is_none_or(|history| history.len() <= COPIED_OFFSETS_MAX);
-            let first =
-                self.known_offsets(&slot).and_then(|mut known| known.next()).unwrap_or(slot.first);
-            if let Some(known) = self.known_offsets(&slot).filter(|_| is_short) {
+            let known_first = self.known_offsets(&slot).and_then(|mut known| known.next());
+            let first = known_first.unwrap_or(slot.first);
+            if is_short && let Some(known) = self.known_offsets(&slot) {
                 offsets.extend(known.filter(|offset| range.contains(offset)));
             } else if first < end {
                 offsets.extend([first.max(range.start), last.min(end - 1)]);
                 is_complete = false;
             }
         }
+
         offsets.sort_unstable();
         match offsets[..] {
             [first, .., last] if !is_complete => SearchScope::Range(first..last + 1),
@@ -110,24 +115,27 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     pub fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
         let (first, last, hidden) = {
             let state = self.state();
-            let Some(found) = state.existing(log) else { return Ok(None) };
-            let slot = found.subjects.find(subject).and_then(|slot| found.subjects.get(slot));
-            let Some((last, slot)) = slot.and_then(|slot| Some((slot.last?, slot))) else {
-                return Ok(None);
-            };
-            let first = found.known_offsets(&slot).and_then(|mut offsets| offsets.next());
-            (first.unwrap_or(slot.first).max(found.row.first), last, found.hidden_from_search())
+            let Some(stored) = state.existing(log) else { return Ok(None) };
+            let slot = stored.subjects.find(subject).and_then(|slot| stored.subjects.get(slot));
+            let Some(slot) = slot else { return Ok(None) };
+            let Some(last) = slot.last else { return Ok(None) };
+            let known_first = stored.known_offsets(&slot).and_then(|mut offsets| offsets.next());
+            let first = known_first.unwrap_or(slot.first).max(stored.row.first);
+            (first, last, stored.hidden_from_search())
         };
         if !hidden.hides(last) {
             return Ok(Some(SubjectSpan { first, last }));
         }
+
+        // The table has only an upper bound. Search below it, and store the result for later
+        // queries.
         let before = hidden.stable_limit.map_or(last, |limit| limit.min(last));
-        let found = self.last_within(log, &Filter::literal(subject), first..before)?;
+        let last_visible = self.last_within(log, &Filter::literal(subject), first..before)?;
         // A transaction that is open can still make the last record visible.
         if !hidden.is_unstable(last) {
-            self.state_mut().correct_last(log, subject, last, found);
+            self.state_mut().correct_last(log, subject, last, last_visible);
         }
-        Ok(found.map(|last| SubjectSpan { first, last }))
+        Ok(last_visible.map(|last| SubjectSpan { first, last }))
     }
 
     /// See [`Engine::subjects`](crate::Engine::subjects).
@@ -144,17 +152,19 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
         let mut spans = Vec::new();
         let mut after = after.cloned();
+        // A listed subject can turn out to have no visible record, so one page may not suffice.
         while spans.len() < limit {
             let page: Vec<Subject> = {
                 let state = self.state();
-                let Some(found) = state.existing(log) else { return Ok(spans) };
-                let matching = found.subjects.matching(filter, after.as_ref());
+                let Some(stored) = state.existing(log) else { return Ok(spans) };
+                let matching = stored.subjects.matching(filter, after.as_ref());
                 let visible = matching.filter(|(_, slot)| slot.last.is_some());
                 let subjects = visible.map(|(_, slot)| slot.subject());
                 subjects.take(limit - spans.len()).collect()
             };
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
+
             for subject in page {
                 if let Some(span) = self.subject(log, &subject)? {
                     spans.push((subject, span));
@@ -179,8 +189,12 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             let unstable: Vec<_> = unstable.map(|(_, slot)| slot.subject()).collect();
             (found.subjects.len() - unstable.len(), unstable)
         };
+
+        // A subject whose last record is not stable counts only if it has an earlier visible one.
         for subject in unstable {
-            count += usize::from(self.subject(log, &subject)?.is_some());
+            if self.subject(log, &subject)?.is_some() {
+                count += 1;
+            }
         }
         Ok(count as u64)
     }
@@ -203,29 +217,13 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     pub fn resolve_subjects(&self, log: LogId) -> Result<(), ReadError> {
         let slots = self.state().existing(log).map(|log| log.subjects.unresolved());
         for slots in slots.unwrap_or_default().chunks(PASS_SUBJECTS) {
-            let (mut subjects, flushed) = self.resolve_in_wal(log, slots);
-            let mut before = flushed;
-            let mut attempts = 0;
-            loop {
-                let open = subjects.iter().filter(|one| one.found.is_none());
-                let ends = open.filter(|one| one.range.start < before).map(|one| one.range.end);
-                let Some((extent, hidden)) = ends.max().and_then(|end| {
-                    let state = self.state();
-                    let log = state.existing(log)?;
-                    Some((log.index.extent_below(end.min(before))?, log.hidden_from_search()))
-                }) else {
-                    break;
-                };
-                match self.resolve_in_extent(&extent, &hidden, &mut subjects) {
-                    Ok(()) => before = extent.base,
-                    Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
-                    Err(error) => return Err(failed(error)),
-                }
-            }
+            let (mut subjects, flushed_end) = self.resolve_in_wal(log, slots);
+            self.resolve_in_extents(log, flushed_end, &mut subjects)?;
+
             for part in subjects.chunks(CORRECTED_PER_LOCK) {
                 let mut state = self.state_mut();
-                for one in part {
-                    state.correct_last(log, &one.subject, one.range.end, one.found);
+                for UnresolvedSubject { subject, range, found } in part {
+                    state.correct_last(log, subject, range.end, *found);
                 }
             }
         }
@@ -238,14 +236,18 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let state = self.state();
         let Some(log) = state.existing(log) else { return (Vec::new(), 0) };
         let hidden = log.hidden_from_search();
+
         let mut subjects = Vec::new();
+        // The position in `subjects` of each slot whose last record is not found yet.
         let mut open = HashMap::new();
+        // All records of these subjects are in `start..end`.
         let mut start = Offset::MAX;
         let mut end = 0;
         for index in slots {
             if let Some(slot) = log.subjects.get(*index)
-                && let Some(last) =
-                    slot.last.filter(|at| hidden.hides(*at) && !hidden.is_unstable(*at))
+                && let Some(last) = slot.last
+                && hidden.hides(last)
+                && !hidden.is_unstable(last)
             {
                 let range = slot.first.max(hidden.first)..last;
                 start = start.min(range.start);
@@ -254,6 +256,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 subjects.push(UnresolvedSubject { subject: slot.subject(), range, found: None });
             }
         }
+
+        // The scan runs backward, so the first visible record of a subject is its last one.
         for batch in log.index.below(end).rev() {
             if open.is_empty() || batch.last < start {
                 break;
@@ -272,35 +276,65 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 }
             }
         }
-        (subjects, log.index.last_extent().map_or(0, |extent| extent.last + 1))
+
+        let flushed_end = log.index.last_extent().map_or(0, |extent| extent.last + 1);
+        (subjects, flushed_end)
     }
 
+    /// Searches the extents below `before`, newest first, for the last records that are missing.
+    fn resolve_in_extents(
+        &self,
+        log: LogId,
+        mut before: Offset,
+        subjects: &mut [UnresolvedSubject],
+    ) -> Result<(), ReadError> {
+        let mut attempts = 0;
+        loop {
+            let open =
+                subjects.iter().filter(|entry| entry.found.is_none() && entry.range.start < before);
+            let Some(end) = open.map(|entry| entry.range.end).max() else { return Ok(()) };
+            let (extent, hidden) = {
+                let state = self.state();
+                let Some(stored) = state.existing(log) else { return Ok(()) };
+                let Some(extent) = stored.index.extent_below(end.min(before)) else {
+                    return Ok(());
+                };
+                (extent, stored.hidden_from_search())
+            };
+
+            match self.resolve_in_extent(&extent, &hidden, subjects) {
+                Ok(()) => before = extent.base,
+                Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                Err(error) => return Err(failed(error)),
+            }
+        }
+    }
+
+    /// Searches one extent for the last records that are missing and can be in it.
     fn resolve_in_extent(
         &self,
         extent: &Extent,
         hidden: &DeletedOffsets,
         subjects: &mut [UnresolvedSubject],
     ) -> Result<(), FetchError> {
-        let is_open = |one: &&mut UnresolvedSubject| {
-            one.found.is_none() && one.range.start <= extent.last && one.range.end > extent.base
+        let is_open = |entry: &&mut UnresolvedSubject| {
+            let overlaps = entry.range.start <= extent.last && entry.range.end > extent.base;
+            entry.found.is_none() && overlaps
         };
         let open: Vec<_> = subjects.iter_mut().filter(is_open).collect();
+        // For many subjects, one list of the extent is cheaper than a search for each.
         let listed = match open.len() > SEARCHES_MAX {
             true => self.source.last_per_subject(extent, hidden)?,
             false => None,
         };
-        for one in open {
-            one.found = match &listed {
+
+        for UnresolvedSubject { subject, range, found } in open {
+            *found = match &listed {
                 Some(listed) => listed
-                    .binary_search_by_key(&one.subject.as_bytes(), |(name, _)| name.as_bytes())
+                    .binary_search_by_key(&subject.as_bytes(), |(name, _)| name.as_bytes())
                     .ok()
-                    .map(|at| listed[at].1),
-                None => self.source.last(
-                    extent,
-                    &Filter::literal(&one.subject),
-                    one.range.end,
-                    hidden,
-                )?,
+                    .map(|position| listed[position].1),
+                None => self.source.last(extent, &Filter::literal(subject), range.end, hidden)?,
             };
         }
         Ok(())

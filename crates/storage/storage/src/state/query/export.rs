@@ -29,25 +29,33 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let limits = ReadLimits { max_bytes: request.max_bytes, include_pinned: true };
         let stored = self.read_page(id, start, limits, Isolation::Uncommitted, WantedPart::ALL)?;
         let offsets = start..stored.last().map_or(until, |last| until.min(last.last + 1));
+
         let (hidden, state) = {
             let engine = self.state();
             let log = engine.existing(id).ok_or(ReadError::NoLog)?;
-            let state = (request.completes && offsets.end == until).then(|| CopiedState {
+            let is_last_part = request.completes && offsets.end == until;
+            let state = is_last_part.then(|| CopiedState {
                 writers: writers::encode(log.extra(), until, clock_ms),
                 rows: LOG_TABLES.map(|table| engine.get(table, &id.0.to_be_bytes())).into(),
             });
             (log.hidden_from_search(), state)
         };
+
         let mut batches = Vec::new();
+        // One lookup of the append time serves all batches below `known_below`.
         let mut appended_ms = 0;
         let mut known_below = 0;
         for batch in stored.iter().filter(|batch| batch.base < until) {
             if batch.last >= known_below {
                 (appended_ms, known_below) = self.append_time(id, batch.last, clock_ms)?;
             }
-            let dense = dense_batches(batch, &offsets, &hidden, (clock_ms - appended_ms).max(0));
+            let age_ms = (clock_ms - appended_ms).max(0);
+            let dense = dense_batches(batch, &offsets, &hidden, age_ms);
             batches.extend(dense.map_err(|error| ReadError::Unreadable(error.to_string()))?);
         }
+
+        // Records of earlier parts can have been deleted or aborted since they were copied, so the
+        // last part describes the whole log.
         let described = if state.is_some() { 0..until } else { offsets.clone() };
         Ok(LogPart {
             offsets,
@@ -71,26 +79,28 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             let state = self.state();
             let log = state.existing(id).ok_or(ReadError::NoLog)?;
             let Some(extent) = log.extent_from(offset) else {
+                // The record is not in a data file, and a WAL batch has its exact time.
                 let appended_ms = log.index.at(offset).map_or(clock_ms, |batch| batch.appended_ms);
                 return Ok((appended_ms, offset + 1));
             };
             extent
         };
+
         // The index of a file maps times to offsets, so the reverse needs a binary search.
-        let mut low = 0_i64;
-        let mut high = extent.appended_ms;
-        let mut below = extent.last + 1;
-        while high - low > AGE_ERROR_MS.max((clock_ms - high) / 100) {
-            let middle = low.midpoint(high);
-            match self.source.appended_since(&extent, middle).map_err(failed)? {
-                newer if newer > offset => {
-                    high = middle;
-                    below = newer;
-                }
-                _ => low = middle,
+        let mut low_ms = 0_i64;
+        let mut high_ms = extent.appended_ms;
+        let mut valid_below = extent.last + 1;
+        while high_ms - low_ms > AGE_ERROR_MS.max((clock_ms - high_ms) / 100) {
+            let middle_ms = low_ms.midpoint(high_ms);
+            let first_newer = self.source.appended_since(&extent, middle_ms).map_err(failed)?;
+            if first_newer > offset {
+                high_ms = middle_ms;
+                valid_below = first_newer;
+            } else {
+                low_ms = middle_ms;
             }
         }
-        Ok((high, below))
+        Ok((high_ms, valid_below))
     }
 }
 
@@ -106,18 +116,24 @@ fn dense_batches(
         Subjects::One(subject) => vec![subject.clone()],
         Subjects::Each(_) => (base..=last).filter_map(subject_at).cloned().collect(),
     };
+
+    // A hidden record can be pinned, so it is copied unless its subject marks it as dead.
     let removed = removed_subject();
     let is_copied = |offset: Offset| {
         let exists =
             subject_at(offset).is_some_and(|subject| *subject != removed || !hidden.hides(offset));
         exists && offsets.contains(&offset)
     };
+
     let header = BatchHeader::decode(&stored.bytes)?;
     let is_dense = header.count.checked_sub(1) == Some(header.last_delta);
     if is_dense && (header.base..=header.last()).all(is_copied) {
         let subjects = subjects(header.base, header.last());
         return Ok(vec![CopiedBatch { bytes: stored.bytes.clone(), subjects, age_ms }]);
     }
+
+    // An imported batch must have one record per offset, so each run of consecutive offsets becomes
+    // a batch.
     let mut records = batch::tails(&stored.bytes)?;
     records.retain(|(offset, ..)| is_copied(*offset));
     let runs = records.chunk_by(|one, next| one.0 + 1 == next.0).map(|run| CopiedBatch {

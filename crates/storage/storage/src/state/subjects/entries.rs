@@ -116,21 +116,26 @@ impl Entries {
         let number = self.open.pop().unwrap_or(self.chunks.len());
         if number == self.chunks.len() {
             // Most logs never need a second chunk.
-            self.chunks.reserve_exact(usize::from(number == 0));
+            if number == 0 {
+                self.chunks.reserve_exact(1);
+            }
             self.chunks.push(Chunk::default());
         }
+
         let chunk = &mut self.chunks[number];
-        let next = number * CHUNK_SLOTS + chunk.entries.len();
-        let next = u32::try_from(next).expect("fewer subjects than 2^32");
-        let slot = chunk.free.pop().unwrap_or(next);
+        let new_slot = number * CHUNK_SLOTS + chunk.entries.len();
+        let new_slot = u32::try_from(new_slot).expect("fewer subjects than 2^32");
+        let slot = chunk.free.pop().unwrap_or(new_slot);
         let entry = Entry { name: push_name(&mut chunk.names, name), ..Entry::default() };
         match chunk.entries.get_mut(slot as usize % CHUNK_SLOTS) {
             Some(free) => *free = entry,
             None => chunk.entries.push(entry),
         }
+
         if !chunk.is_full() {
             self.open.push(number);
-        } else if slot == next {
+        } else if slot == new_slot {
+            // The chunk has just reached its full size, and a copy has no spare capacity.
             chunk.names = chunk.names.clone();
         }
         slot
@@ -144,9 +149,11 @@ impl Entries {
         if chunk.is_full() {
             self.open.push(number);
         }
+
         chunk.entries[slot as usize % CHUNK_SLOTS].name = FREE;
         chunk.unused += unused;
         chunk.free.push(slot);
+
         if chunk.free.len() == chunk.entries.len() {
             *chunk = Chunk::default();
         } else if chunk.unused > chunk.names.len() / 2 {

@@ -97,9 +97,13 @@ impl Histories {
     pub(super) fn push_front(&mut self, slot: u32, offset: Offset) {
         let mut end = self.page_after(slot, 0);
         if self.before(slot, end.unwrap_or(Offset::MAX)).len() >= PAGE_OFFSETS {
-            self.pages.insert((slot, *end.insert(offset + 1)));
+            end = Some(offset + 1);
+            self.pages.insert((slot, offset + 1));
         }
-        self.changed.extend(end.map(|end| (slot, end)));
+        if let Some(end) = end {
+            self.changed.push((slot, end));
+        }
+
         self.offsets.entry(slot).or_default().push_front(offset);
         self.slots.insert(offset, slot);
     }
@@ -109,9 +113,13 @@ impl Histories {
         if range.is_empty() || self.offsets.is_empty() {
             return;
         }
+
         let mut slots = BTreeSet::new();
-        self.slots.remove(range, |slot| slots.extend([slot]));
+        self.slots.remove(range, |slot| {
+            slots.insert(slot);
+        });
         for slot in slots {
+            // A slot whose history is gone has nothing to remove.
             let Some(offsets) = self.offsets.get_mut(&slot) else { continue };
             offsets.drain(positions(offsets, range));
             if offsets.is_empty() {
@@ -119,8 +127,12 @@ impl Histories {
             } else if offsets.len() < offsets.capacity() / 3 {
                 offsets.shrink_to_fit();
             }
+
+            // A page is removed when it is empty. Otherwise its row stays as it is.
             let mut from = range.start;
-            while let Some(end) = self.page_after(slot, from).filter(|_| from < range.end) {
+            while from < range.end
+                && let Some(end) = self.page_after(slot, from)
+            {
                 if self.before(slot, end).next().is_none() {
                     self.pages.remove(&(slot, end));
                     self.changed.push((slot, end));
@@ -128,6 +140,7 @@ impl Histories {
                 from = end;
             }
         }
+
         self.offsets.shrink_to(4 * self.offsets.len());
     }
 
@@ -167,7 +180,9 @@ impl Histories {
 
     /// Restores the page that ends at `end`, or else the newest offsets.
     pub(super) fn load(&mut self, slot: u32, end: Option<Offset>, offsets: Vec<Offset>) {
-        self.pages.extend(end.map(|end| (slot, end)));
+        if let Some(end) = end {
+            self.pages.insert((slot, end));
+        }
         if !offsets.is_empty() {
             self.offsets.entry(slot).or_default().extend(offsets);
         }

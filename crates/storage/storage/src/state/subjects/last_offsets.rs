@@ -78,9 +78,12 @@ impl LastOffsets {
         let base = offset - offset % BLOCK_OFFSETS;
         if self.blocks.get(at).is_none_or(|block| block.base != base) {
             // Most logs never need a second block.
-            self.blocks.reserve_exact(usize::from(self.blocks.is_empty()));
+            if self.blocks.is_empty() {
+                self.blocks.reserve_exact(1);
+            }
             self.blocks.insert(at, Block { base, current: 0, items: Vec::new() });
         }
+
         let block = &mut self.blocks[at];
         block.current += 1;
         self.len += 1;
@@ -92,7 +95,8 @@ impl LastOffsets {
     pub(super) fn insert(&mut self, offset: Offset, slot: u32) {
         let (items, item) = self.add_to_block(offset, slot);
         if items.last().is_none_or(|last| last.delta < item.delta) {
-            return items.push(item);
+            items.push(item);
+            return;
         }
         match items.binary_search_by_key(&item.delta, |item| item.delta) {
             Ok(at) => items[at] = item,
@@ -104,8 +108,10 @@ impl LastOffsets {
     pub(super) fn remove(&mut self, entries: &Entries, offset: Offset) {
         let at = self.position(offset);
         let block = &mut self.blocks[at];
+        debug_assert!(block.current > 0, "a block is removed with its last current item");
         block.current -= 1;
         self.len -= 1;
+
         if block.current == 0 {
             self.blocks.remove(at);
         } else if block.items.len() > 2 * block.current + STALE_MIN {

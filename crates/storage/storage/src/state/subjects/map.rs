@@ -91,7 +91,8 @@ impl SubjectMap {
         self.entries.get_mut(slot).map(change);
     }
 
-    /// See [`SubjectTable::add_record`](super::SubjectTable::add_record).
+    /// Records a visible record of a slot, and returns `true` if the slot became dirty. See
+    /// [`SubjectTable::add_record`](super::SubjectTable::add_record).
     pub(super) fn add_record(
         &mut self,
         slot: u32,
@@ -103,14 +104,19 @@ impl SubjectMap {
         if entry.end == 0 {
             entry.first = offset;
         }
+
         if limit > 1 {
             if self.histories.get(slot).is_some() {
                 self.histories.push_back(slot, offset);
-            } else if let Some(last) = entry.end.checked_sub(1).filter(|at| !hidden.hides(*at)) {
+            } else if let Some(last) = entry.end.checked_sub(1)
+                && !hidden.hides(last)
+            {
+                // A subject gets its history with its second counted record.
                 self.histories.push_back(slot, last);
                 self.histories.push_back(slot, offset);
             }
         }
+
         let last = offset.max(entry.end.saturating_sub(1));
         self.set_last(slot, Some(last))
     }
@@ -121,9 +127,11 @@ impl SubjectMap {
         let before = entry.end.checked_sub(1);
         entry.end = last.map_or(0, |last| last + 1);
         let was_dirty = entry.set_dirty(true);
+
         if before != last {
             match last {
                 Some(last) => self.by_last.insert(last, slot),
+                // Releasing no records only lists the slot for the next sweep, if it is idle.
                 None => self.release(slot, 0),
             }
             if let Some(before) = before {
@@ -156,20 +164,25 @@ impl SubjectMap {
 
     /// See [`SubjectTable::release_slot`](super::SubjectTable::release_slot).
     pub(super) fn release(&mut self, slot: u32, records: u32) {
+        // A column has `REMOVED_SLOT` for a record whose subject was released earlier.
         let Some(entry) = self.entries.get_mut(slot) else { return };
         entry.wal_records = entry.wal_records.saturating_sub(records);
+        // A long list is not searched, because the sweep tolerates duplicates.
         if entry.is_idle() && (self.idle.len() > IDLE_KEPT || !self.idle.contains(&slot)) {
             self.idle.push(slot);
         }
     }
 
-    /// See [`SubjectTable::sweep`](super::SubjectTable::sweep).
+    /// Frees the idle subjects, unless they are few.
     pub(super) fn sweep(&mut self) {
         if self.idle.len() <= IDLE_KEPT {
             return;
         }
+
+        // Many slots leave the ordered list in one pass at the end, and a few by a search each.
         let is_one_pass = self.idle.len() > self.by_hash.len() / PASS_RATIO;
         for slot in std::mem::take(&mut self.idle) {
+            // The subject can have new records, or be listed twice and already be freed.
             let idle = self.entries.get(slot).filter(|(_, entry)| entry.is_idle());
             let Some((name, _)) = idle else { continue };
             let hash = self.hasher.hash_one(name);
@@ -182,6 +195,7 @@ impl SubjectMap {
             self.long_names -= name.len() / SUBJECT_NAME_BYTES;
             self.entries.remove(slot);
         }
+
         if is_one_pass {
             self.in_order.retain(|slot| self.entries.get(*slot).is_some());
         }
@@ -257,7 +271,7 @@ mod tests {
             if step % 500 == 0 {
                 for filter in ["#".to_owned(), format!("+/{number}"), format!("{line}/#")] {
                     let filter = Filter::mqtt(&Bytes::from(filter)).unwrap();
-                    let after = Some(&subject).filter(|_| step % 1_000 == 0);
+                    let after = (step % 1_000 == 0).then_some(&subject);
                     let found = map.matching(&filter, after).map(|(at, slot)| (slot.subject(), at));
                     assert!(
                         found.eq(expected.matching(&filter, after).map(|(s, at)| (s.clone(), *at)))

@@ -35,15 +35,19 @@ impl SlotOrder {
     pub(super) fn insert(&mut self, entries: &Entries, slot: u32) {
         let (run, index) = self.seek(entries, entries.name(slot));
         let Some(slots) = self.runs.get_mut(run) else {
+            // This is the first slot.
             self.runs = vec![vec![slot]];
             return;
         };
+
         if slots.len() == slots.capacity() {
             slots.reserve_exact(slots.len().min(GROWTH_SLOTS));
         }
         slots.insert(index, slot);
+
         if slots.len() >= RUN_SLOTS_MAX {
             let upper = slots.split_off(RUN_SLOTS_MAX / 2);
+            // The copy has no spare capacity.
             *slots = slots.clone();
             self.runs.insert(run + 1, upper);
         }
@@ -89,13 +93,16 @@ impl SlotOrder {
             // The separator sorts first, so no name lies between `after` and this one.
             position = position.max(self.seek(entries, &[after.as_bytes(), b"/"].concat()));
         }
+
         std::iter::from_fn(move || {
             loop {
-                let Some(slot) = self.runs.get(position.0)?.get(position.1).copied() else {
-                    position = (position.0 + 1, 0);
+                let (run, index) = position;
+                let Some(slot) = self.runs.get(run)?.get(index).copied() else {
+                    position = (run + 1, 0);
                     continue;
                 };
-                position.1 += 1;
+                position = (run, index + 1);
+
                 match scan_action(filter, entries.name(slot)) {
                     ScanAction::Match => return Some(Some(slot)),
                     ScanAction::Next => {}

@@ -129,11 +129,12 @@ impl Admission<'_> {
             && self.connections.added_bytes(conn) + bytes <= GUARANTEED_BYTES;
         // A durable session can store a row for the state of its connection.
         let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
-        let priority = match (is_guaranteed, session.is_some_and(|s| s.expiry.is_durable())) {
-            (true, false) => return Ok(()),
-            (true, true) => Priority::Essential,
-            (false, _) => self.priority(conn, bytes),
-        };
+        let is_durable = session.is_some_and(|session| session.expiry.is_durable());
+        if is_guaranteed && !is_durable {
+            return Ok(());
+        }
+
+        let priority = if is_guaranteed { Priority::Essential } else { self.priority(conn, bytes) };
         self.check_memory(cx, priority, bytes)
             .inspect_err(|_| add(&cx.shared.counters.state_requests_rejected, 1))
     }
@@ -165,7 +166,12 @@ impl Admission<'_> {
         entry: CostEntry<'_>,
         next_hop: Option<&Exchange>,
     ) -> Result<(), RequestError> {
-        let Some(conn) = cx.requester.filter(|_| !entry.is_free()) else { return Ok(()) };
+        // The server's own entries are always admitted.
+        let Some(conn) = cx.requester else { return Ok(()) };
+        if entry.is_free() {
+            return Ok(());
+        }
+
         let limit = match self.priority(conn, 0) {
             Priority::Bulk => BULK_MATCH_STEPS_MAX,
             Priority::Standard | Priority::Essential => MATCH_STEPS_MAX,
@@ -189,7 +195,9 @@ impl Admission<'_> {
         // The admission of a session covers a small handover.
         let is_too_large = |bytes: usize| bytes > 2 * ROW_BYTES && !self.can_keep(cx, bytes);
         let discarded = detach.handover.take_if(|handover| is_too_large(handover.memory()));
-        add(&cx.shared.counters.session_states_discarded, usize::from(discarded.is_some()));
+        if discarded.is_some() {
+            add(&cx.shared.counters.session_states_discarded, 1);
+        }
     }
 }
 
@@ -206,17 +214,14 @@ impl SessionHandler<'_> {
         if count < OVERLAP_MAX {
             return Ok(());
         }
+
+        // The overlap is tracked only once a connection has enough subscriptions to reach the
+        // limit.
         if self.connections.overlap(conn).is_none() {
-            let live = self.connections.get(conn).into_iter().flat_map(|c| c.subscriptions());
-            let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
-            let durable = session.into_iter().flat_map(|session| session.subscriptions.values());
-            let durable = durable.filter(|s| s.group.is_none()).map(|s| &s.filter);
-            let mut cost = MatchCost::default();
-            for filter in live.map(|active| &active.filter).chain(durable) {
-                cost.add(CostEntry::counted(filter));
-            }
+            let cost = self.measure_overlap(conn);
             self.connections.track_overlap(conn, cost);
         }
+
         let fits = |cost: &MatchCost| {
             let added = cost.increase(CostEntry::counted(filter));
             added == 0 || cost.total() + added <= OVERLAP_MAX as u64
@@ -226,6 +231,25 @@ impl SessionHandler<'_> {
         }
         add(&cx.shared.counters.state_requests_rejected, 1);
         Err(RequestError::Limit(Limit::OverlappingSubscriptions))
+    }
+
+    /// Measures how many of a connection's live and durable subscriptions can match one subject.
+    fn measure_overlap(&self, conn: ConnId) -> MatchCost {
+        let mut cost = MatchCost::default();
+        if let Some(connection) = self.connections.get(conn) {
+            for live in connection.subscriptions() {
+                cost.add(CostEntry::counted(&live.filter));
+            }
+        }
+        if let Some(session) =
+            self.connections.session_of(conn).and_then(|id| self.sessions.get(id))
+        {
+            for durable in session.subscriptions.values().filter(|durable| durable.group.is_none())
+            {
+                cost.add(CostEntry::counted(&durable.filter));
+            }
+        }
+        cost
     }
 }
 
@@ -253,15 +277,18 @@ impl BrokerHandle {
     ) -> Result<(), RequestError> {
         let resources = &cx.shared.resources;
         // Retained messages and the records of memory streams stay in memory.
-        let size = message.record.size();
-        let subject = message.subject().map_or(0, |subject| subject.as_bytes().len());
-        self.count_unmeasured(cx, ROW_BYTES + 2 * subject + size);
-        let needs_memory = |(log, subject)| {
+        let record_bytes = message.record.size();
+        let subject_bytes = message.subject().map_or(0, |subject| subject.as_bytes().len());
+        self.count_unmeasured(cx, ROW_BYTES + 2 * subject_bytes + record_bytes);
+
+        let needs_memory = |log, subject| {
             let limit = cx.engine().retention(log).and_then(|policy| policy.max_per_subject);
             limit > Some(SHORT_HISTORY_MAX) || !views::has_subject(cx.engine(), log, subject)
         };
         let limit = if resources.are_subjects_full()
-            && log.zip(message.subject()).is_some_and(needs_memory)
+            && let Some(log) = log
+            && let Some(subject) = message.subject()
+            && needs_memory(log, subject)
         {
             Limit::MemoryForSubjects
         } else if has_session_state && resources.is_session_state_full() {

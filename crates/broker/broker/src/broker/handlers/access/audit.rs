@@ -26,12 +26,18 @@ impl BrokerHandle {
             cx.shared.audit.on_stored(batch);
         }
         if !cx.shared.shards.is_home() {
-            return cx.shared.send_stored_audit(&batch.events);
+            // The readers and subscribers are at the home of the default tenant.
+            cx.shared.send_stored_audit(&batch.events);
+            return;
         }
-        if let Some((log, last)) = batch.log.zip(last) {
+
+        if let Some(log) = batch.log
+            && let Some(last) = last
+        {
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, batch.events.len() * EVENT_BYTES);
         }
+
         let exchange = audit_exchange();
         let subject = audit_subject();
         if cx.shared.fresh_route(&exchange, &subject).receivers() == 0 {

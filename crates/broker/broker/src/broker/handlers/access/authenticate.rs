@@ -1,6 +1,6 @@
 //! Authenticates connections and disconnects banned clients.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use broker_api::{
     Authenticate, Authenticated, ConnId, Credentials, Limit, Notice, Reply, RequestError,
@@ -38,16 +38,24 @@ impl BrokerHandle {
         changes: Vec<Change>,
     ) {
         let actor = cx.actor(reply_to.conn);
-        let owner =
-            self.broker.policy_owner.get().map_or_else(|| Some(self.broker.clone()), Weak::upgrade);
-        let Some(owner) = owner else {
-            return cx.reject(reply_to, RequestError::StorageUnavailable);
+        let owner = match self.broker.policy_owner.get() {
+            Some(default_tenant) => default_tenant.upgrade(),
+            None => Some(self.broker.clone()),
         };
+        let Some(owner) = owner else {
+            // The broker of the default tenant, which stores the policy, has been closed.
+            cx.reject(reply_to, RequestError::StorageUnavailable);
+            return;
+        };
+
         let results = owner.change_policies(changes, &actor, cx.now.unix_ms);
         let reply = Reply::PolicyChanged(results);
         if cx.shared.shards.shard_channels.data_shards().is_empty() {
-            return cx.reply(reply_to, reply);
+            cx.reply(reply_to, reply);
+            return;
         }
+
+        // The reply waits for the data shards, so that the client's next request sees the change.
         let events = cx.shared.events.clone();
         let worker = cx.worker;
         let event = BrokerEvent(EventKind::Reply { reply_to, reply });
@@ -92,13 +100,18 @@ impl BrokerHandle {
     ) {
         let conn = reply_to.conn;
         if cx.shared.authorizer.is_over_limit(conn) {
-            return cx.reject(reply_to, RequestError::Limit(Limit::ConnectionsPerPort));
+            cx.reject(reply_to, RequestError::Limit(Limit::ConnectionsPerPort));
+            return;
         }
+
         let policy = cx.shared.authorizer.policy();
-        let known = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);
-        let authenticator = cx.shared.authenticator.as_ref().filter(known);
+        let has_users = |authenticator: &&Arc<dyn Authenticator>| authenticator.has_users(&policy);
+        let authenticator = cx.shared.authenticator.as_ref().filter(has_users);
+        // This is the user name of a client whose credentials need no verification, because it has
+        // none or no user exists.
         let claimed_user = match &request.credentials {
             Credentials::None => Some(Bytes::new()),
+            // The client has logged in with an earlier leader.
             Credentials::Verified(login) => {
                 let result = match cx.shared.login_status(&login.identity) {
                     LoginStatus::Revoked => {
@@ -113,7 +126,8 @@ impl BrokerHandle {
                     AuthCompletion { reply_to, client, result, policy, is_resumed: true };
                 // The dispatcher must see the result, to move the connection to its tenant.
                 self.authenticating.insert(conn);
-                return cx.shared.post(cx.worker, AuthEvent::Authenticated(Box::new(completion)));
+                cx.shared.post(cx.worker, AuthEvent::Authenticated(Box::new(completion)));
+                return;
             }
             Credentials::Password { user, .. } if authenticator.is_none() => Some(user.clone()),
             Credentials::Token(_) | Credentials::Nkey { .. } | Credentials::UserJwt(_)
@@ -129,40 +143,53 @@ impl BrokerHandle {
             | Credentials::UserJwt(_)
             | Credentials::Sasl { .. } => None,
         };
+
         // A renewal needs credentials, even on a listener that accepts anonymous clients.
         if let Some(user) = claimed_user
             && cx.shared.authorizer.is_authenticated(conn)
             && !self.has_user(conn)
         {
-            if let Err(error) = cx.shared.check_connection_share(conn, 1) {
-                return cx.reject(reply_to, error);
-            }
-            self.on_unverified_login(conn, &request.client, &user);
-            if !user.is_empty() {
-                cx.shared.announce_unverified(conn, Some([&request.client, &user]), cx.sink);
-            }
-            let authenticated = Authenticated { user, ..Authenticated::default() };
-            return cx.reply(reply_to, Reply::Authenticated(authenticated));
+            self.accept_unverified(cx, reply_to, &request.client, user);
+            return;
         }
+
         let Some(authenticator) = authenticator else {
-            return cx.reject(reply_to, RequestError::PermissionDenied);
+            cx.reject(reply_to, RequestError::PermissionDenied);
+            return;
         };
         self.authenticating.insert(conn);
         let events = cx.shared.events.clone();
         let worker = cx.worker;
         let client = Bytes::copy_from_slice(&request.client);
         let auth_request = AuthRequest { conn, request, policy: policy.clone() };
-        authenticator.authenticate(
-            auth_request,
-            Box::new(move |result| {
-                let completion =
-                    AuthCompletion { reply_to, client, result, policy, is_resumed: false };
-                events.post(
-                    worker,
-                    BrokerEvent(AuthEvent::Authenticated(Box::new(completion)).into()),
-                );
-            }),
-        );
+        let post_result = move |result| {
+            let completion = AuthCompletion { reply_to, client, result, policy, is_resumed: false };
+            let event = AuthEvent::Authenticated(Box::new(completion));
+            events.post(worker, BrokerEvent(event.into()));
+        };
+        authenticator.authenticate(auth_request, Box::new(post_result));
+    }
+
+    /// Accepts a client under the user name that it presents. It keeps the anonymous permissions.
+    fn accept_unverified(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        client: &Bytes,
+        user: Bytes,
+    ) {
+        let conn = reply_to.conn;
+        if let Err(error) = cx.shared.check_connection_share(conn, 1) {
+            cx.reject(reply_to, error);
+            return;
+        }
+
+        self.on_unverified_login(conn, client, &user);
+        if !user.is_empty() {
+            cx.shared.announce_unverified(conn, Some([client, &user]), cx.sink);
+        }
+        let authenticated = Authenticated { user, ..Authenticated::default() };
+        cx.reply(reply_to, Reply::Authenticated(authenticated));
     }
 
     /// Handles the authenticator's result.
@@ -174,9 +201,11 @@ impl BrokerHandle {
         let AuthCompletion { reply_to, client, mut result, policy: verified, is_resumed } =
             completion;
         let conn = reply_to.conn;
-        if !self.authenticating.remove(&conn) {
+        let was_authenticating = self.authenticating.remove(&conn);
+        if !was_authenticating {
             return; // The connection has closed, so state created now would never be removed.
         }
+
         let policy = cx.shared.authorizer.policy();
         if let AuthResult::Success(identity, _) = &result
             && policy.password_id(identity) != verified.password_id(identity)
@@ -184,11 +213,14 @@ impl BrokerHandle {
             // The password has changed meanwhile, so the client must try again.
             result = AuthResult::Unavailable;
         }
+
         match result {
-            AuthResult::Success(identity, last) => {
-                let mut authenticated = authenticated_reply(&identity, last, cx.now.unix_ms);
+            AuthResult::Success(identity, final_message) => {
+                let mut authenticated =
+                    authenticated_reply(&identity, final_message, cx.now.unix_ms);
                 authenticated.login = Some(Box::new(describe_login(&policy, &identity)));
                 authenticated.roles = policy.roles_of(&identity);
+
                 let user = identity.user.clone();
                 let tenant = policy.tenant(&identity).to_owned();
                 match self.log_in(cx, conn, identity, client.clone(), is_resumed) {
@@ -196,6 +228,7 @@ impl BrokerHandle {
                         cx.reply(reply_to, Reply::Authenticated(authenticated));
                         self.on_login(conn, cx.sink);
                     }
+                    // A renewal has failed, and the connection keeps its identity.
                     Err(error) if self.has_user(conn) => {
                         cx.deny(conn, renewal_action(&user, &tenant));
                         cx.reject(reply_to, error);
@@ -231,7 +264,8 @@ impl BrokerHandle {
         let former = self.broker.lock().sessions.owner_of(&client);
         let has_connection = is_resumed || shared.authorizer.principal(conn).is_some();
         if !has_connection {
-            shared.check_connection_share(conn, 1 + u64::from(former.is_some()))?;
+            let own_connections = if former.is_some() { 2 } else { 1 };
+            shared.check_connection_share(conn, own_connections)?;
         }
 
         let address = shared.peers.address(conn);
@@ -261,6 +295,7 @@ impl BrokerHandle {
         self.announced_moves.remove(&conn);
         self.session_hashes.remove(&conn);
         self.senders.remove(&conn);
+
         let shared = &self.broker.shared;
         shared.authorizer.on_disconnect(conn);
         if let Some(authenticator) = &shared.authenticator {
@@ -274,7 +309,6 @@ impl BrokerHandle {
     /// Kicks this worker's connections that match a new ban.
     pub(crate) fn kick_banned(&mut self, cx: &mut RequestContext<'_>, target: &BanTarget) {
         let worker = cx.worker;
-        let here = |conn: &ConnId| conn.worker == worker;
         let authorizer = &cx.shared.authorizer;
         let banned: Vec<ConnId> = match target {
             BanTarget::Address(network) => {
@@ -286,13 +320,17 @@ impl BrokerHandle {
             BanTarget::Client(client) => {
                 let mut banned =
                     authorizer.connections_of(|principal| principal.client == client.as_bytes());
-                banned.extend(self.broker.lock().sessions.owner_of(client.as_bytes()));
+                // An anonymous client has its id only as the name of its session.
+                if let Some(owner) = self.broker.lock().sessions.owner_of(client.as_bytes()) {
+                    banned.push(owner);
+                }
                 banned.sort_unstable();
                 banned.dedup();
                 banned
             }
         };
-        for conn in banned.into_iter().filter(here) {
+
+        for conn in banned.into_iter().filter(|conn| conn.worker == worker) {
             cx.sink.notice(conn, Notice::Kicked);
         }
     }

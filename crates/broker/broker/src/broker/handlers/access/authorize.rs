@@ -19,8 +19,8 @@ use security::{Action, Decision, FilterCoverage, Identity, Permissions, Resource
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
-    MatchedBytes, PermissionChecks, RequiredPermission, check_matching_cost, describe_permission,
-    grant_name, is_inbox, is_reserved, resource_of, symbols,
+    DeniedSubjects, MatchedBytes, PermissionChecks, RequiredPermission, check_matching_cost,
+    describe_permission, grant_name, is_inbox, is_reserved, resource_of, symbols,
 };
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
@@ -56,7 +56,8 @@ pub(crate) fn reject_denied(
     }
     if let (None, Request::Publish(publish)) = (reply_to.request_id, request) {
         let notice = broker_api::Notice::PublishDenied(detached_address(&publish.to));
-        return cx.sink.notice(reply_to.conn, notice);
+        cx.sink.notice(reply_to.conn, notice);
+        return;
     }
     cx.reject(reply_to, error);
 }
@@ -71,13 +72,15 @@ impl BrokerHandle {
     ) -> Result<(), RequestError> {
         let authorizer = &cx.shared.authorizer;
         let mut permissions = self.permissions.get(authorizer, conn);
-        // A schedule could direct the message to other subjects.
+        // A response can have its own permissions. They do not apply to a schedule, which could
+        // direct the message to other subjects.
         if let Request::Publish(Publish { is_response: true, extras, .. }) = request
             && extras.stream_write.as_ref().is_none_or(|write| write.schedule.is_none())
             && let Some(for_responses) = permissions.for_responses()
         {
             permissions = for_responses.clone();
         }
+
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
             Request::Write(request) => {
@@ -113,6 +116,7 @@ impl BrokerHandle {
             | Request::Consumer(_)
             | Request::Shard(_) => Ok(()),
         };
+
         match result {
             Ok(()) => {
                 cx.permissions = Some(permissions);
@@ -135,16 +139,14 @@ impl BrokerHandle {
         match request {
             WriteRequest::FindQueues(publish) => self.check_publish(cx, conn, permissions, publish),
             WriteRequest::PublishAtomic(atomic) => self.check_atomic(cx, conn, permissions, atomic),
-            WriteRequest::Append(append) => (append.transaction.iter())
-                .try_for_each(|transaction| check_transactional_id(permissions, &transaction.id))
-                .and_then(|()| {
-                    self.permission_handler().check_stream(
-                        permissions,
-                        Action::Publish,
-                        &append.stream,
-                    )
-                })
-                .and_then(|()| self.check_append_denies(cx, permissions, &append.stream)),
+            WriteRequest::Append(append) => {
+                if let Some(transaction) = &append.transaction {
+                    check_transactional_id(permissions, &transaction.id)?;
+                }
+                let stream = &append.stream;
+                self.permission_handler().check_stream(permissions, Action::Publish, stream)?;
+                self.check_append_denies(cx, permissions, stream)
+            }
             WriteRequest::Records(write) => self.check_write(cx, conn, permissions, write),
             WriteRequest::ReadCheckpoint(read) => self.permission_handler().check_stream(
                 permissions,
@@ -170,36 +172,40 @@ impl BrokerHandle {
         permissions: &Permissions,
         publish: &Publish,
     ) -> Result<(), String> {
+        // Explicit permissions imply nothing, so even an inbox or an alias needs a grant.
         if permissions.is_explicit()
             && let Some((kind, name)) = resource_of(&publish.to)
         {
             check_permission(permissions, (Action::Publish, kind, name))?;
         }
+
         let target = cx.shared.aliases.resolve(&publish.to);
         let address = target.as_ref().map_or(&publish.to, |target| &target.address);
         if let Some((kind, name)) = resource_of(address) {
-            // The requester's own inbox or queue needs no grant, because only the responder knows it.
-            let is_own = |requester| {
-                is_inbox(address)
-                    || self.permission_handler().is_exclusive_queue_of(requester, address)
-            };
+            // A reply through an alias can also use the grants of the client that has asked for it.
             let label = grant_name(kind, name);
             let of_requester = target.as_ref().map_or(Decision::NoMatch, |target| {
                 requester_permissions(cx, target).decide(Action::Publish, kind, &label)
             });
-            let allowed = match (permissions.decide(Action::Publish, kind, &label), of_requester) {
+            let of_publisher = permissions.decide(Action::Publish, kind, &label);
+            let allowed = match (of_publisher, of_requester) {
                 (Decision::Denied, _) => false,
                 (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
                 | (Decision::NoMatch, Decision::Allowed) => true,
                 (Decision::Allowed, Decision::Denied)
                 | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
-                    is_own(target.as_ref().and_then(|target| target.requester))
+                    // The requester's own inbox or queue needs no grant, because only the responder
+                    // knows it.
+                    let requester = target.as_ref().and_then(|target| target.requester);
+                    is_inbox(address)
+                        || self.permission_handler().is_exclusive_queue_of(requester, address)
                 }
             };
             if !allowed || is_reserved(kind, name) {
                 return Err(describe_permission((Action::Publish, kind, name)));
             }
         }
+
         for extra in publish.extras.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
             check_publish_address(permissions, extra)?;
         }
@@ -253,13 +259,17 @@ impl BrokerHandle {
         for publish in atomic.publishes.iter().take(broker_api::ATOMIC_MESSAGES_MAX) {
             self.check_publish(cx, conn, permissions, publish)?;
         }
+
         for (publish, names) in atomic.publishes.iter().zip(&atomic.queues) {
             // The message reaches these queues even if their bindings are gone.
-            if let Some(names) = names.as_ref().filter(|_| denies::restricts_routes(permissions)) {
+            if let Some(names) = names
+                && denies::restricts_routes(permissions)
+            {
                 let queues = self.with_found_queues(&[], names);
                 self.permission_handler().check_queue_denies(permissions, &publish.to, &queues)?;
             }
         }
+        // `check_publish` has left the last alias here, but an atomic write resolves its own.
         cx.reply_target = None;
         Ok(())
     }
@@ -280,9 +290,10 @@ impl PermissionHandler<'_> {
             ReadRequest::Tail(tail) => {
                 self.check_access(permissions, &tail.stream, Access::Replay(&tail.filter))
             }
-            ReadRequest::CountReceivers(to) => resource_of(to).map_or(Ok(()), |(kind, name)| {
-                check_permission(permissions, (Action::Consume, kind, name))
-            }),
+            ReadRequest::CountReceivers(to) => match resource_of(to) {
+                Some((kind, name)) => check_permission(permissions, (Action::Consume, kind, name)),
+                None => Ok(()),
+            },
             ReadRequest::ApiCall(broker_api::ApiCall::Attempt(action, stream)) => {
                 self.check_stream(permissions, *action, stream)
             }
@@ -307,11 +318,8 @@ impl PermissionHandler<'_> {
             }
             StreamRequest::Delete(stream) => self.check_stream(permissions, Action::Delete, stream),
             StreamRequest::Move(request) => {
-                self.check_stream(
-                    permissions,
-                    Action::Alter,
-                    &StreamRef::Name(request.stream.clone()),
-                )?;
+                let stream = StreamRef::Name(request.stream.clone());
+                self.check_stream(permissions, Action::Alter, &stream)?;
                 check_administration(cx, conn, permissions, Action::Alter, b"cluster")
             }
             // A listing is authorized per stream.
@@ -327,28 +335,35 @@ impl PermissionHandler<'_> {
         request: &QueueRequest,
     ) -> Result<(), String> {
         match request {
-            QueueRequest::Declare(Declare::Exchange(exchange)) => check_permission(
-                permissions,
-                (Action::Create, ResourceKind::Exchange, &exchange.name),
-            )
-            .and_then(|()| check_exchange_options(cx, permissions, exchange)),
-            QueueRequest::Declare(Declare::Queue(queue)) => check_declare_queue(permissions, queue)
-                .and_then(|()| self.check_declare_stream_queue(permissions, queue)),
+            QueueRequest::Declare(Declare::Exchange(exchange)) => {
+                let name = &exchange.name;
+                check_permission(permissions, (Action::Create, ResourceKind::Exchange, name))?;
+                check_exchange_options(cx, permissions, exchange)
+            }
+            QueueRequest::Declare(Declare::Queue(queue)) => {
+                check_declare_queue(permissions, queue)?;
+                self.check_declare_stream_queue(permissions, queue)
+            }
             QueueRequest::Delete(delete) => self.check_delete(permissions, delete),
+
             // Like any inbox, it needs no grant for its subject.
             QueueRequest::Bind(binding) if self.binds_own_temporary_topic(conn, binding) => {
                 check_bind_target(permissions, binding)
             }
-            QueueRequest::Bind(binding) => check_bind(permissions, binding)
-                .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
+            QueueRequest::Bind(binding) => {
+                check_bind(permissions, binding)?;
+                check_not_inbox(cx, &binding.source, &binding.filter)
+            }
             QueueRequest::Unbind(binding) => self.check_unbind(permissions, binding),
             QueueRequest::ListBindings(binding) => check_bind(permissions, binding),
+
             // Only those who know an inbox can ask whether it has a subscriber.
             QueueRequest::Describe(name) if inbox_named(name).is_some() => Ok(()),
             QueueRequest::Describe(name) => check_describe(permissions, ResourceKind::Queue, name),
             QueueRequest::DescribeExchange(name) => {
                 check_describe(permissions, ResourceKind::Exchange, name)
             }
+
             QueueRequest::Purge(name) => check_queue(permissions, Action::Purge, name),
             QueueRequest::Consume(consume) => self.check_consume(permissions, &consume.queue),
             QueueRequest::Pull(pull) => self.check_consume(permissions, &pull.queue),
@@ -438,11 +453,8 @@ impl PermissionHandler<'_> {
                 && is_stream_queue(catalog, &stream.name)
                 && !gate::can_publish(permissions, &subject)
             {
-                return Err(describe_permission((
-                    Action::Publish,
-                    ResourceKind::Subject,
-                    subject.as_bytes(),
-                )));
+                let required = (Action::Publish, ResourceKind::Subject, subject.as_bytes());
+                return Err(describe_permission(required));
             }
             added.retain(|filter| !stream.filters.contains(filter));
         }
@@ -460,11 +472,8 @@ impl PermissionHandler<'_> {
         let Some(sources) = options.and_then(|options| options.sources.as_ref()) else {
             return Ok(());
         };
-        let old = {
-            let catalog = &self.broker.lock().catalog;
-            let old = stream_name(catalog, stream).and_then(|name| catalog.stream(name));
-            old.map(|old| old.options.clone())
-        };
+        let old = self.current_options(stream);
+
         // A request with more sources is rejected anyway.
         let sources = sources.sources.iter().take(broker_api::SOURCES_MAX);
         for source in sources.filter(|source| unchanged(old.as_deref(), source).is_none()) {
@@ -473,6 +482,7 @@ impl PermissionHandler<'_> {
             for rule in rules.filter(|rule| rule.source_text() != rule.destination_text()) {
                 check_publish_filter(permissions, rule.destination())?;
             }
+
             if !source.is_local() {
                 continue;
             }
@@ -493,11 +503,8 @@ impl PermissionHandler<'_> {
     /// clients that can read their destination.
     fn check_changed_rules(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
         let Some(options) = &alter.options else { return Ok(()) };
-        let old = {
-            let catalog = &self.broker.lock().catalog;
-            let old = stream_name(catalog, &alter.stream).and_then(|name| catalog.stream(name));
-            old.map(|old| old.options.clone()).unwrap_or_default()
-        };
+        let old = self.current_options(&alter.stream).unwrap_or_default();
+
         if options.republish.is_some() && options.republish != old.republish {
             self.check_stream(permissions, Action::Consume, &alter.stream)?;
             check_republish(permissions, options)?;
@@ -507,6 +514,12 @@ impl PermissionHandler<'_> {
             check_transform(permissions, options)?;
         }
         Ok(())
+    }
+
+    fn current_options(&self, stream: &StreamRef) -> Option<Arc<StreamOptions>> {
+        let catalog = &self.broker.lock().catalog;
+        let stream = stream_name(catalog, stream).and_then(|name| catalog.stream(name))?;
+        Some(stream.options.clone())
     }
 
     pub(crate) fn check_stream(
@@ -587,14 +600,15 @@ fn check_access_request(permissions: &Permissions, request: &AccessRequest) -> R
 /// Checks the filters of a new stream. Capturing subjects needs the same permission as subscribing
 /// to them, unless the client can already read every stream.
 fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), String> {
-    match permissions.allows_all(Action::Consume, ResourceKind::Stream) {
-        true => {
-            filters.iter().try_for_each(|f| denies::check_filter(permissions, Action::Consume, f))
+    let reads_all_streams = permissions.allows_all(Action::Consume, ResourceKind::Stream);
+    for filter in filters {
+        if reads_all_streams {
+            denies::check_filter(permissions, Action::Consume, filter)?;
+        } else {
+            check_subscribe(permissions, &Exchange::SHARED, filter, DeniedSubjects::Reject)?;
         }
-        false => filters
-            .iter()
-            .try_for_each(|f| check_subscribe(permissions, &Exchange::SHARED, f, true)),
     }
+    Ok(())
 }
 
 /// Checks that a client can publish to every subject to which a stream would republish.
@@ -661,23 +675,23 @@ pub(crate) fn check_subscribe_request(
     if key.as_ref().is_some_and(|key| is_shared_queue(key)) {
         check_not_inbox(cx, exchange, filter)?;
     }
-    let queue = key.as_ref().and_then(group_name);
+
+    let queue_group = key.as_ref().and_then(group_name);
     if permissions.is_explicit()
-        && permissions.forbids_subscription(&symbols(filter), queue.as_deref())
+        && permissions.forbids_subscription(&symbols(filter), queue_group.as_deref())
     {
         let filter = filter.to_string();
-        return Err(describe_permission((
-            Action::Consume,
-            ResourceKind::Subject,
-            filter.as_bytes(),
-        )));
+        let required = (Action::Consume, ResourceKind::Subject, filter.as_bytes());
+        return Err(describe_permission(required));
     }
+
     if is_unique_inbox(subscribe) {
         return Ok(());
     }
     // Group members are not authorized per message, because a message denied to the chosen member
     // would be lost. They need permission for the whole filter.
-    check_subscribe(permissions, exchange, filter, group.is_some())
+    let denied = if group.is_some() { DeniedSubjects::Reject } else { DeniedSubjects::Skip };
+    check_subscribe(permissions, exchange, filter, denied)
 }
 
 /// Returns `true` if a subscription is to an inbox with an unguessable name, which needs no grant.
@@ -700,11 +714,10 @@ fn check_not_inbox(
     // The route of another inbox leaves out its queues if it has an owner. That of a temporary topic
     // keeps them, so it needs this check also on a server with only external users.
     let is_temporary = || filter.as_literal().is_some_and(|subject| is_temporary_topic(&subject));
-    match is_inbox_filter(exchange, filter) && (cx.shared.authorizer.has_users() || is_temporary())
-    {
-        true => Err(format!("route the inboxes {filter} to a queue")),
-        false => Ok(()),
+    if is_inbox_filter(exchange, filter) && (cx.shared.authorizer.has_users() || is_temporary()) {
+        return Err(format!("route the inboxes {filter} to a queue"));
     }
+    Ok(())
 }
 
 /// Checks that a client could create a binding of its subscription again.
@@ -728,34 +741,37 @@ fn check_declare_view(
     check_capture(permissions, std::slice::from_ref(&view.filter))
 }
 
+/// Checks a command for a coordinator. The operation decides which kind of resource its key names.
 fn check_command(
     cx: &RequestContext<'_>,
     conn: ConnId,
     permissions: &Permissions,
     command: &broker_api::CoordinatorCommand,
 ) -> Result<(), String> {
-    let allowed =
+    let check_group =
         |action| check_permission(permissions, (action, ResourceKind::Group, &command.key));
-    let schema =
+    let check_schema =
         |action| check_permission(permissions, (action, ResourceKind::Schema, &command.key));
-    let settings = |action| check_administration(cx, conn, permissions, action, b"config");
+    let check_settings = |action| check_administration(cx, conn, permissions, action, b"config");
+
     match command.operation {
-        Operation::Use => allowed(Action::Consume),
+        Operation::Use => check_group(Action::Consume),
         Operation::Describe => check_describe(permissions, ResourceKind::Group, &command.key),
-        Operation::Delete | Operation::Alter => allowed(Action::Delete),
+        Operation::Delete | Operation::Alter => check_group(Action::Delete),
         Operation::ReadSettings => Ok(()),
-        Operation::InspectSettings => settings(Action::Describe),
-        Operation::Configure => settings(Action::Alter),
-        Operation::AlterSchema => schema(Action::Alter),
-        Operation::DeleteSchema => schema(Action::Delete),
+        Operation::InspectSettings => check_settings(Action::Describe),
+        Operation::Configure => check_settings(Action::Alter),
+        Operation::AlterSchema => check_schema(Action::Alter),
+        Operation::DeleteSchema => check_schema(Action::Delete),
         Operation::Transact | Operation::Commit => {
             check_transactional_id(permissions, &command.key)
         }
+        // The empty key stands for all transactional ids.
         Operation::DescribeTransaction if command.key.is_empty() => {
             let action = Action::Describe;
             let kind = ResourceKind::TransactionalId;
             let is_allowed = permissions.allows_all(action, kind);
-            is_allowed.then_some(()).ok_or_else(|| describe_permission((action, kind, b"**")))
+            if is_allowed { Ok(()) } else { Err(describe_permission((action, kind, b"**"))) }
         }
         Operation::DescribeTransaction => {
             check_describe(permissions, ResourceKind::TransactionalId, &command.key)
@@ -830,6 +846,7 @@ fn check_dead_letter(
         Some(DeadLetter::Within { exchange, .. }) => {
             check_exchange(permissions, Action::Publish, exchange)
         }
+        // The routing key of a message can name any queue.
         Some(DeadLetter::ByName)
             if permissions.allows_all(Action::Publish, ResourceKind::Queue) =>
         {
@@ -848,7 +865,7 @@ fn check_exchange_options(
     exchange: &broker_api::ExchangeDeclaration,
 ) -> Result<(), String> {
     for binding in implicit_bindings(&exchange_named(&exchange.name), exchange.options()) {
-        check_subscribe(permissions, &binding.source, &binding.filter, true)?;
+        check_subscribe(permissions, &binding.source, &binding.filter, DeniedSubjects::Reject)?;
         denies::check_binding_key(permissions, &binding.source, &binding.filter)?;
         check_not_inbox(cx, &binding.source, &binding.filter)?;
         if binding.source.is_shared() {
@@ -865,7 +882,7 @@ fn check_exchange_options(
 /// Checks a binding. It needs permission to subscribe to its source and to publish to its target.
 fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
     check_bind_target(permissions, binding)?;
-    check_subscribe(permissions, &binding.source, &binding.filter, true)
+    check_subscribe(permissions, &binding.source, &binding.filter, DeniedSubjects::Reject)
 }
 
 /// Checks the target of a binding, and the denies of both its ends. The permission to alter a queue
@@ -889,9 +906,9 @@ fn check_subscribe(
     permissions: &Permissions,
     exchange: &Exchange,
     filter: &Filter,
-    whole: bool,
+    denied: DeniedSubjects,
 ) -> Result<(), String> {
-    if permissions.can_subscribe(exchange, filter, whole) {
+    if permissions.can_subscribe(exchange, filter, denied) {
         return Ok(());
     }
     let filter = filter.to_string();
@@ -927,11 +944,11 @@ fn check_attach(
     name: &[u8],
 ) -> Result<(), String> {
     let authorizer = &cx.shared.authorizer;
-    let required = (Action::Consume, ResourceKind::Session, name);
-    let denied = permissions.decide(required.0, required.1, required.2) == Decision::Denied
-        || authorizer.is_banned(|bans| bans.has_client(required.2, cx.now.unix_ms));
+    let denied = permissions.decide(Action::Consume, ResourceKind::Session, name)
+        == Decision::Denied
+        || authorizer.is_banned(|bans| bans.has_client(name, cx.now.unix_ms));
     if denied || !authorizer.is_authenticated(conn) {
-        Err(describe_permission(required))
+        Err(describe_permission((Action::Consume, ResourceKind::Session, name)))
     } else {
         Ok(())
     }

@@ -36,6 +36,7 @@ impl BrokerHandle {
         if !denies::restricts_routes(permissions) {
             return Ok(());
         }
+
         // Otherwise a responder would publish to the denied address for the requester.
         if let Some(reply_to) = publish.record.properties.as_ref().and_then(|p| p.reply_to.as_ref())
             && !is_inbox(reply_to)
@@ -44,6 +45,7 @@ impl BrokerHandle {
             denies::check_address(permissions, Action::Publish, reply_to)?;
             denies::check_routing_key(permissions, reply_to)?;
         }
+
         self.check_routes(
             cx,
             permissions,
@@ -63,14 +65,14 @@ impl BrokerHandle {
         if !denies::restricts_routes(permissions) {
             return Ok(());
         }
+
         let subject = {
             let catalog = &self.broker.lock().catalog;
             stream_name(catalog, stream)
                 .and_then(|name| subject_of_stream(name, catalog.stream(name)))
         };
-        subject.map_or(Ok(()), |subject| {
-            self.check_route(cx, permissions, &Address::shared(subject), &[])
-        })
+        let Some(subject) = subject else { return Ok(()) };
+        self.check_route(cx, permissions, &Address::shared(subject), &[])
     }
 
     /// Returns `true` unless a creator of a dead-letter route is denied the message or its
@@ -85,18 +87,21 @@ impl BrokerHandle {
         let Some(DeadLetterCreators { authors, declarer }) = dead.creators.as_deref() else {
             return true;
         };
-        let can_read = |author: &Creator| {
-            denies::check_deaths(&author.permissions(&cx.shared.authorizer), copy)
-                .map_err(|denied_action| cx.deny_principal(&author.principal, None, denied_action))
-                .is_ok()
-        };
-        authors.iter().all(|author| can_read(author))
-            && authors
-                .iter()
-                .chain(declarer)
-                .all(|it| self.authorize_destination(cx, it, copy, extra))
+
+        for author in authors {
+            let permissions = author.permissions(&cx.shared.authorizer);
+            if let Err(denied_action) = denies::check_deaths(&permissions, copy) {
+                cx.deny_principal(&author.principal, None, denied_action);
+                return false;
+            }
+        }
+
+        // The declarer of the queue has chosen only the destination.
+        let mut creators = authors.iter().chain(declarer);
+        creators.all(|creator| self.authorize_destination(cx, creator, copy, extra))
     }
 
+    /// Returns `true` unless a creator is denied the route of a dead letter. A denial is audited.
     fn authorize_destination(
         &mut self,
         cx: &RequestContext<'_>,
@@ -109,9 +114,10 @@ impl BrokerHandle {
             return true;
         }
         let headers = routing_headers_of(cx, &self.route_with(cx, &copy.address, extra), copy);
-        self.check_routes(cx, &permissions, &copy.address, extra, &headers)
-            .map_err(|denied_action| cx.deny_principal(&creator.principal, None, denied_action))
-            .is_ok()
+        let checked = self.check_routes(cx, &permissions, &copy.address, extra, &headers);
+        let Err(denied_action) = checked else { return true };
+        cx.deny_principal(&creator.principal, None, denied_action);
+        false
     }
 
     /// Checks an address, and the exchanges and queues that are bound to it.
@@ -139,13 +145,14 @@ impl BrokerHandle {
             denies::check_address(permissions, Action::Publish, to)?;
             denies::check_routing_key(permissions, to)?;
         }
+
         let (subject, is_declared) = routing_key_of(address);
-        if !is_declared
-            && matches!(address, Address::Subject(..))
-            && !denies::restricts_bindings(permissions)
-        {
+        // The route of a subject is looked up only if a deny can apply to its bindings.
+        let is_plain_subject = !is_declared && matches!(address, Address::Subject(..));
+        if is_plain_subject && !denies::restricts_bindings(permissions) {
             return Ok(());
         }
+
         let check =
             |kind, name: &[u8]| denies::check_name(permissions, (Action::Publish, kind, name));
         let route = self.route_with(cx, address, extra);
@@ -156,8 +163,9 @@ impl BrokerHandle {
                     Some(name) => check(ResourceKind::Exchange, name)?,
                     None => check(ResourceKind::Subject, subject)?,
                 }
-                addresses()
-                    .try_for_each(|to| denies::check_routing_key_in(permissions, bound, to))?;
+                for to in addresses() {
+                    denies::check_routing_key_in(permissions, bound, to)?;
+                }
             }
         }
         self.permission_handler().check_queue_denies(permissions, address, &queues)
@@ -182,6 +190,7 @@ impl PermissionHandler<'_> {
         if queues.is_empty() || !denies::has_deny(permissions, Action::Publish) {
             return Ok(());
         }
+
         let (subject, is_declared) = routing_key_of(address);
         let check =
             |kind, name: &[u8]| denies::check_name(permissions, (Action::Publish, kind, name));
@@ -195,6 +204,7 @@ impl PermissionHandler<'_> {
                 denies::check_queue(permissions, Action::Publish, name)?;
                 check(ResourceKind::Subject, subject)?;
             }
+            // A stream queue stores the message in its stream, under the subject of that stream.
             if queue.declaration.options().is_stream
                 && let Some(stored) = subject_of_stream(name, state.catalog.stream(name))
             {

@@ -32,9 +32,11 @@ impl BrokerHandle {
         if is_allowed(Action::Publish) && is_allowed(Action::Consume) {
             return Ok(());
         }
+
         records.iter().try_for_each(|new| {
-            let found = parse_schedule(&cx.shared.protocols.0, &new.to, &new.record);
-            self.check_schedule(cx, permissions, found.map(|found| found.subjects()).as_ref())
+            let schedule = parse_schedule(&cx.shared.protocols.0, &new.to, &new.record);
+            let subjects = schedule.map(|schedule| schedule.subjects());
+            self.check_schedule(cx, permissions, subjects.as_ref())
         })
     }
 
@@ -49,12 +51,14 @@ impl BrokerHandle {
         let denied = |action, subject: &Subject| {
             describe_permission((action, ResourceKind::Subject, subject.as_bytes()))
         };
+
         if !permissions.allows(Action::Publish, ResourceKind::Subject, target.as_bytes()) {
             return Err(denied(Action::Publish, target));
         }
         if !target.is_private() && denies::restricts_routes(permissions) {
             self.check_route(cx, permissions, &Address::shared(target.clone()), &[])?;
         }
+
         let Some(source) = source else { return Ok(()) };
         denies::check_filter(permissions, Action::Consume, &Filter::literal(source))?;
         if can_receive(permissions, source) { Ok(()) } else { Err(denied(Action::Consume, source)) }

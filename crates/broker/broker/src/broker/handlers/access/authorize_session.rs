@@ -20,16 +20,24 @@ impl SessionHandler<'_> {
     ) -> Result<(), String> {
         let authorizer = &cx.shared.authorizer;
         let user = authorizer.user(conn);
-        let Some(session) = self.sessions.get(id).filter(|session| session.user != user) else {
+        let Some(session) = self.sessions.get(id) else { return Ok(()) };
+        if session.user == user {
             return Ok(());
-        };
+        }
+
+        // A grant for the name gives a user the offline session of any other.
         let permissions = authorizer.permissions(conn);
-        let required = (Action::Consume, ResourceKind::Session, name);
-        let is_granted = user.is_some()
-            && session.owner.is_none()
-            && permissions.allows(required.0, required.1, required.2);
-        let is_unprotected = || {
-            let Some(creator) = &session.user else { return true };
+        let is_offline = session.owner.is_none();
+        if user.is_some()
+            && is_offline
+            && permissions.allows(Action::Consume, ResourceKind::Session, name)
+        {
+            return Ok(());
+        }
+
+        // Without that grant, the session must be anonymous or unused, or have the user's own name.
+        if can_use_session(&permissions) {
+            let Some(creator) = &session.user else { return Ok(()) };
             let is_in_use = match session.owner {
                 Some(owner) => can_use_session(&authorizer.permissions(owner)),
                 // The grants of an external user are unknown while it is offline.
@@ -38,13 +46,13 @@ impl SessionHandler<'_> {
                         || can_use_session(&authorizer.compile(&Identity::builtin(creator), name))
                 }
             };
-            !is_in_use || user.as_ref().is_some_and(|user| user.as_bytes() == name)
-        };
-        if is_granted || (can_use_session(&permissions) && is_unprotected()) {
-            return Ok(());
+            if !is_in_use || user.as_ref().is_some_and(|user| user.as_bytes() == name) {
+                return Ok(());
+            }
         }
+
+        let required = describe_permission((Action::Consume, ResourceKind::Session, name));
         let creator = session.user.as_ref().map(|creator| format!(" of user {creator}"));
-        let required = describe_permission(required);
         let creator = creator.unwrap_or_default();
         Err(format!("{required}{creator}; robust-ctl session delete {} ends it", id.0))
     }

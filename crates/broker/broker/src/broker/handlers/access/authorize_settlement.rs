@@ -47,7 +47,9 @@ impl SettlementCheck {
 
             let permissions = cx.shared.authorizer.permissions(conn);
             let checked = check_settlement(catalog, queues, &permissions, id);
-            checked.map_err(|denied_action| cx.deny(conn, denied_action)).is_ok()
+            let Err(denied_action) = checked else { return true };
+            cx.deny(conn, denied_action);
+            false
         })
     }
 }
@@ -61,8 +63,12 @@ pub(crate) fn check_settlement(
 ) -> Result<(), String> {
     // A delivery can outlive its queue, and its message then has no place to return to.
     let Some(queue) = queues.get(id) else { return Ok(()) };
-    let is_subscription = queue.declaration.options().is_subscription;
-    check_consumer(catalog, permissions, &queue.declaration.name, is_subscription)
+    let name = &queue.declaration.name;
+    if queue.declaration.options().is_subscription {
+        check_subscription_consumer(catalog, permissions, name)
+    } else {
+        check_consumer(catalog, permissions, name)
+    }
 }
 
 /// Checks that a client can continue to consume a queue.
@@ -70,18 +76,23 @@ pub(crate) fn check_consumer(
     catalog: &Catalog,
     permissions: &Permissions,
     queue: &Bytes,
-    is_subscription: bool,
 ) -> Result<(), String> {
     if !can_consume(permissions, queue) {
         return Err(describe_permission((Action::Consume, ResourceKind::Queue, queue)));
     }
-    denies::check_queue_sources(catalog, permissions, queue)?;
+    denies::check_queue_sources(catalog, permissions, queue)
+}
 
-    // The consumer of a subscription has bound the queue itself, with a permission that it still needs.
-    if is_subscription {
-        for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
-            check_rebind(permissions, binding)?;
-        }
+/// Like [`check_consumer`], for a queue that serves as a subscription. Its consumer has bound the
+/// queue itself, with a permission that it still needs.
+pub(crate) fn check_subscription_consumer(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    queue: &Bytes,
+) -> Result<(), String> {
+    check_consumer(catalog, permissions, queue)?;
+    for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
+        check_rebind(permissions, binding)?;
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ use security::{Action, Permissions, ResourceKind};
 use storage::WriteMode;
 
 use super::authorize::check_rebind;
-use super::authorize_settlement::{check_consumer, check_settlement};
+use super::authorize_settlement::{check_consumer, check_settlement, check_subscription_consumer};
 use crate::auth::authorizer::AffectedConnections;
 use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
@@ -183,7 +183,11 @@ impl BrokerState {
         for (number, queue) in self.queues.consumed_by(conn) {
             let is_subscription = temporary.contains(&queue)
                 || self.declaration_of(&queue).is_some_and(|it| it.options().is_subscription);
-            let checked = check_consumer(&self.catalog, permissions, &queue, is_subscription);
+            let checked = if is_subscription {
+                check_subscription_consumer(&self.catalog, permissions, &queue)
+            } else {
+                check_consumer(&self.catalog, permissions, &queue)
+            };
             if let Err(denied_action) = checked
                 && let Some(id) = self.queues.remove_consumer(cx, conn, number)
             {
@@ -285,45 +289,58 @@ impl BrokerState {
     /// Deletes the bindings and stream rules whose creators are denied one of their ends. A creator
     /// that has only lost an allow grant, or was deleted, keeps them, because other users rely on them.
     fn remove_denied_routes(&mut self, cx: &RequestContext<'_>) {
-        let authorizer = &cx.shared.authorizer;
-        if !self.creators.take_changed(authorizer) {
+        let has_changed = self.creators.take_changed(&cx.shared.authorizer);
+        if !has_changed {
             return;
         }
-        let is_denied = |binding: &&Binding| {
-            let Some(creator) = self.creators.get(&RouteKey::binding(binding)) else {
-                return false;
-            };
-            let checked = denies::check_binding(&creator.permissions(authorizer), binding);
-            let Err(denied_action) = checked else { return false };
-            tracing::warn!(
-                target = ?binding.target,
-                filter = %binding.filter,
-                "deleting a binding: its creator is denied {denied_action}"
-            );
-            cx.deny_principal(&creator.principal, None, denied_action);
-            true
-        };
-        let denied: Vec<Binding> = self.catalog.bindings().filter(is_denied).cloned().collect();
-        self.delete_bindings(cx, &denied);
+
+        self.remove_denied_bindings(cx);
+
+        // Applying the options of an exchange suspends or resumes them, depending on their creator.
         let exchanges = self.catalog.exchanges_after(b"").filter(|declared| {
             self.policies.exchange(&cx.shared.protocols.0, declared).options.is_some()
         });
         for declared in exchanges.cloned().collect::<Vec<_>>() {
             self.queue_handler().set_effective_exchange(cx, &declared);
         }
+
+        self.remove_denied_stream_rules(cx);
+    }
+
+    fn remove_denied_bindings(&mut self, cx: &RequestContext<'_>) {
+        let mut denied = Vec::new();
+        for binding in self.catalog.bindings() {
+            // No creator is recorded for anonymous clients before the first user exists.
+            let Some(creator) = self.creators.get(&RouteKey::binding(binding)) else { continue };
+            let permissions = creator.permissions(&cx.shared.authorizer);
+            let Err(denied_action) = denies::check_binding(&permissions, binding) else { continue };
+
+            tracing::warn!(
+                target = ?binding.target,
+                filter = %binding.filter,
+                "deleting a binding: its creator is denied {denied_action}"
+            );
+            cx.deny_principal(&creator.principal, None, denied_action);
+            denied.push(binding.clone());
+        }
+        self.delete_bindings(cx, &denied);
+    }
+
+    fn remove_denied_stream_rules(&mut self, cx: &RequestContext<'_>) {
         for stream in without_denied_rules(&self.catalog, &self.creators, cx) {
-            let old = self.catalog.stream(&stream.name).cloned();
+            let old = self.catalog.stream(&stream.name);
+            let old_options = old.map(|old| old.options.clone()).unwrap_or_default();
             let mut ops = Vec::new();
-            let old = old.map(|old| old.options).unwrap_or_default();
             self.stream_handler().record_rule_creators(
                 cx,
                 &stream.name,
-                &old,
+                &old_options,
                 &stream.options,
                 &mut ops,
             );
             store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
             register_capture(cx, &stream);
+
             // If the write fails, the next start removes the rule again.
             let kind = Some(CrossScopeWrite::Catalog);
             cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, |_| EventKind::Noop);
@@ -342,9 +359,11 @@ impl SessionHandler<'_> {
     ) -> Vec<u32> {
         let mut denied = Vec::new();
         let mut check = |number: u32, filter: &Filter, group: Option<&Bytes>| {
-            let checked = denies::check_subscription(permissions, filter, group);
-            denied.extend(checked.err().map(|denied_action| (number, denied_action)));
+            if let Err(denied_action) = denies::check_subscription(permissions, filter, group) {
+                denied.push((number, denied_action));
+            }
         };
+
         for live in self.connections.get(conn).iter().flat_map(|state| state.subscriptions()) {
             let group = if let RouteTarget::Member { group, .. } = &live.target {
                 Some(&**group)
@@ -353,6 +372,7 @@ impl SessionHandler<'_> {
             };
             check(live.number, &live.filter, group);
         }
+
         let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
         for (number, durable) in session.iter().flat_map(|session| session.subscriptions.iter()) {
             // A shared subscription only loses its consumer, because its queue and all waiting
@@ -361,12 +381,14 @@ impl SessionHandler<'_> {
                 check(*number, &durable.filter, None);
             }
         }
-        let end = |(number, denied_action)| {
+
+        let mut ended = Vec::with_capacity(denied.len());
+        for (number, denied_action) in denied {
             self.unsubscribe(cx, ReplyTo::silent(conn), number);
             cx.deny(conn, denied_action);
-            number
-        };
-        denied.into_iter().map(end).collect()
+            ended.push(number);
+        }
+        ended
     }
 
     /// Restarts the consumers of shared subscriptions whose permission has returned. MQTT cannot tell
@@ -388,7 +410,7 @@ impl SessionHandler<'_> {
             if !running.contains(number)
                 && let Some(queue) = durable.queue()
                 && self.queues.id(&queue).is_some()
-                && check_consumer(self.catalog, permissions, &queue, false).is_ok()
+                && check_consumer(self.catalog, permissions, &queue).is_ok()
             {
                 stopped.push((*number, queue));
             }
@@ -409,7 +431,8 @@ impl SessionHandler<'_> {
         attached: &mut SessionAttached,
     ) {
         let permissions = cx.shared.authorizer.permissions(conn);
-        if !self.end_denied_subscriptions(cx, conn, &permissions).is_empty() {
+        let ended = self.end_denied_subscriptions(cx, conn, &permissions);
+        if !ended.is_empty() {
             attached
                 .subscriptions
                 .retain(|durable| self.sessions.has_subscription(id, durable.number));
@@ -423,7 +446,10 @@ impl SessionHandler<'_> {
             self.queues.revoke_held(cx, self.timers, self.connections, id, &denied);
         }
 
-        let Some(session) = self.sessions.get(id) else { return };
+        let Some(session) = self.sessions.get(id) else {
+            debug_assert!(false, "the caller has confirmed the attach under this lock");
+            return;
+        };
         for (number, durable) in session.subscriptions.iter() {
             if is_inbox_filter(&durable.exchange, &durable.filter) {
                 cx.shared.authorizer.claim_inbox(conn, *number, &durable.exchange, &durable.filter);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use broker_api::{
     ATOMIC_MESSAGES_MAX, AtomicPublish, AtomicPublished, ConnId, FoundQueue, Limit, Message,
-    Publish, RequestError, Settlement, Unroutable, WRITE_BYTES_MAX,
+    Publish, RequestError, Settle, Settlement, Unroutable, WRITE_BYTES_MAX,
 };
 use hashbrown::HashMap;
 use model::limits::TRANSACTION_BYTES_MAX;
@@ -35,8 +35,8 @@ use crate::publish::pending_atomic::{PendingAtomic, PendingCounts};
 use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::QueueTargets;
-use crate::queues::push_settles;
 use crate::queues::room::{QueueGrowth, Reservation};
+use crate::queues::{Queues, push_settles};
 use crate::request_context::RequestContext;
 use crate::routing::router::{count_receivers, shared_route};
 
@@ -63,6 +63,60 @@ impl AtomicPlan {
             stored_bytes_max: STORED_BYTES_MAX,
             counts: PendingCounts::default(),
             charge: None,
+        }
+    }
+
+    /// Starts the plan of a transaction, and charges the memory of its messages.
+    fn of_transaction(cx: &RequestContext<'_>, publishes: &[Publish]) -> Self {
+        // The copies for stream queues must fit the memory budget too.
+        let copy_bytes_max =
+            STORED_BYTES_MAX.min(cx.shared.node.get().limits.max_transaction_bytes);
+        let message_bytes: usize = publishes.iter().map(|publish| publish.record.memory()).sum();
+        let charge = CommitCharge::new(cx.shared.resources.budget().clone(), message_bytes);
+        Self {
+            stored_bytes_max: message_bytes + copy_bytes_max,
+            charge: Some(charge),
+            ..Self::new()
+        }
+    }
+
+    /// Notes a message for the statistics, which are updated after the commit.
+    fn count(&mut self, routed: &RoutedPublish, unroutable: Unroutable) {
+        let queues = routed.targets.accepted.len();
+        let address = &routed.message.address;
+        if queues == 0
+            && unroutable != Unroutable::Ignored
+            && has_no_readers(&routed.route, &routed.chained_routes)
+        {
+            self.counts.unroutable.push((address.clone(), unroutable));
+        } else if queues > 0 || !is_for_subscribers(address) {
+            self.counts.routed.push((counted_exchange(address).cloned(), queues));
+        }
+    }
+
+    /// Moves the settled deliveries from their connection to `pending`, and adds the removal of the
+    /// acknowledged messages to the write.
+    fn add_settlements(
+        &mut self,
+        queues: &mut Queues,
+        settlements: Vec<Settle>,
+        pending: &mut PendingAtomic,
+    ) {
+        let conn = pending.reply_to.conn;
+        let mut acknowledged: HashMap<QueueId, Vec<u64>> = HashMap::new();
+        for settle in settlements {
+            for tag in settle.tags {
+                // A client can name a tag twice.
+                let Some(delivery) = queues.take_delivery(conn, tag) else { continue };
+                if let (Settlement::Ack, Some(offset)) = (settle.outcome, delivery.queue_offset()) {
+                    acknowledged.entry(delivery.queue).or_default().push(offset);
+                }
+                pending.deliveries.push((tag, delivery, settle.outcome));
+            }
+        }
+
+        for (queue, offsets) in acknowledged {
+            push_settles(queue, offsets, &mut self.write.ops);
         }
     }
 
@@ -96,17 +150,18 @@ fn check_request(publishes: &[Publish]) -> Result<(), RequestError> {
     if bytes > TRANSACTION_BYTES_MAX && publishes.len() > 1 {
         return Err(RequestError::Limit(Limit::BytesPerTransaction));
     }
+
     let is_plain = |publish: &Publish| {
         !(publish.record.retain || publish.mandatory || publish.block_when_full)
             && publish.extras.session_state.is_none()
             && publish.extras.stream_write.is_none()
     };
-    match publishes.iter().all(is_plain) {
-        true => Ok(()),
-        false => {
-            Err(RequestError::InvalidRecord("a message has an option that a transaction lacks"))
-        }
+    if !publishes.iter().all(is_plain) {
+        return Err(RequestError::InvalidRecord(
+            "a message has an option that a transaction lacks",
+        ));
     }
+    Ok(())
 }
 
 impl BrokerHandle {
@@ -127,16 +182,11 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        AtomicPublish { publishes, queues, settlements }: AtomicPublish,
+        AtomicPublish { publishes, queues: found_queues, settlements }: AtomicPublish,
     ) -> Result<(), RequestError> {
         check_request(&publishes)?;
         let conn = reply_to.conn;
-        let mut plan = AtomicPlan::new();
-        // The copies for stream queues must fit the memory budget too.
-        let copies = STORED_BYTES_MAX.min(cx.shared.node.get().limits.max_transaction_bytes);
-        let own: usize = publishes.iter().map(|it| it.record.memory()).sum();
-        plan.stored_bytes_max = own + copies;
-        plan.charge = Some(CommitCharge::new(cx.shared.resources.budget().clone(), own));
+        let mut plan = AtomicPlan::of_transaction(cx, &publishes);
         // One message takes no more memory than an ordinary publish, and settlements free memory.
         let needs_admission = publishes.len() > 1;
         // After a handover or a lost permission, a message that the client got is no longer its own.
@@ -144,6 +194,7 @@ impl BrokerHandle {
         {
             return Err(RequestError::OutOfRange);
         }
+
         let mut result = AtomicPublished::default();
         let mut delayed = Vec::new();
         for (index, mut publish) in publishes.into_iter().enumerate() {
@@ -157,7 +208,8 @@ impl BrokerHandle {
                 delayed.push(publish);
                 continue;
             }
-            let found = queues.get(index).and_then(Option::as_deref);
+
+            let found = found_queues.get(index).and_then(Option::as_deref);
             let unroutable = publish.unroutable;
             let Some(routed) = self.route_member(cx, reply_to, publish, found)? else {
                 return Ok(());
@@ -166,19 +218,14 @@ impl BrokerHandle {
             if count_receivers(&routed.route, &routed.chained_routes, queues) == 0 {
                 result.unmatched.push(index);
             }
-            let address = &routed.message.address;
-            if queues == 0
-                && unroutable != Unroutable::Ignored
-                && has_no_readers(&routed.route, &routed.chained_routes)
-            {
-                plan.counts.unroutable.push((address.clone(), unroutable));
-            } else if queues > 0 || !is_for_subscribers(address) {
-                plan.counts.routed.push((counted_exchange(address).cloned(), queues));
-            }
+            plan.count(&routed, unroutable);
             self.plan_with_copies(cx, conn, routed, &mut plan)?;
             // The copies for stream queues can exhaust the memory before the plan is complete.
-            plan.charge.iter().filter(|_| needs_admission).try_for_each(CommitCharge::check)?;
+            if needs_admission && let Some(charge) = &plan.charge {
+                charge.check()?;
+            }
         }
+
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
         // The lock makes a tenant's concurrent commits ask for their memory one after the other.
@@ -192,14 +239,19 @@ impl BrokerHandle {
             }
             pending.charge = Some(charge);
         }
-        state.queues.check_growth(&plan.growth(), false)?;
+
+        let can_dead_letter = false;
+        state.queues.check_growth(&plan.growth(), can_dead_letter)?;
         for publish in plan.write.publishes() {
             let mut reservation = Box::<Reservation>::default();
             state.queues.reserve_room(&mut reservation, publish.growth());
             publish.queues_mut().reservation = Some(reservation);
         }
+
+        // `accept_delayed` checks the space for only one message at a time.
         if delayed.len() > 1 {
-            state.scheduler.check_space(cx, delayed.iter().map(|it| it.record.size()).sum())?;
+            let bytes = delayed.iter().map(|publish| publish.record.size()).sum();
+            state.scheduler.check_space(cx, bytes)?;
         }
         for publish in delayed {
             let (ops, at_ms) = accept_delayed(
@@ -212,22 +264,15 @@ impl BrokerHandle {
                 publish,
             )?;
             plan.write.ops.extend(ops);
-            pending.first_due_ms = pending.first_due_ms.into_iter().chain([at_ms]).min();
-        }
-        let mut acknowledged: HashMap<QueueId, Vec<u64>> = HashMap::new();
-        for settle in settlements {
-            for tag in settle.tags {
-                let Some(delivery) = state.queues.take_delivery(conn, tag) else { continue };
-                if let (Settlement::Ack, Some(offset)) = (settle.outcome, delivery.queue_offset()) {
-                    acknowledged.entry(delivery.queue).or_default().push(offset);
-                }
-                pending.deliveries.push((tag, delivery, settle.outcome));
+            if pending.first_due_ms.is_none_or(|first_ms| at_ms < first_ms) {
+                pending.first_due_ms = Some(at_ms);
             }
         }
-        for (queue, offsets) in acknowledged {
-            push_settles(queue, offsets, &mut plan.write.ops);
-        }
+
+        // This follows all checks, so that a rejected request leaves the deliveries outstanding.
+        plan.add_settlements(&mut state.queues, settlements, &mut pending);
         drop(state);
+
         self.submit_atomic(cx, plan, pending, Some(result));
         Ok(())
     }
@@ -260,7 +305,10 @@ impl BrokerHandle {
                     // Routing may have left the message in its read buffer.
                     routed.message = detached(&routed.message);
                 }
-                self.capacity_error(cx, &routed, &options).map_or(Ok(Some(routed)), Err)
+                match self.capacity_error(cx, &routed, &options) {
+                    Some(error) => Err(error),
+                    None => Ok(Some(routed)),
+                }
             }
         }
     }
@@ -276,10 +324,13 @@ impl BrokerHandle {
         let mut plan = AtomicPlan::new();
         let to = routed.message.address.clone();
         if let Err(error) = self.plan_with_copies(cx, reply_to.conn, routed, &mut plan) {
-            return reject_publish(cx, Some(reply_to), &to, error);
+            reject_publish(cx, Some(reply_to), &to, error);
+            return;
         }
+
         let mut pending = PendingAtomic::new(reply_to);
         let records = plan.write.records.len();
+        // The message follows its copies in the write, and it alone answers the publisher.
         if let Some(original) = plan.write.publishes().next_back() {
             original.reply_to = Some(reply_to);
             original.ack = options.ack_kind(false);
@@ -301,9 +352,11 @@ impl BrokerHandle {
             let taken = &mut plan.counts.stream_queues;
             let names = self.broker.lock().queues.take_stream_targets(&mut routed.targets, taken);
             let captured = shared_route(&routed.route, &routed.chained_routes).stream.as_ref();
-            for name in
-                names.iter().filter(|name| captured.is_none_or(|stream| stream.name != **name))
-            {
+            for name in &names {
+                // The stream that captures the subject stores the message itself.
+                if captured.is_some_and(|stream| stream.name == *name) {
+                    continue;
+                }
                 if let Some(copy) = self.stream_copy(cx, name, &routed.message)? {
                     self.plan_publish(cx, conn, copy, plan)?;
                 }
@@ -312,6 +365,7 @@ impl BrokerHandle {
         self.plan_publish(cx, conn, routed, plan)
     }
 
+    /// Adds one message to a plan, without a reply of its own, and checks the size of the write.
     fn plan_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -322,13 +376,16 @@ impl BrokerHandle {
         let shared = shared_route(&routed.route, &routed.chained_routes);
         let (log, _) = target_log(cx, &routed.message, shared, || Some(self.publisher_hash(conn)));
         routed.reply_to = Some(ReplyTo::silent(conn));
-        let before = write.ops.len();
+        let first_op = write.ops.len();
         let mut publish = self.plan_message(cx, write, routed, log, &PublishOptions::default())?;
+
         if let Some(charge) = charge {
-            let encoded = (write.ops.len() - before) * publish.message.record.memory();
-            let freed = share_value(&mut publish.message, write.ops.get(before));
-            charge.add_message(encoded, freed.unwrap_or(0));
+            // Each new append has an encoded copy of the record.
+            let encoded_bytes = (write.ops.len() - first_op) * publish.message.record.memory();
+            let freed_bytes = share_value(&mut publish.message, write.ops.get(first_op));
+            charge.add_message(encoded_bytes, freed_bytes.unwrap_or(0));
         }
+
         if publish.record.log().is_some() {
             *stored_bytes += publish.message.record.memory();
         }
@@ -349,12 +406,14 @@ impl BrokerHandle {
     ) {
         let conn = pending.reply_to.conn;
         {
-            let (reorder, client) = (&mut self.broker.lock().reorder, Publisher::Client(conn));
+            let reorder = &mut self.broker.lock().reorder;
+            let client = Publisher::Client(conn);
             for publish in write.publishes() {
                 publish.queues_mut().order = QueueOrder::Slot(reorder.reserve(client));
             }
             pending.reply = reply.map(|reply| (reorder.reserve(client), reply));
         }
+
         pending.counts = counts;
         write.effect = WriteEffect::Atomic(Box::new(pending));
         self.submit_in_order(cx, Some(conn), write, cx.worker);
@@ -362,7 +421,8 @@ impl BrokerHandle {
 
     /// Counts the publishes of a write, settles its deliveries, and releases its reply.
     pub(super) fn on_atomic_written(&mut self, cx: &mut RequestContext<'_>, write: PendingAtomic) {
-        let (conn, state) = (write.reply_to.conn, &mut *self.broker.lock());
+        let conn = write.reply_to.conn;
+        let state = &mut *self.broker.lock();
         for (exchange, queues) in &write.counts.routed {
             state.count_publish(cx, exchange.as_ref(), *queues);
         }
@@ -372,12 +432,17 @@ impl BrokerHandle {
         for id in write.counts.stream_queues {
             state.queues.count_stream_append(cx, id);
         }
+
+        // A single message with copies sends its own reply, and has nothing to settle.
         let Some((slot, result)) = write.reply else { return };
         if let Some(at_ms) = write.first_due_ms {
             state.scheduler.on_stored(cx, &mut state.timers, at_ms);
         }
-        let deliveries = write.deliveries.into_iter().map(|(_, one, outcome)| (one, outcome));
+        let deliveries =
+            write.deliveries.into_iter().map(|(_, delivery, outcome)| (delivery, outcome));
         state.delivery_handler().settle_taken(cx, conn, deliveries);
+
+        // An empty publish takes the reply through the reorder buffer, behind the messages.
         let message = Message::new(Address::shared(Subject::NONE), Record::default(), None);
         let mut reply = PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new());
         reply.reply_to = Some(write.reply_to);
@@ -395,18 +460,20 @@ impl BrokerHandle {
         let conn = write.reply_to.conn;
         {
             let state = &mut *self.broker.lock();
-            let orphans: Vec<_> = (write.deliveries.into_iter())
-                .filter_map(|(tag, delivery, _)| state.queues.return_delivery(conn, tag, delivery))
-                .collect();
-            state.delivery_handler().settle_taken(
-                cx,
-                conn,
-                orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue)),
-            );
+            // A delivery that cannot return to its connection returns to its queue.
+            let mut orphans = Vec::new();
+            for (tag, delivery, _) in write.deliveries {
+                if let Some(orphan) = state.queues.return_delivery(conn, tag, delivery) {
+                    orphans.push(orphan);
+                }
+            }
+            let requeued = orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue));
+            state.delivery_handler().settle_taken(cx, conn, requeued);
             if let Some((slot, _)) = write.reply {
                 state.delivery_handler().complete_reorder_slot(cx, slot, Vec::new());
             }
         }
+
         let reply_to = Some(write.reply_to);
         let rejection = write_error(error);
         match write.retry {

@@ -112,7 +112,8 @@ impl BrokerHandle {
             return None;
         }
 
-        // A route with a subject belongs to that subject alone.
+        // The previous publish has the same log if it has the same subject, publisher and key. A
+        // route with a subject belongs to that subject alone.
         let neighbor = self.batch.last().filter(|last| {
             Arc::ptr_eq(&last.route, route)
                 && route.subject.is_some()
@@ -135,27 +136,36 @@ impl BrokerHandle {
         routed: RoutedPublish,
         options: &PublishOptions,
     ) {
-        let is_queued = !routed.targets.accepted.is_empty();
-        if let Err(rejection) = self.admit_stored(cx, &routed.message, Some(log), false) {
-            return reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
+        // `batch_target` accepts no publish with session state.
+        let has_session_state = false;
+        if let Err(rejection) = self.admit_stored(cx, &routed.message, Some(log), has_session_state)
+        {
+            reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
+            return;
         }
+
+        let is_queued = !routed.targets.accepted.is_empty();
         let is_spooled = is_queued && cx.shared.spools.contains(&log);
         cx.sink.count_routed(conn, usize::from(!is_spooled), usize::from(is_queued));
+
         let is_captured = routed.route.stream.is_some();
         let mut publish = pending_publish(routed, is_captured);
         publish.record = StorageState::Writing(log);
         publish.ack = options.ack_kind(is_captured);
         publish.retry_sequence = NonZeroU64::new(options.sequence);
-        let kind = |one: &PendingPublish| (one.record.log(), one.queues.is_some());
+
+        // A batch is one append to one log, and either all or none of its publishes have queues.
+        let kind = |publish: &PendingPublish| (publish.record.log(), publish.queues.is_some());
         if self.batch.last().is_some_and(|last| kind(last) != kind(&publish)) {
             self.submit_batch(cx.sink);
         }
+
         // Adjacent publishes of a connection share their session, their slot and their ticket.
         let previous = self.batch.last().filter(|last| last.conn() == Some(conn));
         if publish.route.may_reach_sessions() {
-            publish.session = match previous.filter(|last| last.route.may_reach_sessions()) {
-                Some(previous) => previous.session,
-                None => self.session_of(Some(conn)),
+            publish.session = match previous {
+                Some(previous) if previous.route.may_reach_sessions() => previous.session,
+                Some(_) | None => self.session_of(Some(conn)),
             };
         }
         if let Some(queues) = &mut publish.queues {
@@ -163,6 +173,7 @@ impl BrokerHandle {
             let slot = previous.and_then(PendingPublish::reorder_slot).unwrap_or_else(reserve);
             queues.order = QueueOrder::Slot(slot);
         }
+
         // No subscription can receive a message that is addressed to a queue.
         if publish.message.subject().is_some()
             && self.batch.tickets.last().is_none_or(|ticket| ticket.conn != conn)
@@ -176,6 +187,7 @@ impl BrokerHandle {
             self.batch.tickets.push(ticket);
             self.limit_publisher(cx, conn);
         }
+
         self.batch.push(publish);
         if self.batch.is_due() {
             self.submit_batch(cx.sink);
@@ -184,7 +196,12 @@ impl BrokerHandle {
 
     /// Submits the collected publishes, if there are any.
     pub(crate) fn submit_batch(&mut self, sink: &mut dyn ConnectionSink) {
-        let Some(log) = self.batch.last().and_then(|last| last.record.log()) else { return };
+        let Some(last) = self.batch.last() else { return };
+        let Some(log) = last.record.log() else {
+            debug_assert!(false, "`add_to_batch` gives every publish a log");
+            return;
+        };
+
         let (publishes, records) = self.batch.take();
         let shared = &self.broker.shared;
         let worker = shared.worker_of(log);
@@ -192,6 +209,7 @@ impl BrokerHandle {
             // The publishers' earlier messages must reach their subscribers first (ADR 42).
             sink.flush();
         }
+
         let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
         write.push_batched(log, publishes, records);
         write.submit(shared, worker);
@@ -210,11 +228,12 @@ fn queued_log(cx: &RequestContext<'_>, routed: &RoutedPublish) -> Option<LogId> 
     if !is_plain {
         return None;
     }
+
     let (Some(log), _) = target_log(cx, message, route, || None) else {
         return Some(spool_log(cx, &message.address));
     };
     let can_reject = cx.shared.default_discards_new.load(Ordering::Relaxed);
-    (!can_reject && !cx.shared.default_stream.is_volatile).then_some(log)
+    if can_reject || cx.shared.default_stream.is_volatile { None } else { Some(log) }
 }
 
 /// Returns `true` if a record is small and is no schedule.

@@ -69,7 +69,8 @@ impl BrokerHandle {
     /// will handle the publisher's later writes.
     fn forward(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, pending: Box<PendingPublish>) {
         let worker = cx.shared.default_worker();
-        let (ticket, held) = self.order.begin_write(conn, true);
+        let is_ordered = true;
+        let (ticket, held) = self.order.begin_write(conn, is_ordered);
         cx.sink.flush();
         charge(cx, 0, pending.size());
         cx.post(worker, BroadcastEvent::Forwarded(pending));
@@ -86,19 +87,19 @@ impl BrokerHandle {
         stored: Option<(LogId, u64)>,
     ) {
         let (routes, members) = self.routes_with_members(cx, pending, route);
+
         let mut state = self.broker.lock();
         let position = position_of(&state.commits, cx, &pending.message, stored);
+        // The position stays on hold until the message has been delivered.
         state.commits.hold(position.log, position.offset);
         if let Some((log, offset)) = stored {
             state.commits.advance(log, offset);
         }
-        let must_wait = routes.iter().any(|route| route.large.is_some())
-            || self.broadcasts.must_wait(&subscribers_of(
-                &state.connections,
-                &state.sessions,
-                &routes,
-            ));
+        let is_broadcast = routes.iter().any(|route| route.large.is_some());
+        let subscribers = || subscribers_of(&state.connections, &state.sessions, &routes);
+        let must_wait = is_broadcast || self.broadcasts.must_wait(&subscribers());
         drop(state);
+
         let mut queued = QueuedMessage {
             message: pending.message.clone(),
             position,
@@ -111,12 +112,17 @@ impl BrokerHandle {
             members,
         };
         if !must_wait {
-            routes.iter().for_each(|route| self.deliver_queued(cx, &queued, route));
-            return self.broker.lock().commits.release(position.log, position.offset);
+            for route in &routes {
+                self.deliver_queued(cx, &queued, route);
+            }
+            self.broker.lock().commits.release(position.log, position.offset);
+            return;
         }
+
         queued.message = detached(&queued.message);
         charge(cx, 0, queued.bytes);
         self.broadcasts.push(queued, routes);
+        // Each slice follows a confirmation, so an idle queue is started with one from this worker.
         if self.broadcasts.unconfirmed == 0 {
             self.broadcasts.unconfirmed = 1;
             cx.post(self.worker, BroadcastEvent::Confirmed);
@@ -141,6 +147,7 @@ impl BrokerHandle {
                 }
             }
         }
+
         if !members.is_empty() {
             let live = members.iter().map(|chosen| target_of(&chosen.member)).collect();
             routes.push(Arc::new(Route { live, ..Route::default() }));
@@ -212,6 +219,8 @@ pub(super) fn target_of(member: &GroupMember) -> LiveTarget {
 
 /// Changes the charge for a queued or forwarded message from `before` to `after` bytes.
 pub(super) fn charge(cx: &RequestContext<'_>, before: usize, after: usize) {
-    cx.shared.broadcast_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    // The wrapping addition subtracts if the charge shrinks.
+    let total = cx.shared.broadcast_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    debug_assert!(total >= before, "a message releases only the bytes that it has charged");
     cx.budget().adjust(MemoryClass::Inbound, before as u64, after as u64);
 }

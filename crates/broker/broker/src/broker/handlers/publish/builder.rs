@@ -112,20 +112,24 @@ impl WriteBuilder {
         if is_persistent && !durable.is_empty() {
             self.mode = WriteMode::Durable;
         }
+
+        // Durable queues refer to the stream's record. They need a copy in the spool if there is no
+        // such record, if it has another subject, or if a restart loses it.
         let needs_spool = placement.log.is_none()
             || placement.transformed.is_some()
             || (is_persistent && placement.is_volatile);
-        let spool = (needs_spool && !durable.is_empty()).then(|| spool_log(cx, &message.address));
+        let spool = if needs_spool && !durable.is_empty() {
+            Some(spool_log(cx, &message.address))
+        } else {
+            None
+        };
+
         let mut record = stored_record(&message.record, placement.is_answered);
         if let Some(log) = placement.log {
             let address = placement.transformed.as_ref().unwrap_or(&message.address);
             disable_unauthorized_schedule(cx, address, &mut record, placement.is_rerouted);
-            let published = message.subject().filter(|_| placement.transformed.is_some());
-            if record.properties.as_ref().and_then(|all| all.published_subject.as_ref())
-                != published
-            {
-                record.to_mut().properties_mut().published_subject = published.cloned();
-            }
+            let published = if placement.transformed.is_some() { message.subject() } else { None };
+            set_published_subject(&mut record, published);
             let queues = if spool.is_some() { &[][..] } else { durable };
             let mut append = record_append(log, address, &record, queues);
             placement.rules.apply(&mut append, &message.address);
@@ -134,9 +138,14 @@ impl WriteBuilder {
         if let Some(spool) = spool {
             self.ops.push(Op::Append(record_append(spool, &message.address, &record, durable)));
         }
-        publish.record = placement.log.or(spool).map(StorageState::Writing).unwrap_or_default();
-        if let Some(spool) = placement.log.and(spool) {
-            publish.queues_mut().copy = StorageState::Writing(spool);
+
+        match (placement.log, spool) {
+            (Some(log), Some(spool)) => {
+                publish.record = StorageState::Writing(log);
+                publish.queues_mut().copy = StorageState::Writing(spool);
+            }
+            (Some(log), None) | (None, Some(log)) => publish.record = StorageState::Writing(log),
+            (None, None) => publish.record = StorageState::default(),
         }
         publish
     }
@@ -170,6 +179,7 @@ impl WriteBuilder {
                 targets.extend(references(record, publish.durable_queues()));
             }
         }
+
         self.stored += records.len();
         let rules = first.stream().and_then(|stream| stream.rules.clone());
         self.ops.push(Op::Append(Append { rules, ..append(log, Body::Records(records), targets) }));
@@ -191,24 +201,28 @@ impl WriteBuilder {
             targets.extend(indexes.clone().flat_map(|index| references(index, &pending.durable)));
         }
         self.references += targets.len();
-        let body = |transformed: Option<(Subject, Bytes)>, producer| {
-            let (subject, bytes) =
-                transformed.unwrap_or_else(|| (pending.subject.clone(), pending.batch.clone()));
-            Body::Batch { bytes, subject, producer }
-        };
-        let before = self.ops.len();
+
+        let first_op = self.ops.len();
         if let Some(BatchPlacement { rules, transformed, is_volatile, producer }) = placement {
             let needs_spool = is_volatile || transformed.is_some();
-            let own = if needs_spool { Vec::new() } else { std::mem::take(&mut targets) };
-            let body = body(transformed, producer);
-            self.ops.push(Op::Append(Append { rules, ..append(pending.log, body, own) }));
+            let stream_targets =
+                if needs_spool { Vec::new() } else { std::mem::take(&mut targets) };
+            let (subject, bytes) =
+                transformed.unwrap_or_else(|| (pending.subject.clone(), pending.batch.clone()));
+            let body = Body::Batch { bytes, subject, producer };
+            self.ops
+                .push(Op::Append(Append { rules, ..append(pending.log, body, stream_targets) }));
         }
+
+        // The references that the stream's append has not taken go to a copy in the spool.
         if !targets.is_empty() {
             let log = spool_log(cx, &Address::shared(pending.subject.clone()));
-            self.ops.push(Op::Append(append(log, body(None, None), targets)));
+            let subject = pending.subject.clone();
+            let body = Body::Batch { bytes: pending.batch.clone(), subject, producer: None };
+            self.ops.push(Op::Append(append(log, body, targets)));
             pending.spool = Some(SpoolCopy { log, skipped: indexes.start });
         }
-        self.push_commit(LogCommit::Append(Box::new(pending)), self.ops.len() - before);
+        self.push_commit(LogCommit::Append(Box::new(pending)), self.ops.len() - first_op);
     }
 
     /// Adds the append of a message that is stored without being routed.
@@ -245,11 +259,13 @@ pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> Pendi
     let is_stored = is_captured || message.record.is_persistent();
     let mut publish = PendingPublish::unstored(message, route, chained_routes);
     publish.reply_to = reply_to;
+
     let QueueTargets { accepted: mut durable, rejected, reservation, .. } = targets;
     if !durable.is_empty() || rejected || dead_letter.is_some() {
+        // The list is split only if it has both kinds, which saves an allocation otherwise.
         let transient = match durable.iter().filter(|to| is_stored_in(to, is_stored)).count() {
             0 => std::mem::take(&mut durable),
-            all if all == durable.len() => Vec::new(),
+            count if count == durable.len() => Vec::new(),
             _ => durable.extract_if(.., |to| !is_stored_in(to, is_stored)).collect(),
         };
         let rest = QueuedPublish::default();
@@ -258,6 +274,17 @@ pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> Pendi
         publish.queues = Some(Box::new(queues));
     }
     publish
+}
+
+/// Sets or clears the subject from before a transform. A borrowed record is copied only
+/// if that changes it.
+#[inline]
+fn set_published_subject(record: &mut Cow<'_, Record>, published: Option<&Subject>) {
+    let current =
+        record.properties.as_ref().and_then(|properties| properties.published_subject.as_ref());
+    if current != published {
+        record.to_mut().properties_mut().published_subject = published.cloned();
+    }
 }
 
 /// Keeps a record from running as a schedule unless a client was authorized to publish it as one.

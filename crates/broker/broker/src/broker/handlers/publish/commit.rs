@@ -51,6 +51,7 @@ impl BrokerHandle {
             if credit == 0 && !self.fan_outs.is_suspended(log) {
                 self.suspend_fan_out(cx, log, None);
             }
+            // `admit` keeps the commit for later if its log is suspended.
             if let Some(commit) = self.fan_outs.admit(commit)
                 && let Some(rest) = self.begin_commit(cx, commit, &mut credit)
             {
@@ -65,10 +66,13 @@ impl BrokerHandle {
         let batch = self.fan_outs.take_batch(log);
         let is_broadcast = batch.as_ref().is_some_and(|batch| batch.pending.route.large.is_some());
         if is_broadcast && self.broadcasts.len() >= PUBLISHER_MESSAGES_MAX {
-            return self.suspend_fan_out(cx, log, batch);
+            self.suspend_fan_out(cx, log, batch);
+            return;
         }
+
         let mut rest = batch.and_then(|batch| self.deliver_slice(cx, batch, &mut credit));
         while rest.is_none() && credit > 0 {
+            // If no commit waits, this also ends the suspension of the log.
             let Some(commit) = self.fan_outs.take_commit(log) else { return };
             rest = self.begin_commit(cx, commit, &mut credit);
         }
@@ -124,12 +128,14 @@ impl BrokerHandle {
         batch.assign_offsets();
         let PendingBatch { mut publishes, tickets, visibility, result, .. } = batch;
         // Only a batch of one can have a retained message, a condition or a duplicate.
-        let retained = publishes[0].retained().map(|_| publishes[0].message.clone());
+        let first = &publishes[0];
+        let retained = if first.retained().is_some() { Some(first.message.clone()) } else { None };
+
         match result.as_ref().map(|committed| &committed.appended[..]) {
-            Ok([own, copy @ ..]) if own.duplicate => {
+            Ok([in_stream, in_spool @ ..]) if in_stream.duplicate => {
                 debug_assert_eq!(publishes.len(), 1);
                 self.cancel_slots(cx, &publishes);
-                acknowledge_duplicate(cx, &publishes[0], copy.first().unwrap_or(own));
+                acknowledge_duplicate(cx, &publishes[0], in_spool.first().unwrap_or(in_stream));
             }
             Ok(appended) => {
                 if let [only] = &mut publishes[..] {
@@ -148,7 +154,10 @@ impl BrokerHandle {
                 self.cancel_slots(cx, &publishes);
             }
         }
-        if let Some(Address::Subject(exchange, subject)) = retained.as_ref().map(|it| &it.address) {
+
+        if let Some(message) = &retained
+            && let Address::Subject(exchange, subject) = &message.address
+        {
             cx.shared.retained.end_write(exchange, subject, visibility == Visibility::AtCommit);
         }
         tickets.into_iter().for_each(|ticket| self.end_write(cx, ticket));
@@ -181,7 +190,8 @@ impl BrokerHandle {
             self.deliver_to_subscribers(cx, &publishes, None);
         }
         if let Some((log, last)) = publishes.last().and_then(|last| last.record.position()) {
-            let sizes = publishes.iter().map(|one| one.message.record.size() + RECORD_BYTES);
+            let sizes =
+                publishes.iter().map(|publish| publish.message.record.size() + RECORD_BYTES);
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, sizes.sum::<usize>() - RECORD_BYTES);
         }
@@ -202,30 +212,36 @@ impl BrokerHandle {
             let to = Address::shared(pending.subject.clone());
             reject_batch(cx, pending.reply_to, DropSite::Address(&to), write_error(error));
         }
+
+        // A failed write has no offsets, and ends here.
         let &storage::Appended { base, last, duplicate, .. } = pending.appended()?;
         let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
-        let header = batch::BatchHeader::decode(&pending.batch).ok();
-        let append_time_ms =
-            header.filter(|header| header.log_append_time()).map(|header| header.max_timestamp_ms);
+        let append_time_ms = match batch::BatchHeader::decode(&pending.batch) {
+            Ok(header) if header.log_append_time() => Some(header.max_timestamp_ms),
+            Ok(_) | Err(_) => None,
+        };
         let appended = Appended { base_offset: base, log_start, duplicate, append_time_ms };
         cx.reply(pending.reply_to, Reply::Appended(appended));
+
         if duplicate && let Some(queued) = pending.queued() {
             settle_duplicate(cx, &pending.durable, queued);
         }
         if duplicate || is_withheld {
             return None;
         }
+
         let route = self.append_route(cx, pending.log, &pending.subject);
-        let records = match receivers(&route) + pending.route.queues.len() {
-            0 => Vec::new(),
+        let has_receivers = receivers(&route) > 0 || !pending.route.queues.is_empty();
+        let records = if !has_receivers {
+            Vec::new()
+        } else if pending.role == AppendRole::Released {
             // A release can cover a part of a stored batch, which has its base offset in place.
-            _ if pending.role == AppendRole::Released => {
-                let mut records = batch::records(&pending.batch).unwrap_or_default();
-                records.retain(|record| (base..=last).contains(&record.offset));
-                records
-            }
+            let mut records = batch::records(&pending.batch).unwrap_or_default();
+            records.retain(|record| (base..=last).contains(&record.offset));
+            records
+        } else {
             // The batch was validated before it was written.
-            _ => batch::records(&batch::patched(&pending.batch, base)).unwrap_or_default(),
+            batch::records(&batch::patched(&pending.batch, base)).unwrap_or_default()
         };
         Some(BatchDelivery { pending, records: records.into_iter().enumerate() })
     }
@@ -240,10 +256,13 @@ impl BrokerHandle {
         let pending = &*batch.pending;
         let route = self.append_route(cx, pending.log, &pending.subject);
         let is_stored = pending.role != AppendRole::Unstored;
-        let cost = 1 + receivers(&route) + pending.durable.len();
-        for (index, view) in batch.records.by_ref().take(credit.div_ceil(cost).max(1)) {
-            *credit = credit.saturating_sub(cost);
-            let (address, record) = storage::record::decode(&pending.subject, &view, false);
+        let record_cost = 1 + receivers(&route) + pending.durable.len();
+        let records_max = credit.div_ceil(record_cost).max(1);
+
+        for (index, view) in batch.records.by_ref().take(records_max) {
+            *credit = credit.saturating_sub(record_cost);
+            let is_trusted = false;
+            let (address, record) = storage::record::decode(&pending.subject, &view, is_trusted);
             let message = Arc::new(Message::new(address, record, None));
             let stored = is_stored.then_some((pending.log, view.offset));
             if self.needs_queue(&route, &[], None) {
@@ -252,9 +271,11 @@ impl BrokerHandle {
             } else {
                 self.deliver(cx, &message, &route, stored);
             }
+
             if let Some(stream) = republishing(&route) {
                 let log = pending.log;
                 let offset = view.offset;
+                // All records of a batch have one subject, so each follows its neighbor there.
                 let previous = match index {
                     0 => pending.appended().and_then(|appended| appended.previous),
                     _ => offset.checked_sub(1),
@@ -264,20 +285,17 @@ impl BrokerHandle {
                 self.republish(cx, stream, &subject, &message.record, position);
             }
             if !pending.route.queues.is_empty() {
-                self.broker.lock().delivery_handler().enqueue_record(
-                    cx,
-                    pending,
-                    index,
-                    view.offset,
-                    &message,
-                );
+                let mut state = self.broker.lock();
+                state.delivery_handler().enqueue_record(cx, pending, index, view.offset, &message);
             }
         }
-        let last = pending.appended()?.last - batch.records.len() as u64;
+
+        let undelivered = batch.records.len() as u64;
+        let last_delivered = pending.appended()?.last - undelivered;
         if is_stored {
-            self.broker.lock().delivery_handler().on_committed(cx, pending.log, last);
+            self.broker.lock().delivery_handler().on_committed(cx, pending.log, last_delivered);
         }
-        if batch.records.len() > 0 {
+        if undelivered > 0 {
             return Some(batch);
         }
         self.read_handler().wake_readers(cx, pending.log, pending.batch.len());
@@ -290,16 +308,19 @@ impl BrokerHandle {
         let Some(((log, below), subject)) =
             pending.record.position().zip(pending.message.subject())
         else {
-            return debug_assert!(false, "a rollup is a record with a subject");
+            debug_assert!(false, "a rollup is a record with a subject");
+            return;
         };
         let stored = pending.stream().map(|stream| stream.stored_subject(subject));
         let filter = Filter::literal(stored.as_ref().unwrap_or(subject));
+
         let reply = reported_position(pending).map(Reply::Stored);
-        let waiting = pending.reply_to.as_mut().filter(|_| reply.is_some());
-        let reply_to = waiting.map_or(ReplyTo::NOBODY, |to| ReplyTo {
-            conn: to.conn,
-            request_id: to.request_id.take(),
-        });
+        let reply_to = match &mut pending.reply_to {
+            Some(to) if reply.is_some() => {
+                ReplyTo { conn: to.conn, request_id: to.request_id.take() }
+            }
+            Some(_) | None => ReplyTo::NOBODY,
+        };
         let reply = reply.unwrap_or(Reply::Done);
         self.continue_purge(cx, PendingPurge::of_rollup(log, filter, below, reply_to, reply));
     }
@@ -307,12 +328,16 @@ impl BrokerHandle {
     /// Wakes the readers of copied records, and applies their rollups and the republish rule.
     fn on_records_copied(&mut self, cx: &mut RequestContext<'_>, copied: &CopiedRecords) {
         let log = copied.log;
-        let stored = copied.messages.iter().zip(copied.appended()).filter(|(_, at)| !at.duplicate);
-        if let Some(newest) = copied.appended().iter().rfind(|at| !at.duplicate) {
+        if let Some(newest) = copied.appended().iter().rfind(|appended| !appended.duplicate) {
             self.broker.lock().delivery_handler().on_committed(cx, log, newest.last);
             self.read_handler().wake_readers(cx, log, copied.bytes);
         }
-        for (message, appended) in stored {
+
+        for (message, appended) in copied.messages.iter().zip(copied.appended()) {
+            if appended.duplicate {
+                continue;
+            }
+            // Rollups and the republish rule apply only to subjects.
             let Some(subject) = message.subject() else { continue };
             let offset = appended.base;
             let previous = appended.previous;
@@ -336,19 +361,21 @@ impl DeliveryHandler<'_> {
         message: &Arc<Message>,
     ) {
         let Some(queued) = pending.queued() else {
-            return debug_assert!(false, "only a committed batch is delivered");
+            debug_assert!(false, "only a committed batch is delivered");
+            return;
         };
         let stored = match pending.spool {
             Some(copy) => (copy.log, queued.base + u64::from(copy.skipped) + index as u64),
             None => (pending.log, offset),
         };
-        let mut copy = None;
-        let mut transient =
-            || QueueEntry::transient(copy.get_or_insert_with(|| detached(message)).clone(), 0);
+
+        // The non-durable queues share one copy of the message.
+        let mut in_memory = None;
         for queue in &pending.route.queues {
             let entry = if !queue.is_durable() {
-                transient()
+                QueueEntry::transient(in_memory.get_or_insert_with(|| detached(message)).clone(), 0)
             } else if let Ok(nth) = pending.durable.binary_search_by_key(queue, |to| to.queue) {
+                // The offsets are ordered by record, and within a record by queue.
                 let queue_offset = queued.queue_offsets.get(index * pending.durable.len() + nth);
                 QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), 0)
             } else {
@@ -373,8 +400,12 @@ fn acknowledge_duplicate(
     static THROTTLE: LogThrottle = LogThrottle::new(1);
     settle_duplicate(cx, pending.durable_queues(), queued);
     add(&cx.shared.counters.duplicates_discarded, 1);
-    if let Some((to, stored)) = pending.reply_to.zip(reported_position(pending)) {
-        return cx.reply(to, Reply::Stored(Stored { duplicate: true, ..stored }));
+
+    if let Some(reply_to) = pending.reply_to
+        && let Some(stored) = reported_position(pending)
+    {
+        cx.reply(reply_to, Reply::Stored(Stored { duplicate: true, ..stored }));
+        return;
     }
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
         tracing::warn!(
@@ -400,6 +431,7 @@ fn settle_duplicate(cx: &RequestContext<'_>, queues: &[QueueTarget], copy: &stor
     cx.submit_detached(ops, WriteMode::Async);
 }
 
+/// Returns the number of deliveries that one record causes. A republish rule counts as one.
 pub(crate) fn receivers(route: &Route) -> usize {
     route.receivers() + route.queues.len() + usize::from(republishing(route).is_some())
 }

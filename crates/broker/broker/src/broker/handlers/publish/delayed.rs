@@ -36,8 +36,7 @@ impl BrokerHandle {
         publish: Publish,
     ) {
         let to = publish.to.clone();
-        let checked = self.check_delayed(cx, &publish);
-        match checked.and_then(|()| {
+        let accepted = self.check_delayed(cx, &publish).and_then(|()| {
             self.broker.inspect(|state| {
                 accept_delayed(
                     &state.connections,
@@ -49,7 +48,9 @@ impl BrokerHandle {
                     publish,
                 )
             })
-        }) {
+        });
+
+        match accepted {
             Err(error) => reject_publish(cx, Some(reply_to), &to, error),
             Ok((ops, at_ms)) => {
                 cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
@@ -87,7 +88,8 @@ impl BrokerHandle {
     /// Moves a due will to the scheduler, where it waits for the delay of its publish.
     pub(super) fn postpone_will(&self, cx: &RequestContext<'_>, will: DueWill) {
         let DueWill { publish, principal, row, client } = will;
-        let message = DelayedMessage::new(cx, publish, principal, true);
+        let is_will = true;
+        let message = DelayedMessage::new(cx, publish, principal, is_will);
         let at_ms = message.at_ms;
         let ops = delay_ops(
             &self.broker.lock().scheduler,
@@ -95,10 +97,13 @@ impl BrokerHandle {
             &message,
             client.map(|client| client.hash),
         );
+
         let will = DueWill { publish: message.publish, principal: message.principal, row, client };
         match ops {
             Ok(mut ops) => {
-                ops.extend(row.map(remove_will_op));
+                if let Some(row) = row {
+                    ops.push(remove_will_op(row));
+                }
                 cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
                     Ok(_) => EventKind::DelayedStored { reply_to: ReplyTo::NOBODY, at_ms },
                     Err(_) => EventKind::WillNotPostponed(Box::new(will)),
@@ -129,9 +134,12 @@ impl BrokerHandle {
         );
         let can_wait = is_storage_failure(rejection)
             || (is_full && expiry.is_none_or(|at_ms| at_ms > cx.now.unix_ms));
-        let Some(source) = options.due.take_if(|_| can_wait) else {
-            return drop_due(cx, &message.address, options.due, rejection);
+        let retried = if can_wait { options.due.take() } else { None };
+        let Some(source) = retried else {
+            drop_due(cx, &message.address, options.due, rejection);
+            return;
         };
+
         count_retry(cx, &message.address, rejection);
         match source {
             DueSource::Scheduler(due) => {
@@ -143,6 +151,8 @@ impl BrokerHandle {
                 let client = options.will_client;
                 let publish = options.into_publish(message);
                 let mut will = DueWill { publish, principal, row: Some(row), client };
+                // The scheduler retries a will whose destination is full. It cannot take the will
+                // during a storage failure, so the maintenance tick retries it then.
                 if is_full {
                     will.publish.extras.to_mut().delay_ms = RETRY_MIN_MS.unsigned_abs();
                     self.postpone_will(cx, will);
@@ -166,13 +176,15 @@ pub(super) fn accept_delayed(
     mut publish: Publish,
 ) -> Result<(Vec<Op>, i64), RequestError> {
     check_quotas(owners, cx, &publish.to)?;
-    let receipt = publish.extras.to_mut().session_state.take();
+    let session_state = publish.extras.to_mut().session_state.take();
     let principal = cx.shared.authorizer.principal(conn);
-    let message = DelayedMessage::new(cx, publish, principal, false);
+    let is_will = false;
+    let message = DelayedMessage::new(cx, publish, principal, is_will);
     let publisher =
         client_hash(connections, sessions, conn).unwrap_or_else(|| connection_hash(conn));
     let mut ops = delay_ops(scheduler, cx, &message, Some(publisher))?;
-    if let Some((key, value)) = receipt {
+
+    if let Some((key, value)) = session_state {
         let session = connections.session_of(conn).ok_or(RequestError::NotFound)?;
         let table = table::SESSION_STATE;
         let key = session_key(session, &key);

@@ -70,9 +70,11 @@ impl BrokerHandle {
         if let Some(LogPosition { log, offset, is_stored: true }) = position {
             message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
         }
+
         let persistent = message.record.is_persistent();
         let mut matched = 0;
         for LiveTarget { conn, matched: all, own, mode } in targets {
+            // The publisher gets its own message only through subscriptions without `no_local`.
             let numbers = if message.publisher == Some(*conn) {
                 match own {
                     Some(own) => own.clone(),
@@ -81,6 +83,7 @@ impl BrokerHandle {
             } else {
                 all.clone()
             };
+
             let settled = persistent && mode.manual_ack;
             if mode.follows_session {
                 let delivery = Delivery { settled, ..live_delivery(message, numbers) };
@@ -108,35 +111,45 @@ impl BrokerHandle {
         if !group.accepts(message) {
             return None;
         }
+
         let (local, remote) = group.split();
-        let nth = group.next_position();
+        let position = group.next_position();
         let strategy = if group.is_share {
             cx.shared.shared_subscriptions.strategy
         } else {
             BalanceStrategy::RoundRobin
         };
-        let random = next_random(&mut (nth as u64));
+        let random = next_random(&mut (position as u64));
         let key = strategy.key(random, message, |conn| {
             self.broker.inspect(|state| client_hash(&state.connections, &state.sessions, conn))
         });
-        let paused = &cx.shared.paused;
-        let member = cx.shared.member_limits.choose(|is_below_limit| {
-            let choose = |include_paused: bool| {
-                strategy.choose(local.len(), nth, key, |at| {
-                    let member = local.get(at).filter(|member| is_below_limit(member))?;
-                    let is_own = member.no_local && message.publisher == Some(member.conn);
-                    (!is_own && (include_paused || !paused.contains(member.conn))).then_some(0)
-                })
+
+        let is_paused = |member: &GroupMember| cx.shared.paused.contains(member.conn);
+        let is_publisher = |member: &GroupMember| message.publisher == Some(member.conn);
+        let local_member = cx.shared.member_limits.choose(|is_below_limit| {
+            // The strategy asks for the load of each member, which is `None` if it is not eligible.
+            // Live subscriptions all count as idle.
+            let load = |index: usize| {
+                let member = local.get(index)?;
+                let is_own_message = member.no_local && is_publisher(member);
+                (is_below_limit(member) && !is_own_message).then_some(0)
             };
-            local.get(choose(false).or_else(|| choose(true))?)
+            let load_unless_paused = |index: usize| {
+                let unacked = load(index)?;
+                if is_paused(&local[index]) { None } else { Some(unacked) }
+            };
+            let index = strategy
+                .choose(local.len(), position, key, load_unless_paused)
+                .or_else(|| strategy.choose(local.len(), position, key, load))?;
+            local.get(index)
         });
-        member.or_else(|| {
-            let is_other = |member: &GroupMember| message.publisher != Some(member.conn);
-            choose_weighted(remote, random, |member| {
-                is_other(member) && !paused.contains(member.conn)
-            })
-            .or_else(|| choose_weighted(remote, random, is_other))
-        })
+        if local_member.is_some() {
+            return local_member;
+        }
+
+        // A message never returns over the link on which it has arrived.
+        choose_weighted(remote, random, |member| !is_publisher(member) && !is_paused(member))
+            .or_else(|| choose_weighted(remote, random, |member| !is_publisher(member)))
     }
 }
 
@@ -169,8 +182,10 @@ impl DeliveryHandler<'_> {
         position: Option<LogPosition>,
     ) {
         let Some(id) = self.connections.session_of(conn) else {
-            return cx.sink.deliver(conn, delivery);
+            cx.sink.deliver(conn, delivery);
+            return;
         };
+
         let position =
             position.unwrap_or_else(|| position_of(self.commits, cx, &delivery.message, None));
         if position.is_stored && position.offset > 0 {

@@ -25,6 +25,15 @@ use crate::scheduler::message::DelayedMessage;
 use crate::scheduler::{self, DueEntry, DueSource, SchedulerEvent};
 use crate::will::DueWill;
 
+/// The kind of a due message, which decides the checks that it still needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DueKind {
+    /// It is authorized and admitted when it is due.
+    Will,
+    /// It was authorized and admitted when it was accepted.
+    Delayed,
+}
+
 impl BrokerHandle {
     pub(crate) fn on_scheduler_timer(&self, cx: &RequestContext<'_>) {
         let state = &mut *self.broker.lock();
@@ -46,7 +55,8 @@ impl BrokerHandle {
         while let Some(entry) = due.next() {
             self.publish_entry(cx, entry, &mut publishers);
             if cx.turn_steps.is_spent() && !due.as_slice().is_empty() {
-                return scheduler::postpone(cx, due.collect());
+                scheduler::postpone(cx, due.collect());
+                return;
             }
         }
     }
@@ -60,12 +70,13 @@ impl BrokerHandle {
     /// Publishes a will that can no longer be cancelled.
     pub(crate) fn publish_will(&mut self, cx: &mut RequestContext<'_>, will: DueWill) {
         if will.publish.extras.delay_ms > 0 {
-            return self.postpone_will(cx, will);
+            self.postpone_will(cx, will);
+            return;
         }
         let DueWill { publish, principal, row, client: will_client } = will;
         let due = row.map(DueSource::Will);
         let options = PublishOptions { due, will_client, principal, ..PublishOptions::default() };
-        self.publish_due(cx, publish, options, true, &mut PublisherAuthCache::default());
+        self.publish_due(cx, publish, options, DueKind::Will, &mut PublisherAuthCache::default());
     }
 
     /// Publishes a message from the scheduler's log.
@@ -78,8 +89,10 @@ impl BrokerHandle {
         let Some((mut delayed, publisher)) = DelayedMessage::decode(entry.value.clone()) else {
             add(&cx.shared.counters.delayed_messages_dropped, 1);
             tracing::error!("dropped a delayed message: its stored form cannot be decoded");
-            return scheduler::submit(cx, vec![entry.remove_op()]);
+            scheduler::submit(cx, vec![entry.remove_op()]);
+            return;
         };
+
         // The expiry starts at the first attempt, even if that is late. Retries keep that time.
         if entry.attempt_ms() == delayed.at_ms
             && let Some(properties) = &mut delayed.publish.record.properties
@@ -89,21 +102,25 @@ impl BrokerHandle {
             delayed.due_unix_ms = cx.now.unix_ms;
             entry.value = delayed.encode(publisher).unwrap_or(entry.value);
         }
+
         let DelayedMessage { mut publish, principal, at_ms, is_will, .. } = delayed;
         if publish.record.timestamp_ms == 0 {
             publish.record.timestamp_ms = cx.now.unix_ms;
         }
+
         // The stored form has neither the extra addresses nor the routing headers.
         let message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
         publish.extras.to_mut().extra_addresses = extra_addresses_of(cx, &message);
         let route = self.route_with(cx, &message.address, &publish.extras.extra_addresses);
         publish.extras.to_mut().routing_headers = routing_headers_of(cx, &route, &message);
         publish.record = message.record;
+
         let entry =
             DueEntry { entry, at_ms, partition: publish.extras.delayed_partition, publisher };
         let due = Some(DueSource::Scheduler(Arc::new(entry)));
         let options = PublishOptions { due, principal, ..PublishOptions::default() };
-        self.publish_due(cx, publish, options, is_will, publishers);
+        let kind = if is_will { DueKind::Will } else { DueKind::Delayed };
+        self.publish_due(cx, publish, options, kind, publishers);
     }
 
     fn publish_due(
@@ -111,47 +128,61 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         mut publish: Publish,
         options: PublishOptions,
-        is_will: bool,
+        kind: DueKind,
         publishers: &mut PublisherAuthCache,
     ) {
         if let Err(denied_action) =
-            self.authorize_due(cx, &options.principal, &publish, is_will, publishers)
+            self.authorize_due(cx, &options.principal, &publish, kind, publishers)
         {
             cx.deny_principal(&options.principal, None, denied_action);
-            return drop_due(cx, &publish.to, options.due, &RequestError::PermissionDenied);
+            drop_due(cx, &publish.to, options.due, &RequestError::PermissionDenied);
+            return;
         }
-        if is_will && let Err(rejection) = admit(cx, &mut publish) {
-            return drop_due(cx, &publish.to, options.due, &rejection);
+        if kind == DueKind::Will
+            && let Err(rejection) = admit(cx, &mut publish)
+        {
+            drop_due(cx, &publish.to, options.due, &rejection);
+            return;
         }
+
         let route = self.route_of(cx, &publish);
         match self.route_publish(cx, None, options, publish, &route, None) {
             RouteOutcome::Live { message, chained_routes } => {
                 self.deliver_unstored(cx, &message, &route, &chained_routes);
             }
-            RouteOutcome::Persist(mut routed, options) => {
-                let shortage = self.reserve_queues(&mut routed);
-                if reaches_nothing(&routed) {
-                    let rejection = match (routed.targets.rejected, routed.targets.can_fit_later) {
-                        (false, _) => RequestError::Unmatched,
-                        (true, true) => {
-                            shortage.unwrap_or(RequestError::Limit(Limit::MessagesPerQueue))
-                        }
-                        (true, false) => {
-                            let reason = "it alone exceeds the length limits of its queues";
-                            return drop_due(cx, &routed.message.address, options.due, &reason);
-                        }
-                    };
-                    return self.reject_due(cx, &routed.message, options, &rejection);
-                }
-                // A retry would repeat the message for its other receivers.
-                if routed.targets.rejected {
-                    let reason = "one of its queues is full; its other receivers get it";
-                    drop_due(cx, &routed.message.address, None, &reason);
-                }
-                self.persist(cx, routed, options);
-            }
+            RouteOutcome::Persist(routed, options) => self.persist_due(cx, routed, options),
             RouteOutcome::Stopped => {}
         }
+    }
+
+    /// Stores a due message for the receivers that can take it. If there are none, it is retried or
+    /// dropped.
+    fn persist_due(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut routed: RoutedPublish,
+        options: PublishOptions,
+    ) {
+        let shortage = self.reserve_queues(&mut routed);
+        if reaches_nothing(&routed) {
+            if !routed.targets.rejected {
+                self.reject_due(cx, &routed.message, options, &RequestError::Unmatched);
+            } else if routed.targets.can_fit_later {
+                let rejection = shortage.unwrap_or(RequestError::Limit(Limit::MessagesPerQueue));
+                self.reject_due(cx, &routed.message, options, &rejection);
+            } else {
+                let reason = "it alone exceeds the length limits of its queues";
+                drop_due(cx, &routed.message.address, options.due, &reason);
+            }
+            return;
+        }
+
+        // A retry would repeat the message for its other receivers.
+        if routed.targets.rejected {
+            let reason = "one of its queues is full; its other receivers get it";
+            drop_due(cx, &routed.message.address, None, &reason);
+        }
+        self.persist(cx, routed, options);
     }
 
     /// Reserves room for a message, whose publisher cannot be told that a queue has become full.
@@ -164,13 +195,15 @@ impl BrokerHandle {
         let mut fitting = Vec::new();
         let mut shortage = None;
         for (target, added) in routed.targets.accepted.iter().zip(routed.growth()) {
-            if let Err(error) = queues.check_growth(&[added], true) {
+            let can_dead_letter = true;
+            if let Err(error) = queues.check_growth(&[added], can_dead_letter) {
                 shortage = Some(error);
             } else {
                 queues.reserve_room(&mut reservation, [added]);
                 fitting.push(*target);
             }
         }
+
         let targets = &mut routed.targets;
         targets.accepted = fitting;
         targets.reservation = Some(reservation);
@@ -186,10 +219,10 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         principal: &Option<Arc<Principal>>,
         publish: &Publish,
-        is_will: bool,
+        kind: DueKind,
         publishers: &mut PublisherAuthCache,
     ) -> Result<(), String> {
-        let permissions = if is_will {
+        let permissions = if kind == DueKind::Will {
             let permissions = cx.shared.authorizer.permissions_of(principal);
             cx.turn_steps.add(permissions.check_cost().map_or(0, CheckCost::of_compiling));
             check_publish_address(&permissions, &publish.to)?;

@@ -14,9 +14,12 @@ impl BrokerHandle {
     /// Handles the result of a write: delivers its records, and applies its effect.
     pub(crate) fn on_written(&mut self, cx: &mut RequestContext<'_>, write: PendingWrite) {
         let PendingWrite { mut records, effect, result } = write;
+        // A write with an effect fails as a whole. Otherwise each record handles the failure
+        // itself.
         if result.is_err() && !matches!(effect, WriteEffect::None) {
             self.abandon(cx, std::mem::take(&mut records));
         }
+
         let records = records.into_iter().map(|record| record.commit);
         match (effect, result) {
             (WriteEffect::None, _) => self.on_log_commits(cx, records),
@@ -57,6 +60,8 @@ impl BrokerHandle {
         match event {
             OrderEvent::Deliver(held) => self.deliver_held(cx, &held, None),
             OrderEvent::Report => {
+                // The deliveries must leave this worker before the publishers' workers learn of
+                // them.
                 cx.sink.flush();
                 let mut tickets = std::mem::take(&mut self.order.unreported);
                 tickets.sort_unstable_by_key(|ticket| ticket.conn.worker);
@@ -67,26 +72,33 @@ impl BrokerHandle {
             OrderEvent::Delivered(tickets) => {
                 for ticket in tickets {
                     self.order.end_write(ticket);
-                    if self.release_held(cx, ticket.conn, 1) {
+                    let has_more = self.release_held(cx, ticket.conn, 1);
+                    if has_more {
                         cx.post(self.worker, OrderEvent::Release(ticket.conn));
                     }
                 }
             }
             OrderEvent::Release(conn) => self.continue_release(cx, conn),
+
             OrderEvent::Attach(delayed) => {
                 let (reply_to, attach) = *delayed;
                 let state = self.broker.lock();
-                let is_last = state.sessions.is_attach_delayed(reply_to.conn, &attach.name);
+                let is_cancelled = !state.sessions.is_attach_delayed(reply_to.conn, &attach.name);
                 let is_open = state.connections.get(reply_to.conn).is_some();
                 drop(state);
-                if is_open && is_last {
+
+                if !is_open {
+                    return;
+                }
+                if is_cancelled {
+                    cx.reject(reply_to, RequestError::Locked);
+                } else {
                     self.attach_in_order(cx, reply_to, attach);
                     self.run_deferred(cx);
-                } else if is_open {
-                    cx.reject(reply_to, RequestError::Locked);
                 }
             }
             OrderEvent::PublishWills { conn, session, wills } => {
+                // This makes the wills part of the order of the connection's messages.
                 cx.requester = Some(conn);
                 wills.into_iter().for_each(|will| self.publish_will(cx, will));
                 self.order.add_successor(conn, Successor::Session(session));

@@ -51,7 +51,8 @@ impl BrokerHandle {
         pending: &PendingPublish,
     ) {
         if let Some(conn) = self.must_hold(cx, &pending.message) {
-            return self.hold(cx, conn, pending);
+            self.hold(cx, conn, pending);
+            return;
         }
         let direct = self.own_publisher(cx, &pending.message);
         self.deliver_to_subscribers(cx, std::slice::from_ref(pending), direct);
@@ -63,6 +64,7 @@ impl BrokerHandle {
         if subscribers == 0 && pending.retained().is_none() {
             return;
         }
+
         let mut held = pending.for_later(conn, &pending.route);
         if let Some(retained) = pending.retained()
             && let Address::Subject(exchange, subject) = &pending.message.address
@@ -86,7 +88,8 @@ impl BrokerHandle {
     pub(super) fn return_ticket(&mut self, cx: &mut RequestContext<'_>, ticket: WriteTicket) {
         if ticket.conn.worker == self.worker {
             self.order.end_write(ticket);
-            return self.continue_release(cx, ticket.conn);
+            self.continue_release(cx, ticket.conn);
+            return;
         }
         if self.order.unreported.is_empty() {
             // The event follows the other commits of this group, so one report covers them all.
@@ -116,6 +119,8 @@ impl BrokerHandle {
             released += 1;
         }
         self.limit_publisher(cx, conn);
+
+        // These steps have waited until all messages of the publisher were delivered.
         for successor in self.order.remove_if_done(conn) {
             cx.sink.flush();
             match successor {
@@ -143,7 +148,8 @@ impl BrokerHandle {
         if held.retained().is_some()
             && let Address::Subject(exchange, subject) = &held.message.address
         {
-            cx.shared.retained.end_write(exchange, subject, false);
+            let was_hidden = false;
+            cx.shared.retained.end_write(exchange, subject, was_hidden);
         }
     }
 
@@ -162,8 +168,11 @@ impl BrokerHandle {
             return;
         }
         if !state.sessions.has_scheduled_will(&attach.name) {
-            return state.session_handler().attach_session(cx, reply_to, attach);
+            state.session_handler().attach_session(cx, reply_to, attach);
+            return;
         }
+
+        // The drain delays the reply. `release_held` ends it, and has the will published.
         let name: Box<[u8]> = Box::from(&attach.name[..]);
         state.sessions.begin_drain(&name);
         state.session_handler().attach_session(cx, reply_to, attach);
@@ -185,12 +194,14 @@ impl BrokerHandle {
         cx.sink.flush();
         let mut state = self.broker.lock();
         let has_will = !detach.discard_will && has_will(&state.connections, &state.sessions, conn);
-        let session =
-            state.connections.session_of(conn).filter(|_| has_will || self.order.is_pending(conn));
+        let needs_drain = has_will || self.order.is_pending(conn);
+        let session = if needs_drain { state.connections.session_of(conn) } else { None };
         let Some(name) = session.and_then(|id| state.sessions.name_of(id)).map(Box::<[u8]>::from)
         else {
-            return state.session_handler().detach_session(cx, reply_to, detach);
+            state.session_handler().detach_session(cx, reply_to, detach);
+            return;
         };
+
         state.sessions.begin_drain(&name);
         state.session_handler().detach_session(cx, reply_to, detach);
         state.sessions.defer_wills(&name);
@@ -215,6 +226,7 @@ impl BrokerHandle {
             self.hold(cx, conn, &held);
             return count_receivers(route, chained_routes, 0);
         }
+
         let direct = self.own_publisher(cx, message);
         if self.needs_queue(route, chained_routes, direct) {
             let pending =
@@ -222,6 +234,7 @@ impl BrokerHandle {
             self.intercept(cx, &pending, route, direct);
             return count_receivers(route, chained_routes, 0);
         }
+
         let mut matched = self.deliver(cx, message, route, None);
         for route in chained_routes {
             matched += self.deliver(cx, message, route, None);
@@ -237,7 +250,8 @@ impl BrokerHandle {
         direct: Option<ConnId>,
     ) {
         let broker = self.local.clone();
-        // Consecutive deliveries to sessions share the lock. All other steps can take it themselves.
+        // Consecutive deliveries to sessions share the lock. Other steps can take it themselves,
+        // so `state = None` releases it before them.
         let mut state = None;
         for pending in publishes {
             let message = &pending.message;
@@ -254,6 +268,7 @@ impl BrokerHandle {
                 self.intercept(cx, pending, route, direct);
                 continue;
             }
+
             let routes = || std::iter::once(route).chain(pending.chained_routes());
             for route in routes().filter(|to| !to.live.is_empty() || !to.groups.is_empty()) {
                 state = None;
@@ -282,6 +297,8 @@ impl BrokerHandle {
                 self.subject_route(cx, exchange, subject)
             };
         };
+
+        // An empty payload deletes the retained message.
         let value = (!message.record.payload().is_empty())
             .then(|| (message.clone(), retained.principal.clone()));
         let router = cx.shared.router.read();
@@ -289,6 +306,7 @@ impl BrokerHandle {
         if pending.route.is_retain_only {
             return pending.route.clone();
         }
+
         let mut route = router.route(exchange, subject);
         cx.shared.authorizer.filter_route(subject, &mut route);
         Arc::new(route)

@@ -34,7 +34,6 @@ use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::{Route, shared_route};
 use crate::routing::target::{LOG_DEFAULT_MODE, PublisherHash, TargetStream, connection_hash};
-use crate::scheduler::DueSource;
 use crate::streams::gate::can_access_stream;
 use crate::streams::write_rules::WriteRules;
 
@@ -87,15 +86,13 @@ impl BrokerHandle {
             Err(rejection) => {
                 if let Some(message) = due_message {
                     self.reject_due(cx, &message, options, &rejection);
-                    return None;
-                }
-                if let Some(dead) = dead_letter {
+                } else if let Some(dead) = dead_letter {
                     let state = &mut *self.broker.lock();
                     let cause = rejection.to_string();
                     state.queues.on_dead_letter_unrouted(cx, &mut state.timers, *dead, &cause);
-                    return None;
+                } else {
+                    reject_publish(cx, reply_to, &to, rejection);
                 }
-                reject_publish(cx, reply_to, &to, rejection);
                 return None;
             }
         };
@@ -120,12 +117,15 @@ impl BrokerHandle {
             ops.push(session_state_op(session, key, value.clone()));
         }
         if let Some(dead) = dead_letter {
+            // Without a write, `finish_dead_letter` settles the original.
             if !ops.is_empty() {
                 ops.extend(dead.settle_op());
             }
             pending.queues_mut().dead_letter = Some(dead);
         }
-        ops.extend(options.due.as_ref().map(DueSource::remove_op));
+        if let Some(source) = &options.due {
+            ops.push(source.remove_op());
+        }
 
         let session = if pending.route.may_reach_sessions() { self.session_of(conn) } else { None };
         pending.session = session.or(options.will_client.map(|client| client.session));
@@ -195,6 +195,7 @@ impl BrokerHandle {
         if cx.shared.retained.has_capacity(exchange, subject, record) {
             return Ok(Some((exchange.clone(), subject.clone())));
         }
+
         let site = DropSite::Address(&routed.message.address);
         let reason = "a limit on retained messages is reached; delete some, or raise the limit";
         count_drops(cx, DropKind::NotRetained, 1, site, reason);
@@ -251,6 +252,7 @@ impl BrokerHandle {
             || options.extras.session_state.is_some()
             || shared.stream.is_some()
             || shared.capture_lease.is_some();
+
         let rejection = if self.batch.last().is_some() {
             // The first publish of the batch has just passed these checks, and a batch is small.
             None
@@ -264,6 +266,7 @@ impl BrokerHandle {
         if rejection.is_some() {
             return rejection;
         }
+
         if shared.stream.as_ref().is_some_and(|stream| self.is_over_quota(cx, stream, options)) {
             return Some(RequestError::OverQuota);
         }
@@ -274,6 +277,7 @@ impl BrokerHandle {
                 return Some(rejection);
             }
         }
+
         if !persistent && resources.should_drop_transient() {
             return Some(RequestError::ResourceExhausted);
         }
@@ -296,13 +300,15 @@ impl BrokerHandle {
         if stream.is_volatile && resources.are_memory_streams_full() {
             return true;
         }
-        resources.any_owner_over_quota() && {
-            let owners = &self.broker.lock().owners;
-            match options.due {
-                // Wills and delayed messages passed the owner's quota when they were accepted.
-                Some(_) => owners.is_full(&stream.name),
-                None => owners.check_bytes(&stream.name).is_err(),
-            }
+        if !resources.any_owner_over_quota() {
+            return false;
+        }
+
+        let owners = &self.broker.lock().owners;
+        match options.due {
+            // Wills and delayed messages passed the owner's quota when they were accepted.
+            Some(_) => owners.is_full(&stream.name),
+            None => owners.check_bytes(&stream.name).is_err(),
         }
     }
 
@@ -322,21 +328,27 @@ impl BrokerHandle {
         let conditions = options.extras.stream_write.as_deref();
         let rules = WriteRules::new(stream, log, conditions).map_err(RequestError::Stream)?;
         if conditions.is_some_and(|conditions| conditions.rollup == Some(Rollup::All))
-            && let Some((conn, stream)) = conn.zip(stream)
+            && let Some(conn) = conn
+            && let Some(stream) = stream
         {
             self.check_purge(cx, conn, stream).map_err(RequestError::Stream)?;
         }
-        // Any other message learns of a full stream from its write.
-        if let Some((stream, log)) = stream.zip(log)
+
+        // A due or forwarded message can wait for room, so it must be able to fit. Any other
+        // message learns of a full stream from its write.
+        if let Some(stream) = stream
+            && let Some(log) = log
             && stream.capacity_bytes.is_some()
             && (options.due.is_some() || cx.shared.shards.is_relay_log(log))
         {
             check_can_fit(cx, stream, &message.address, &message.record)?;
         }
+
         let queues = routed.targets.accepted.len();
         if !write.records.is_empty() && write.references + queues > references_max(cx) {
             return Err(RequestError::Limit(Limit::QueueReferencesPerWrite));
         }
+
         let is_captured = stream.is_some() && log.is_some();
         let ack = options.ack_kind(is_captured);
         let placement = Placement {
@@ -349,20 +361,20 @@ impl BrokerHandle {
             is_rerouted: conn.is_none(),
         };
         let mut pending = write.append_message(cx, routed, placement);
+
         let stored_in = pending.record.log();
         // A dead letter replaces a message that is already stored.
         if conn.is_some() || options.will_client.is_some() || options.due.is_some() {
-            self.admit_stored(
-                cx,
-                &pending.message,
-                stored_in,
-                options.extras.session_state.is_some(),
-            )?;
+            let has_session_state = options.extras.session_state.is_some();
+            self.admit_stored(cx, &pending.message, stored_in, has_session_state)?;
         }
+
         if let Some(conn) = conn {
             cx.sink.count_routed(conn, usize::from(log.is_some()), queues.min(1));
         }
-        write.stored += usize::from(stored_in.is_some());
+        if stored_in.is_some() {
+            write.stored += 1;
+        }
         pending.ack = ack;
         Ok(pending)
     }
@@ -475,17 +487,26 @@ pub(crate) fn partition_of(
     key: Option<&Bytes>,
     publisher: impl FnOnce() -> Option<PublisherHash>,
 ) -> LogId {
-    let publisher = match target.partitions_by_publisher(key).then(publisher).flatten() {
+    let publisher = if target.partitions_by_publisher(key) { publisher() } else { None };
+    let hash = match publisher {
+        None => return target.log(subject, key, None),
         Some(PublisherHash::Stable(hash)) => return target.log(subject, key, Some(hash)),
-        Some(PublisherHash::Connection(hash)) => Some(hash),
-        None => None,
+        Some(PublisherHash::Connection(hash)) => hash,
     };
-    let log = target.log(subject, key, publisher);
+
+    let log = target.log(subject, key, Some(hash));
     let shards = &cx.shared.shards;
-    let Some(hash) = publisher.filter(|_| !shards.is_local(log)) else { return log };
-    let mut local = target.logs.iter().filter(|log| shards.is_local(**log));
-    let index = hash.checked_rem(local.clone().count() as u64).and_then(|at| at.try_into().ok());
-    index.and_then(|index| local.nth(index)).copied().unwrap_or(log)
+    if shards.is_local(log) {
+        return log;
+    }
+
+    let mut local_logs = target.logs.iter().filter(|log| shards.is_local(**log));
+    let local_count = local_logs.clone().count() as u64;
+    if local_count == 0 {
+        return log;
+    }
+    let index = usize::try_from(hash % local_count).unwrap_or(usize::MAX);
+    local_logs.nth(index).copied().unwrap_or(log)
 }
 
 /// Returns the log that stores a message, if any, and the durability of the write.
@@ -499,14 +520,18 @@ pub(crate) fn target_log(
     if !can_be_stored(&message.address, route, message.publisher) {
         return (None, WriteMode::Durable);
     }
+
     let key = message.record.key.as_ref();
     if let Some(target) = &route.stream {
         return (Some(partition_of(cx, target, subject, key, publisher)), LOG_DEFAULT_MODE);
     }
+
     let default = cx.shared.default_stream.log(subject, None, None);
     if message.record.is_persistent() {
         return (Some(default), LOG_DEFAULT_MODE);
     }
+
+    // A transient message is stored only while a reader of its topic holds a lease.
     let leased = route
         .capture_lease
         .as_ref()

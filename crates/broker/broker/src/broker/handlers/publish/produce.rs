@@ -121,31 +121,16 @@ impl BrokerHandle {
         if let Some(error) = cx.shared.resources.storage_error() {
             return Err(error);
         }
+
         // The partition is resolved first, because decompression is expensive and a batch for an
         // unknown stream id has not been authorized.
         let existing = self
             .broker
             .inspect(|state| partition_to_write(&state.catalog, &state.owners, cx, &append))?;
         if let Resolved::FilterView(filter) = &existing {
-            if append.transaction.is_some() {
-                return Err(RequestError::InvalidRecord("a transaction cannot write to a view"));
-            }
-            // The replies of one iteration are all in memory before the session sees them.
-            let earlier = self.decoded_for_views.filter(|(at, _)| *at == cx.now.instant);
-            let earlier = earlier.map_or(0, |(_, bytes)| bytes);
-            if earlier > cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX) {
-                return Err(RequestError::ResourceExhausted);
-            }
-            let limits = check_limits(cx, &append.batch, None);
-            batch::check(&append.batch, &limits).map_err(|error| batch_error(cx, error))?;
-            let records = addressed_records(&append.batch, filter)?;
-            let bytes =
-                records.records.iter().map(|record| size_of_val(record) + record.record.memory());
-            self.decoded_for_views = Some((cx.now.instant, earlier + bytes.sum::<usize>()));
-            self.check_addressed(cx, reply_to.conn, append.ack_level, &records)?;
-            cx.reply(reply_to, Reply::Records(records));
-            return Ok(());
+            return self.decode_for_view(cx, reply_to, &append, filter);
         }
+
         let (checked, mut partition) =
             self.validate_append(cx, reply_to.conn, &append, existing)?;
         if partition.placement.is_volatile {
@@ -154,6 +139,7 @@ impl BrokerHandle {
                 return Err(RequestError::OverQuota);
             }
         }
+
         let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
         if let Some(rules) = &partition.record_rules {
             let limit = partition.max_batch_bytes;
@@ -166,9 +152,47 @@ impl BrokerHandle {
                 .map_err(|error| batch_error(cx, error))?;
             partition.placement.transformed = Some((stored, marked));
         }
-        let transaction =
-            append.transaction.map(|transaction| (transaction, append.stream, append.partition));
+
+        let transaction = append.transaction.map(|transaction| TransactionTarget {
+            transaction,
+            stream: append.stream,
+            partition: append.partition,
+        });
         self.append_checked(cx, reply_to, partition, transaction, batch, &checked);
+        Ok(())
+    }
+
+    /// Replies to a batch for a filter view with its decoded records and their addresses. The view
+    /// has no log of its own, so nothing is stored here.
+    fn decode_for_view(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        append: &Append,
+        filter: &Filter,
+    ) -> Result<(), RequestError> {
+        if append.transaction.is_some() {
+            return Err(RequestError::InvalidRecord("a transaction cannot write to a view"));
+        }
+
+        // The replies of one iteration are all in memory before the session sees them.
+        let earlier_bytes = match self.decoded_for_views {
+            Some((decoded_at, bytes)) if decoded_at == cx.now.instant => bytes,
+            Some(_) | None => 0,
+        };
+        if earlier_bytes > cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX) {
+            return Err(RequestError::ResourceExhausted);
+        }
+
+        let limits = check_limits(cx, &append.batch, None);
+        batch::check(&append.batch, &limits).map_err(|error| batch_error(cx, error))?;
+        let records = addressed_records(&append.batch, filter)?;
+        let bytes: usize =
+            records.records.iter().map(|record| size_of_val(record) + record.record.memory()).sum();
+        self.decoded_for_views = Some((cx.now.instant, earlier_bytes + bytes));
+
+        self.check_addressed(cx, reply_to.conn, append.ack_level, &records)?;
+        cx.reply(reply_to, Reply::Records(records));
         Ok(())
     }
 
@@ -187,9 +211,11 @@ impl BrokerHandle {
         if let Some(limit) = max_batch_bytes.filter(|limit| append.batch.len() > *limit) {
             return Err(too_large(cx, SizeLimit { bytes: limit, setting: STREAM_SIZE_SETTING }));
         }
+
         let mut checked =
             batch::check(&append.batch, &check_limits(cx, &append.batch, max_batch_bytes))
                 .map_err(|error| batch_error(cx, error))?;
+
         let partition = match existing {
             Resolved::Partition(partition) => partition,
             Resolved::Promotable(_) | Resolved::FilterView(_) => {
@@ -209,6 +235,7 @@ impl BrokerHandle {
         Ok((checked, partition))
     }
 
+    /// Submits the write of a validated batch, together with the references of its durable queues.
     fn append_checked(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -228,6 +255,7 @@ impl BrokerHandle {
             let to = Address::shared(subject);
             return reject_batch(cx, reply_to, DropSite::Address(&to), rejection);
         }
+
         let transactional =
             checked.producer.filter(|producer| producer.kind == storage::BatchKind::Transactional);
         add(&cx.shared.counters.messages_in, checked.count as usize);
@@ -238,6 +266,7 @@ impl BrokerHandle {
         add(&cx.shared.counters.bytes_in, batch.len());
         let queued = if route.queues.is_empty() { 0 } else { checked.count as usize };
         cx.sink.count_routed(reply_to.conn, checked.count as usize, queued);
+
         let pending = PendingAppend { reply_to, ..PendingAppend::new(log, subject, batch, route) };
         let placement = BatchPlacement { producer: checked.producer, ..placement };
         if let Some(producer) = transactional {
@@ -251,6 +280,7 @@ impl BrokerHandle {
                 placement,
             );
         }
+
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::QueueReferences), LOG_DEFAULT_MODE);
         let pending = PendingAppend { durable, ..pending };
         write.push_batch(cx, pending, 0..checked.count, Some(placement));
@@ -275,6 +305,7 @@ impl StreamHandler<'_> {
             Resolved::Promotable(name) => name,
             Resolved::FilterView(_) => return Err(RequestError::NotFound),
         };
+
         // The records keep their retention time. No age at all would select the default of topics.
         let default = self.catalog.stream(&cx.shared.default_stream.name);
         let max_age_ms =
@@ -288,6 +319,7 @@ impl StreamHandler<'_> {
             },
             ..StreamDeclaration::default()
         };
+
         let mut ops = Vec::new();
         let stream = self.create_stream(cx, &declaration, &mut ops)?;
         cx.reply_after_catalog_change(ops, ReplyTo::silent(conn), Reply::Done);
@@ -307,6 +339,7 @@ fn partition_to_write(
         let filter = view.filters.first().cloned();
         return filter.map(Resolved::FilterView).ok_or(RequestError::NotFound);
     }
+
     match find_stream(catalog, permit.stream()).ok_or(RequestError::NotFound)? {
         StreamOrView::Stream(stream)
             if stream.internal || security::is_service_stream(&stream.name) =>
@@ -323,14 +356,15 @@ fn partition_to_write(
         StreamOrView::View(view) => {
             let capturing = cx.shared.router.target_stream(&view.subject);
             // A promotion would move the subject to another partition of its named views.
-            let mut named = catalog.filter_views().flat_map(|view| &view.filters);
+            let mut view_filters = catalog.filter_views().flat_map(|view| &view.filters);
             let target = match &capturing {
                 Some(capturing) => &**capturing,
-                None if named.any(|filter| filter.matches(&view.subject)) => {
+                None if view_filters.any(|filter| filter.matches(&view.subject)) => {
                     &cx.shared.default_stream
                 }
                 None => return Ok(Resolved::Promotable(view.name)),
             };
+
             let log = target.log(&view.subject, None, None);
             let stream = catalog.stream(&target.name).ok_or(RequestError::NotFound)?;
             owners.check_bytes(&stream.name)?;
@@ -378,15 +412,17 @@ pub(super) fn check_copied_batch(
 fn check_limits(cx: &RequestContext<'_>, sent: &Bytes, stream_limit: Option<usize>) -> CheckLimits {
     let limits = cx.shared.node.get().limits;
     let defaults = CheckLimits::default();
-    let own = stream_limit.unwrap_or(0).min(limits.max_message_bytes);
+    let stream_bytes = stream_limit.unwrap_or(0).min(limits.max_message_bytes);
     let record_bytes = limits.record_limit().bytes;
     // The limits of the stream and of the protocol count the bytes as they were sent.
     let is_within = stream_limit.is_some() || sent.len() <= record_bytes;
+
     let decompressed = cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX);
-    let bytes = decompressed.max(record_bytes.saturating_mul(2)).max(own);
+    let bytes = decompressed.max(record_bytes.saturating_mul(2)).max(stream_bytes);
     let bytes = bytes.min(defaults.decode.bytes);
+
     CheckLimits {
-        batch_bytes: defaults.batch_bytes.max(own),
+        batch_bytes: defaults.batch_bytes.max(stream_bytes),
         message_bytes: if is_within { limits.max_message_bytes } else { record_bytes },
         headers: limits.max_headers,
         decoded_bytes: cx.budget().share(DECODED_SHARE, defaults.decoded_bytes),

@@ -62,6 +62,7 @@ impl BrokerHandle {
         if let Some(bytes) = stream.max_message_bytes.filter(|max| record.payload().len() > *max) {
             return Err(too_large(cx, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
         }
+
         let Some(rules) = &stream.record_rules else { return Ok(()) };
         if rules.is_copy {
             return Err(NOT_PROMOTED);
@@ -69,11 +70,15 @@ impl BrokerHandle {
         if rules.uses_append_time {
             record.timestamp_ms = cx.now.unix_ms;
         }
+
         let Some(schema) = &rules.schema else { return Ok(()) };
         // An empty retained message removes the retained one.
         let payload = record.value.clone().filter(|value| !(record.retain && value.is_empty()));
         let registry = self.schemas().ok_or(NO_REGISTRY)?;
-        payload.map_or(Ok(()), |payload| check_payload(cx, &*registry, schema, &payload))
+        match payload {
+            Some(payload) => check_payload(cx, &*registry, schema, &payload),
+            None => Ok(()),
+        }
     }
 
     /// Applies the rules of a stream to a client's batch, and returns the batch to store.
@@ -96,6 +101,7 @@ impl BrokerHandle {
             checked.min_timestamp_ms,
             checked.max_timestamp_ms,
         )?;
+
         if let Some(schema) = &rules.schema {
             let records = batch::records(&bytes).map_err(|_| RequestError::Corrupt)?;
             let registry = self.schemas().ok_or(NO_REGISTRY)?;
@@ -104,6 +110,7 @@ impl BrokerHandle {
                 check_payload(cx, &*registry, schema, &payload)?;
             }
         }
+
         if let Some(codec) =
             rules.compression.and_then(|compression| Codec::from_attributes(compression as i16))
             && codec != checked.codec
@@ -115,6 +122,7 @@ impl BrokerHandle {
                 return Err(too_large(cx, limit));
             }
         }
+
         if rules.uses_append_time {
             bytes = batch::with_append_time(&bytes, cx.now.unix_ms);
         }
@@ -136,20 +144,24 @@ impl PermissionHandler<'_> {
         let Some(schema) = schema_of(retention) else { return Ok(()) };
         let catalog = &self.broker.lock().catalog;
         let old = stream_name(catalog, stream).and_then(|name| catalog.stream(name));
+
         let action = Action::Describe;
         let kind = ResourceKind::Schema;
         let name = schema.as_bytes();
         let is_allowed = permissions.allows(action, kind, name)
             || (permissions.allows(Action::Alter, kind, name)
                 && !permissions.denies(action, kind, name));
-        match is_allowed || old.and_then(|old| schema_of(&old.retention)).as_ref() == Some(&schema)
-        {
-            true => Ok(()),
-            false => Err(describe_permission((action, kind, name))),
+        if is_allowed {
+            return Ok(());
         }
+
+        let is_already_required =
+            old.and_then(|old| schema_of(&old.retention)).as_ref() == Some(&schema);
+        if is_already_required { Ok(()) } else { Err(describe_permission((action, kind, name))) }
     }
 }
 
+/// Validates a payload against a schema, and adds the work to the schema steps of the request.
 fn check_payload(
     cx: &RequestContext<'_>,
     registry: &dyn SchemaRegistry,
@@ -157,16 +169,21 @@ fn check_payload(
     payload: &[u8],
 ) -> Result<(), RequestError> {
     static THROTTLE: LogThrottle = LogThrottle::new(10);
-    let count = |steps| cx.schema_steps.update(|sum| sum.saturating_add(steps));
-    registry.validate(schema, payload).map(count).map_err(|reason| {
-        if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-            tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
+    match registry.validate(schema, payload) {
+        Ok(steps) => {
+            cx.schema_steps.update(|sum| sum.saturating_add(steps));
+            Ok(())
         }
-        RequestError::InvalidRecord(match registry.has_schema(schema) {
-            true => "the payload does not conform to the stream's schema",
-            false => "the stream requires a schema that is not registered",
-        })
-    })
+        Err(reason) => {
+            if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+                tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
+            }
+            Err(RequestError::InvalidRecord(match registry.has_schema(schema) {
+                true => "the payload does not conform to the stream's schema",
+                false => "the stream requires a schema that is not registered",
+            }))
+        }
+    }
 }
 
 /// Checks that an empty partition of a stream would have room for a record. This must precede any
@@ -183,8 +200,8 @@ pub(crate) fn check_can_fit(
     Err(too_large(cx, SizeLimit { bytes, setting: "max_bytes of the stream" }))
 }
 
-/// Checks the rules that apply only to the writes of Kafka producers. `timestamps` has the oldest
-/// and the newest one.
+/// Checks the rules that apply only to the writes of Kafka producers. `oldest` and `newest` are the
+/// bounds of the timestamps in the write.
 pub(crate) fn check_producer_rules(
     cx: &RequestContext<'_>,
     rules: &RecordRules,
@@ -192,7 +209,8 @@ pub(crate) fn check_producer_rules(
     oldest: i64,
     newest: i64,
 ) -> Result<(), RequestError> {
-    if let Some(min) = rules.min_in_sync_replicas.filter(|_| ack_level != AckLevel::Routed)
+    if let Some(min) = rules.min_in_sync_replicas
+        && ack_level != AckLevel::Routed
         && !has_replicas(&cx.shared.node.get(), cx.shared.shards.own(), min as usize)
     {
         return Err(RequestError::Stream(StreamViolation::TooFewReplicas));
@@ -205,7 +223,11 @@ pub(crate) fn check_producer_rules(
 
 /// Returns `true` if `min` replicas of a shard are in sync, or all of them if there are fewer.
 fn has_replicas(node: &Node, shard: ShardId, min: usize) -> bool {
-    let Some(topology) = node.topology.get().filter(|_| min > 1) else { return true };
+    let Some(topology) = node.topology.get() else { return true };
+    if min <= 1 {
+        return true;
+    }
+
     let replicas = topology.shard(shard).replicas;
     // Every write waits for a quorum. The topology can be older than this leader.
     let quorum = replicas.iter().filter(|replica| replica.is_voter).count() / 2 + 1;

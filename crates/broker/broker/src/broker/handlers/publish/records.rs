@@ -137,6 +137,7 @@ fn passed_offsets(cx: &RequestContext<'_>, log: LogId, records: &[NewRecord]) ->
     if records.iter().all(|new| new.skipped.is_empty()) {
         return passed;
     }
+
     let mut next = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
     for new in records {
         let Some(offset) = new.offset else { break };
@@ -162,28 +163,37 @@ fn plan_batches(
             "the stream is not a copy, or its subject had messages before it was created",
         ));
     }
+
     let subject = subject_of_stream(&to.stream.name, None).ok_or(RequestError::InvalidName)?;
     let log = to.log;
-    let mut next = 0;
+    let mut next_offset = 0;
     let mut bytes = 0;
     let mut first_record = end;
     for sent in batches {
         let (header, batch) = check_copied_batch(cx, sent)?;
-        if header.base < next || header.last() >= end {
+        if header.base < next_offset || header.last() >= end {
             return Err(RequestError::InvalidRecord("the offsets of the records must ascend"));
         }
-        (next, bytes) = (header.last() + 1, bytes + batch.len());
+        next_offset = header.last() + 1;
+        bytes += batch.len();
         first_record = first_record.min(header.base);
         write.ops.push(Op::Advance { log, end: header.base, is_exact: true });
         write.append_copied_batch(log, subject.clone(), batch);
         add(&cx.shared.counters.messages_in, header.count as usize);
     }
     write.ops.push(Op::Advance { log, end, is_exact: true });
+
     // A log starts at its first record. The offsets before it would otherwise be out of range, although
     // they are valid in the origin, and a consumer would then skip the whole partition by default.
-    let empty = cx.engine().bounds(log).filter(|bounds| bounds.records == 0 && !is_first);
-    let skipped = empty.map(|bounds| bounds.end..first_record).filter(|range| !range.is_empty());
-    write.ops.extend(skipped.map(|range| Op::NoteSkipped { log, ranges: vec![range] }));
+    if let Some(bounds) = cx.engine().bounds(log)
+        && bounds.records == 0
+        && bounds.end < first_record
+        && !is_first
+    {
+        let skipped = bounds.end..first_record;
+        write.ops.push(Op::NoteSkipped { log, ranges: vec![skipped] });
+    }
+
     let stream = to.stream.clone();
     let messages = Vec::new();
     let result = Ok(Committed::default());
@@ -203,12 +213,13 @@ impl BrokerHandle {
         // A request with more records is rejected anyway.
         let records = &write.records[..write.records.len().min(WRITE_RECORDS_MAX)];
         self.check_written_schedules(cx, permissions, records)?;
+
         match &write.target {
             WriteTarget::Copy { partition, origin, .. } => {
-                let properties = records.iter().filter_map(|new| new.record.properties.as_ref());
-                for to in
-                    properties.filter_map(|own| own.reply_to.as_ref()).filter(|to| !is_inbox(to))
-                {
+                let reply_addresses = records
+                    .iter()
+                    .filter_map(|new| new.record.properties.as_ref()?.reply_to.as_ref());
+                for to in reply_addresses.filter(|to| !is_inbox(to)) {
                     denies::check_address(permissions, Action::Publish, to)?;
                 }
                 let subjects = subjects_of(records);
@@ -252,6 +263,7 @@ impl BrokerHandle {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
         };
+
         if let Some(from) = &read.entries_from {
             let page = checkpoints::read_entries(cx.engine(), log, &read.key, from);
             return cx.reply(reply_to, Reply::Checkpoint(Some(page)));
@@ -259,6 +271,8 @@ impl BrokerHandle {
         if let Ok(found) = checkpoints::read(cx.engine(), log, &read.key) {
             return cx.reply(reply_to, Reply::Checkpoint(found));
         }
+
+        // A read that fails here is repeated on a reader thread, which can wait for the disk.
         let key = Bytes::copy_from_slice(&read.key);
         cx.load_reply(reply_to, CHECKPOINT_READ_BYTES, move |engine, _| {
             let failed = Reply::Error(RequestError::StorageUnavailable);
@@ -300,6 +314,7 @@ impl BrokerHandle {
         Ok((route, log.ok_or(NOT_STORABLE)?))
     }
 
+    /// Returns the partition that would store a published message.
     fn target_of(
         &mut self,
         cx: &RequestContext<'_>,
@@ -310,7 +325,7 @@ impl BrokerHandle {
         let partition = (0..)
             .zip(&stream.logs)
             .find(|(_, partition_log)| **partition_log == log)
-            .map_or(0, |(at, _)| at);
+            .map_or(0, |(partition, _)| partition);
         let stream = broker_api::StreamRef::Name(stream.name.clone());
         write_destination(
             &self.broker.lock().catalog,
@@ -332,52 +347,33 @@ impl BrokerHandle {
         }
     }
 
+    /// Checks a request, and submits its records and its checkpoint as one write.
     fn submit_records(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        mut write: WriteRecords,
+        mut request: WriteRecords,
         retries: u8,
     ) -> Result<(), RequestError> {
         let conn = reply_to.conn;
-        let bytes = check_limits(cx, &write)?;
+        let bytes = check_limits(cx, &request)?;
         // A retry keeps the authors, because the client can have left.
-        for NewRecord { to, record, .. } in write.records.iter_mut().filter(|_| retries == 0) {
-            let author = parse_schedule(&cx.shared.protocols.0, to, record).map(|_| conn);
-            reset_broker_properties(cx, record, author);
+        if retries == 0 {
+            for NewRecord { to, record, .. } in &mut request.records {
+                let author = parse_schedule(&cx.shared.protocols.0, to, record).map(|_| conn);
+                reset_broker_properties(cx, record, author);
+            }
         }
+
+        // Only a condition on a subject can need a lookup, after which the request is repeated.
         let has_lookup = |new: &NewRecord| {
             new.write.as_ref().is_some_and(|write| write.expected_subject_end.is_some())
         };
-        let retry = write.records.iter().any(has_lookup).then(|| (write.clone(), retries));
-        let WriteRecords { target, records, checkpoint } = write;
-        let to = match (&target, records.first()) {
-            (WriteTarget::Copy { partition, origin, .. }, _) => {
-                let (subjects, catalog) = (subjects_of(&records), &self.broker.lock().catalog);
-                let permit =
-                    cx.permit(catalog, &partition.stream, Access::Copy(*origin, &subjects))?;
-                write_destination(catalog, permit, partition.partition)?
-            }
-            (WriteTarget::Batches { partition, .. }, _) => {
-                let (access, catalog) =
-                    (Access::Whole(Action::Publish), &self.broker.lock().catalog);
-                let permit = cx.permit(catalog, &partition.stream, access)?;
-                write_destination(catalog, permit, partition.partition)?
-            }
-            // Published records are authorized by their subjects.
-            (WriteTarget::Publish(Some(PartitionRef { stream, partition })), _) => {
-                write_destination(
-                    &self.broker.lock().catalog,
-                    Permit::already_authorized(stream),
-                    *partition,
-                )?
-            }
-            (WriteTarget::Publish(None), Some(first)) => {
-                let record = Record { key: first.record.key.clone(), ..Record::default() };
-                self.target_of(cx, &mut Message::new(first.to.clone(), record, None))?
-            }
-            (WriteTarget::Publish(None), None) => return Err(WRONG_STREAM),
-        };
+        let retry = request.records.iter().any(has_lookup).then(|| (request.clone(), retries));
+
+        let WriteRecords { target, records, checkpoint } = request;
+        let to = self.resolve_write_target(cx, &target, &records)?;
+
         let count = records.len();
         if to.stream.is_volatile {
             self.count_unmeasured(cx, records.iter().map(|new| new.record.size()).sum());
@@ -387,6 +383,7 @@ impl BrokerHandle {
         {
             return Err(RequestError::OverQuota);
         }
+
         let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), mode);
         // This operation fails if the stream has been deleted, so that no checkpoint outlives it.
@@ -399,7 +396,9 @@ impl BrokerHandle {
             }
             WriteTarget::Batches { batches, end, .. } => {
                 debug_assert!(records.is_empty(), "a write has either batches or records");
-                let is_first = checkpoint.as_ref().is_some_and(|it| it.expected_version == Some(0));
+                let is_first = checkpoint
+                    .as_ref()
+                    .is_some_and(|checkpoint| checkpoint.expected_version == Some(0));
                 plan_batches(cx, &to, &batches, end, is_first, &mut write)?;
             }
             WriteTarget::Copy { .. } if to.partition.is_default => {
@@ -409,7 +408,9 @@ impl BrokerHandle {
             WriteTarget::Copy { .. } if to.is_copy() => return Err(RequestError::Reserved),
             WriteTarget::Copy { end, .. } => {
                 let messages = self.plan_copies(cx, conn, &to, records, &mut write)?;
-                write.ops.extend(end.map(|end| Op::Advance { log: to.log, end, is_exact: false }));
+                if let Some(end) = end {
+                    write.ops.push(Op::Advance { log: to.log, end, is_exact: false });
+                }
                 let log = to.log;
                 let stream = to.stream.clone();
                 let result = Ok(Committed::default());
@@ -417,13 +418,15 @@ impl BrokerHandle {
                 cx.sink.count_routed(conn, count, 0);
             }
         }
-        let reserved = checkpoint.as_ref().map(|checkpoint| {
-            self.broker.lock().stream_handler().begin_checkpoint(cx, to.log, checkpoint)
-        });
-        let reserved = reserved.transpose()?;
-        if let Some((row, checkpoint)) = reserved.as_ref().zip(checkpoint.as_ref()) {
+
+        let mut reserved = None;
+        if let Some(checkpoint) = &checkpoint {
+            let row =
+                self.broker.lock().stream_handler().begin_checkpoint(cx, to.log, checkpoint)?;
             write.ops.extend(row.ops(cx.engine(), checkpoint));
+            reserved = Some(row);
         }
+
         add(&cx.shared.counters.messages_in, count);
         add(&cx.shared.counters.bytes_in, bytes);
         let Destination { log, partition, .. } = to;
@@ -431,6 +434,40 @@ impl BrokerHandle {
         write.effect = WriteEffect::Records(Box::new(pending));
         self.submit_in_order(cx, Some(conn), write, cx.shared.worker_of(log));
         Ok(())
+    }
+
+    /// Returns the partition that a write names, or else the one of its first record.
+    fn resolve_write_target(
+        &mut self,
+        cx: &RequestContext<'_>,
+        target: &WriteTarget,
+        records: &[NewRecord],
+    ) -> Result<Destination, RequestError> {
+        match target {
+            WriteTarget::Copy { partition, origin, .. } => {
+                let subjects = subjects_of(records);
+                let catalog = &self.broker.lock().catalog;
+                let permit =
+                    cx.permit(catalog, &partition.stream, Access::Copy(*origin, &subjects))?;
+                write_destination(catalog, permit, partition.partition)
+            }
+            WriteTarget::Batches { partition, .. } => {
+                let catalog = &self.broker.lock().catalog;
+                let permit =
+                    cx.permit(catalog, &partition.stream, Access::Whole(Action::Publish))?;
+                write_destination(catalog, permit, partition.partition)
+            }
+            // Published records are authorized by their subjects.
+            WriteTarget::Publish(Some(PartitionRef { stream, partition })) => {
+                let catalog = &self.broker.lock().catalog;
+                write_destination(catalog, Permit::already_authorized(stream), *partition)
+            }
+            WriteTarget::Publish(None) => {
+                let first = records.first().ok_or(WRONG_STREAM)?;
+                let record = Record { key: first.record.key.clone(), ..Record::default() };
+                self.target_of(cx, &mut Message::new(first.to.clone(), record, None))
+            }
+        }
     }
 
     /// Routes a record, and adds it to a write. `is_given` is `true` if the request has named the
@@ -447,12 +484,16 @@ impl BrokerHandle {
         if new.offset.is_some() {
             return Err(RequestError::InvalidRecord("only a copied record can have an offset"));
         }
+
         let mut message = Message::new(new.to, new.record, Some(conn));
         let (route, log) = self.route_record(cx, &mut message)?;
         let accepts_any_key = is_given && to.stream.single_subject;
-        if log != to.log && !(accepts_any_key && to.stream.logs.contains(&log)) {
+        let belongs_to_partition =
+            log == to.log || (accepts_any_key && to.stream.logs.contains(&log));
+        if !belongs_to_partition {
             return Err(WRONG_STREAM);
         }
+
         let (queues, chained_routes) = resolve_header_bindings(&route, &[], Some(&message.record));
         let targets = match queues.is_empty() {
             true => QueueTargets::default(),
@@ -467,10 +508,12 @@ impl BrokerHandle {
         {
             return Err(RequestError::Limit(Limit::MessagesPerQueue));
         }
+
         self.admit_record(cx, to, &mut message)?;
         if route.stores_sender {
             self.add_sender(cx, &mut message);
         }
+
         let reply_to = Some(ReplyTo::silent(conn));
         let message = Arc::new(message);
         let routed =
@@ -494,12 +537,14 @@ impl BrokerHandle {
         builder: &mut WriteBuilder,
     ) -> Result<Vec<Message>, RequestError> {
         let ascends = |pair: &[NewRecord]| match (pair[0].offset, pair[1].offset) {
-            (Some(one), Some(next)) => one < next,
-            (one, next) => one == next,
+            (Some(previous), Some(next)) => previous < next,
+            // Either all records have an offset, or none has one.
+            (previous, next) => previous.is_none() && next.is_none(),
         };
         if !records.windows(2).all(ascends) {
             return Err(RequestError::InvalidRecord("the offsets of the records must ascend"));
         }
+
         let mut messages = Vec::with_capacity(records.len());
         let skipped = passed_offsets(cx, to.log, &records);
         for NewRecord { to: address, record, offset, write, .. } in records {
@@ -508,16 +553,22 @@ impl BrokerHandle {
                 return Err(NOT_STORABLE);
             }
             self.admit_record(cx, to, &mut message)?;
-            self.admit_stored(cx, &message, Some(to.log), false)?;
+            let has_session_state = false;
+            self.admit_stored(cx, &message, Some(to.log), has_session_state)?;
             if write.as_ref().is_some_and(|write| write.rollup == Some(Rollup::All)) {
                 self.check_purge(cx, conn, &to.stream).map_err(RequestError::Stream)?;
             }
-            let is_exact = messages.is_empty();
-            builder.ops.extend(offset.map(|end| Op::Advance { log: to.log, end, is_exact }));
+
+            if let Some(end) = offset {
+                // The offsets ascend, so only the first is compared with the end of the log.
+                let is_exact = messages.is_empty();
+                builder.ops.push(Op::Advance { log: to.log, end, is_exact });
+            }
             let rules = WriteRules::unchecked(&to.stream, write.as_deref());
             builder.append_copy(to.log, &message, rules);
             messages.push(message);
         }
+
         if !skipped.is_empty() {
             builder.ops.push(Op::NoteSkipped { log: to.log, ranges: skipped });
         }
@@ -554,8 +605,11 @@ impl BrokerHandle {
             Ok(commits) => commits,
             Err(error) => return retry_or_reject(cx, reply_to, log, retry, &error),
         };
-        let position =
-            |at: &storage::Appended| WrittenRecord { offset: at.base, duplicate: at.duplicate };
+
+        let position = |appended: &storage::Appended| WrittenRecord {
+            offset: appended.base,
+            duplicate: appended.duplicate,
+        };
         let mut positions = Vec::new();
         for commit in &commits {
             if let LogCommit::Publishes(batch) = commit {
@@ -564,6 +618,7 @@ impl BrokerHandle {
                 positions.extend(copied.appended().iter().map(position));
             }
         }
+
         let checkpoint_version = checkpoint.map_or(0, |write| write.version);
         self.on_log_commits(cx, commits);
         let written = Written { partition, records: positions, checkpoint_version };
@@ -583,25 +638,29 @@ pub(crate) fn check_publish_address(permissions: &Permissions, to: &Address) -> 
     }
 }
 
+fn is_checkpoint_too_large(checkpoint: &Checkpoint) -> bool {
+    let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+    let entries = checkpoint.entries.iter().map(|(name, value)| name.len() + size(value));
+    checkpoint.key.len() > CHECKPOINT_KEY_BYTES_MAX
+        || size(&checkpoint.value) + entries.sum::<usize>() > CHECKPOINT_BYTES_MAX
+}
+
 /// Checks the limits that do not depend on the stream. Returns the size of the records in bytes.
 fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, RequestError> {
     if let Some(error) = cx.shared.resources.storage_error() {
         return Err(error);
     }
+
     let batches: &[Bytes] =
         if let WriteTarget::Batches { batches, .. } = &write.target { batches } else { &[] };
     let count = write.records.len() + batches.len();
     if count > WRITE_RECORDS_MAX {
         return Err(RequestError::Limit(Limit::RecordsPerWrite));
     }
-    if write.checkpoint.as_ref().is_some_and(|checkpoint| {
-        let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
-        let entries = checkpoint.entries.iter().map(|(name, value)| name.len() + size(value));
-        checkpoint.key.len() > CHECKPOINT_KEY_BYTES_MAX
-            || size(&checkpoint.value) + entries.sum::<usize>() > CHECKPOINT_BYTES_MAX
-    }) {
+    if write.checkpoint.as_ref().is_some_and(is_checkpoint_too_large) {
         return Err(RequestError::Limit(Limit::BytesPerCheckpoint));
     }
+
     let limits = cx.shared.node.get().limits;
     let mut bytes = batches.iter().map(Bytes::len).sum::<usize>();
     let mut ids = HashSet::new();
@@ -612,14 +671,16 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         if record.headers.len() > limits.max_headers + ADDED_HEADERS_MAX {
             return Err(RequestError::Limit(Limit::HeadersPerMessage));
         }
-        if let Some(StreamWrite { message_id: Some(id), reject_duplicate, .. }) = write.as_deref()
-            && !ids.insert(id)
-            && *reject_duplicate
-        {
-            return Err(RequestError::Stream(StreamViolation::Duplicate));
+        if let Some(StreamWrite { message_id: Some(id), reject_duplicate, .. }) = write.as_deref() {
+            let is_duplicate = !ids.insert(id);
+            if is_duplicate && *reject_duplicate {
+                return Err(RequestError::Stream(StreamViolation::Duplicate));
+            }
         }
         bytes += record.size();
     }
+
+    // A single record or batch is exempt, because the writer cannot divide it among writes.
     if bytes > WRITE_BYTES_MAX && count > 1 {
         return Err(RequestError::Limit(Limit::BytesPerWrite));
     }
@@ -635,10 +696,11 @@ fn retry_or_reject(
     error: &SubmitError,
 ) {
     let is_unresolved = *error == SubmitError::Condition(FailedCondition::Unresolved);
-    let Some((write, retries)) = retry.filter(|(_, tried)| is_unresolved && *tried < RETRIES_MAX)
-    else {
-        return reject_write(cx, reply_to, write_error(error));
+    let (write, retries) = match retry {
+        Some((write, retries)) if is_unresolved && retries < RETRIES_MAX => (write, retries),
+        Some(_) | None => return reject_write(cx, reply_to, write_error(error)),
     };
+
     let events = cx.shared.events.clone();
     let worker = reply_to.conn.worker;
     cx.load(0, move |engine, _| {

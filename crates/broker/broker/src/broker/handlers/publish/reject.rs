@@ -31,10 +31,11 @@ impl BrokerHandle {
         sequence: u64,
         publish: Publish,
     ) -> bool {
-        let Some(ReplyTo { conn, request_id }) = reply_to.filter(|_| publish.block_when_full)
-        else {
+        let Some(ReplyTo { conn, request_id }) = reply_to else { return false };
+        if !publish.block_when_full {
             return false;
-        };
+        }
+
         let limit = cx.shared.resources.budget().share(SHARE, BYTES_MAX);
         let blocked = &mut self.broker.lock().blocked;
         let waits = blocked.push(conn, sequence, request_id, publish, limit);
@@ -54,10 +55,11 @@ impl BrokerHandle {
         if options.due.is_some() {
             return self.reject_due(cx, message, options, &rejection);
         }
+
+        let can_wait = options.block_when_full && rejection == RequestError::ResourceExhausted;
         let sequence = options.sequence;
-        let is_blocked = options.block_when_full
-            && rejection == RequestError::ResourceExhausted
-            && self.block_publish(cx, reply_to, sequence, options.into_publish(message));
+        let is_blocked =
+            can_wait && self.block_publish(cx, reply_to, sequence, options.into_publish(message));
         if !is_blocked {
             reject_publish(cx, reply_to, &message.address, rejection);
         }

@@ -59,10 +59,11 @@ impl BrokerHandle {
         {
             return None;
         }
+
         let is_stored = demand == Demand::Stored;
         let mut plan = RelayPlan { step, is_stored, write };
         for entry in entries {
-            let rest = match entry {
+            let first_unplanned = match entry {
                 RelayEntry::Records(subject, mut records) => {
                     records.retain(|(offset, ..)| *offset >= from);
                     self.plan_records(cx, &subject, records, &mut plan).ok()?
@@ -71,8 +72,8 @@ impl BrokerHandle {
                     self.plan_batch(cx, subject.detached(), &bytes, from, &mut plan)
                 }
             };
-            if let Some(rest) = rest {
-                plan.step.position = rest;
+            if let Some(offset) = first_unplanned {
+                plan.step.position = offset;
                 break;
             }
         }
@@ -92,27 +93,32 @@ impl BrokerHandle {
         let (has_origins, has_former_bindings) = self.broker.inspect(|state| {
             (!state.relays.origins.is_empty(), state.queues.has_former_bindings(log))
         });
+
         for (offset, timestamp_ms, tail) in records {
             if plan.write.remaining_references(cx) == 0 {
                 return Ok(Some(offset));
             }
+
             let Ok(view) = batch::record(offset, timestamp_ms, tail) else {
                 add(&cx.shared.counters.undecodable, 1);
                 continue;
             };
-            let (address, record) = storage::record::decode(subject, &view, true);
+            let is_trusted = true;
+            let (address, record) = storage::record::decode(subject, &view, is_trusted);
             let mut message = Message::new(address, record, None);
             if has_origins {
                 self.broker.lock().relays.origins.restore(&mut message);
             }
+
             let route = self.route(cx, &message.address);
             let (mut queues, chained) = resolve_header_bindings(&route, &[], Some(&message.record));
             if has_former_bindings
-                && let Some(all) =
+                && let Some(with_former) =
                     self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
             {
-                queues = all.into();
+                queues = with_former.into();
             }
+
             // A record that the stream does not capture is a copy, and copies are not routed.
             let stream = shared_route(&route, &chained).stream.as_ref();
             if count_receivers(&route, &chained, queues.len()) == 0
@@ -120,12 +126,14 @@ impl BrokerHandle {
             {
                 continue;
             }
+
             let mut targets = match queues.is_empty() {
                 true => QueueTargets::default(),
                 false => self.broker.inspect(|state| {
                     select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
                 })?,
             };
+            // A durable queue needs a stored record to refer to.
             targets.accepted.retain(|target| plan.is_stored || !target.queue.is_durable());
             detach(&mut message);
             let routed = RoutedPublish {
@@ -136,6 +144,7 @@ impl BrokerHandle {
                 chained_routes: chained,
                 dead_letter: None,
             };
+
             // The partition has already applied the rules of the stream.
             let stored_in = plan.is_stored.then_some(log);
             let placement = Placement { log: stored_in, is_captured: true, ..Placement::default() };
@@ -164,6 +173,7 @@ impl BrokerHandle {
         if count_receivers(&route, &[], route.queues.len()) == 0 {
             return None;
         }
+
         let durable = match plan.is_stored && !route.queues.is_empty() {
             true => self.broker.lock().queues.durable_targets(&route.queues),
             false => Vec::new(),
@@ -176,6 +186,7 @@ impl BrokerHandle {
             .unwrap_or(usize::MAX)
             .max(1);
         let part = part_of(bytes, from, fitting)?;
+
         let mut pending =
             PendingAppend { durable, ..PendingAppend::new(log, subject, part.batch, route) };
         if !plan.is_stored {
@@ -184,6 +195,11 @@ impl BrokerHandle {
         let placement = plan.is_stored.then(BatchPlacement::default);
         plan.write.push_batch(cx, pending, 0..part.count, placement);
         plan.step.count += u64::from(part.count);
-        part.rest.or_else(|| (plan.write.remaining_references(cx) == 0).then(|| header.last() + 1))
+
+        if part.rest.is_none() && plan.write.remaining_references(cx) == 0 {
+            // The whole batch fits, but the write has no room for another one.
+            return Some(header.last() + 1);
+        }
+        part.rest
     }
 }

@@ -36,6 +36,7 @@ impl BrokerHandle {
         if receivers(&self.release_route(cx, log, &subject, offsets.start)) == 0 {
             return self.on_log_commits(cx, [LogCommit::Released(log, offsets.end)]);
         }
+
         match read_step(cx.engine(), log, &offsets) {
             Err(ReadError::NotResident) => cx.load(STEP_BYTES, move |engine, _| {
                 StreamEvent::ReleaseLoaded(log, read_step(engine, log, &offsets).ok())
@@ -61,6 +62,7 @@ impl BrokerHandle {
     }
 
     /// Delivers the batches of a step, after the references of durable queues are stored.
+    /// `step` is `None` if its read has failed.
     pub(crate) fn on_release_read(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -70,21 +72,26 @@ impl BrokerHandle {
         let Some(ReleaseStep { batches, first, mut next }) = step else {
             return self.broker.lock().transaction_handler().suspend_release(log);
         };
+
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Release), WriteMode::Durable);
         for batch in batches {
+            // A batch without a subject has no route.
             let Some(subject) = batch.subjects.of(0).cloned() else { continue };
             let route = self.release_route(cx, log, &subject, batch.base);
             let durable = self.broker.lock().queues.durable_targets(&route.queues);
+
             let base = batch.base.max(first);
             let queues = durable.len() as u64;
-            let fitting =
+            let fitting_records =
                 (write.remaining_references(cx) as u64).checked_div(queues).unwrap_or(u64::MAX);
-            if fitting <= batch.last - base && !write.ops.is_empty() {
+            let batch_fits = fitting_records > batch.last - base;
+            if !batch_fits && !write.ops.is_empty() {
                 next = base;
                 break;
             }
+
             // A batch takes several steps if many queues were bound after it was accepted.
-            let last = batch.last.min(base.saturating_add(fitting.saturating_sub(1)));
+            let last = batch.last.min(base.saturating_add(fitting_records.saturating_sub(1)));
             let index = |offset: u64| u32::try_from(offset - batch.base).unwrap_or(u32::MAX);
             let pending = PendingAppend::new(log, subject, batch.bytes, route);
             let pending = PendingAppend { durable, ..pending.at(AppendRole::Released, base, last) };
@@ -94,6 +101,7 @@ impl BrokerHandle {
                 break;
             }
         }
+
         write.effect = WriteEffect::Release { log, next };
         if write.ops.is_empty() {
             return self.on_written(cx, write.without_storing());

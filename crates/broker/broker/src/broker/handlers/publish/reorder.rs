@@ -23,6 +23,34 @@ use crate::routing::router::{count_receivers, shared_route};
 /// The number of reordered messages after which the others wait for the next event-loop iteration.
 const REORDER_RELEASE_MAX: usize = 256;
 
+/// The results of pushing one message into all of its queues.
+#[derive(Default)]
+struct PushResults {
+    any_accepted: bool,
+    any_rejected: bool,
+    any_out_of_memory: bool,
+    any_deleted: bool,
+    /// The last queue that has rejected the message without dead-lettering it.
+    dropped_by: Option<QueueId>,
+}
+
+impl PushResults {
+    #[inline]
+    fn add(&mut self, queue: QueueId, result: PushResult) {
+        match result {
+            PushResult::Accepted => self.any_accepted = true,
+            PushResult::Rejected => {
+                self.any_rejected = true;
+                self.dropped_by = Some(queue);
+            }
+            // A queue counts the messages that it dead-letters.
+            PushResult::DeadLettered => self.any_rejected = true,
+            PushResult::NoMemory => self.any_out_of_memory = true,
+            PushResult::NoQueue => self.any_deleted = true,
+        }
+    }
+}
+
 impl BrokerHandle {
     /// Keeps the place of a message among those of its publisher, or of the queue that has dropped it.
     pub(super) fn reserve_slot(&self, pending: &mut PendingPublish) {
@@ -61,16 +89,23 @@ impl BrokerHandle {
         publishes: Vec<PendingPublish>,
     ) {
         if publishes.iter().all(|pending| pending.queues.is_none()) {
-            return publishes.iter().for_each(|pending| reply_to_publisher(cx, pending));
+            for pending in &publishes {
+                reply_to_publisher(cx, pending);
+            }
+            return;
         }
+
         let mut state = self.broker.lock();
         let mut handler = state.delivery_handler();
         let mut rest = publishes.into_iter();
         while let Some(first) = rest.as_mut_slice().first_mut() {
             if let Some(slot) = first.reorder_slot() {
-                let sharing =
-                    rest.as_slice().iter().take_while(|it| it.reorder_slot() == Some(slot));
-                let count = sharing.count();
+                // Consecutive messages can share a slot, which is completed once for all of them.
+                let count = rest
+                    .as_slice()
+                    .iter()
+                    .take_while(|pending| pending.reorder_slot() == Some(slot))
+                    .count();
                 handler.complete_reorder_slot(cx, slot, rest.by_ref().take(count).collect());
             } else {
                 handler.finish_publish(cx, first);
@@ -98,6 +133,7 @@ impl DeliveryHandler<'_> {
     pub(crate) fn release_in_order(&mut self, cx: &mut RequestContext<'_>, publisher: Publisher) {
         let mut released = 0;
         while released < REORDER_RELEASE_MAX {
+            // The buffer is empty, or its first slot still waits for a write.
             let Some(mut publishes) = self.reorder.next(publisher) else { return };
             self.queues.set_reorder_bytes(self.reorder.bytes());
             released += publishes.len();
@@ -132,58 +168,53 @@ impl DeliveryHandler<'_> {
             // The admin API finds a stream's record in queues by this position.
             pending.message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
         }
+
         let has_other_receivers = pending.route.stream.is_some()
             || count_receivers(&pending.route, pending.chained_routes(), 0) > 0;
-        let waiting = pending.queues.as_deref_mut().filter(|to| to.order != QueueOrder::Entered);
-        let Some(queues) = waiting else { return };
+        let Some(queues) = pending.queues.as_deref_mut() else { return };
+        if queues.order == QueueOrder::Entered {
+            return;
+        }
         queues.order = QueueOrder::Entered;
+
         let message = &pending.message;
         let is_admitted = queues.reservation.take().is_some();
         let stored = queues.copy.position().or(pending.record.position());
-        let mut taken = false;
-        let mut rejected = false;
-        let mut full = false;
-        let mut deleted = false;
-        // A queue counts the messages that it dead-letters.
-        let was_full = queues.rejected;
-        let mut rejecting = None;
-        let mut note = |queue, pushed| match pushed {
-            PushResult::Accepted => taken = true,
-            PushResult::Rejected => {
-                rejected = true;
-                rejecting = Some(queue);
-            }
-            PushResult::DeadLettered => rejected = true,
-            PushResult::NoMemory => full = true,
-            PushResult::NoQueue => deleted = true,
-        };
+        let mut results = PushResults::default();
         for QueueTarget { queue, priority, offset, .. } in &queues.durable {
             let entry = QueueEntry::stored(message, stored, *offset, *priority);
-            note(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
+            results.add(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
         }
         for QueueTarget { queue, priority, .. } in &queues.transient {
             let entry = QueueEntry::transient(message.clone(), *priority);
-            note(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
+            results.add(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
         }
-        if deleted {
+        if results.any_deleted {
             // The deletion has not seen the message, so its publisher must learn that it is unrouted.
             for targets in [&mut queues.durable, &mut queues.transient] {
                 targets.retain(|target| self.queues.get(target.queue).is_some());
             }
         }
+
+        let was_full_at_routing = queues.rejected;
+        let needs_all_queues = pending.ack == AckKind::AllQueues;
+        let is_received = results.any_accepted || has_other_receivers;
+        let is_lost = !is_received && stored.is_none();
+        queues.rejected |=
+            results.any_rejected || (results.any_out_of_memory && (needs_all_queues || is_lost));
         // A publisher that does not address queues must not fail because one of them is full. Its
         // retry would repeat the message for the stream and for the other receivers.
-        let is_received = taken || has_other_receivers;
-        let is_lost = !is_received && stored.is_none();
-        queues.rejected |= rejected || (full && (pending.ack == AckKind::AllQueues || is_lost));
-        if is_received && pending.ack != AckKind::AllQueues && pending.reply_to.is_some() {
+        if is_received && !needs_all_queues && pending.reply_to.is_some() {
             queues.rejected = false;
         }
+
         // The original is settled with the write. A deletion has counted the copies with a reservation.
-        let is_gone = deleted && !is_received && !is_admitted && pending.record.log().is_some();
-        if let Some(dead) = queues.dead_letter.as_deref().filter(|_| is_gone) {
+        let is_gone =
+            results.any_deleted && !is_received && !is_admitted && pending.record.log().is_some();
+        if is_gone && let Some(dead) = queues.dead_letter.as_deref() {
             count_lost_dead_letter(cx, dead, "the destination queue was deleted");
         }
+
         let is_reported =
             queues.rejected && pending.reply_to.is_some_and(|to| to.request_id.is_some());
         // `finish_dead_letter` counts a dead letter that nothing receives.
@@ -192,9 +223,9 @@ impl DeliveryHandler<'_> {
                 && pending.record.log().is_none()
                 && pending.receivers() == 0
         };
-        let is_dropped = was_full || rejecting.is_some();
+        let is_dropped = was_full_at_routing || results.dropped_by.is_some();
         if is_dropped && !is_reported && !is_lost_letter() {
-            let queue = rejecting.or_else(|| skipped_queue(pending));
+            let queue = results.dropped_by.or_else(|| skipped_queue(pending));
             self.count_unreported_drop(cx, queue, &pending.message.address);
         }
     }

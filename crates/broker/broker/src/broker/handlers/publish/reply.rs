@@ -12,10 +12,13 @@ use crate::drops::{DropKind, DropSite, count_drops};
 use crate::publish::pending::{AckKind, PendingPublish};
 use crate::request_context::RequestContext;
 use crate::routing::router::shared_route;
+use crate::sharding::relay::progress::HeldReply;
 
 /// Sends the result of a publish to the publisher, if it waits for one.
 pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingPublish) {
-    let Some(reply_to) = pending.reply_to.filter(|to| to.request_id.is_some()) else { return };
+    let Some(reply_to) = pending.reply_to else { return };
+    let Some(request_id) = reply_to.request_id else { return };
+
     if let Some(stored) = reported_position(pending) {
         return cx.reply(reply_to, Reply::Stored(stored));
     }
@@ -26,29 +29,43 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
     if let Some(result) = pending.extras.as_ref().and_then(|extras| extras.atomic_reply.as_ref()) {
         return cx.reply(reply_to, Reply::AtomicPublished(result.clone()));
     }
+
     let queues = u32::try_from(pending.queue_count()).unwrap_or(u32::MAX);
     let published = Published { matched: pending.receivers(), queues };
     // The reply for a record in a relay log waits until the partition has stored it, so that the
     // publisher can read its own write (ADR 92).
-    let is_held = pending.record.position().is_some_and(|(log, offset)| {
-        cx.shared.shards.is_relay_log(log)
-            && cx.shared.forwarding.hold(log, (offset, reply_to, published))
-    });
-    if !is_held && let Some(request_id) = reply_to.request_id {
-        cx.sink.published(reply_to.conn, request_id, published);
+    if let Some((log, offset)) = pending.record.position()
+        && cx.shared.shards.is_relay_log(log)
+    {
+        let is_held = cx.shared.forwarding.hold(log, HeldReply { offset, reply_to, published });
+        if is_held {
+            return;
+        }
     }
+    cx.sink.published(reply_to.conn, request_id, published);
 }
 
 /// Returns the position of a committed record in its stream, if its publisher has asked for it.
 #[inline]
 pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
-    let (log, offset) = pending.record.position().filter(|_| pending.ack == AckKind::Position)?;
+    if pending.ack != AckKind::Position {
+        return None;
+    }
+
+    let (log, offset) = pending.record.position()?;
     let message = &pending.message;
     let route = shared_route(&pending.route, pending.chained_routes());
     let stream = route.stream.as_ref()?;
     let partition = stream.logs.iter().position(|partition_log| *partition_log == log)?;
-    let has_id = || message.record.properties.as_ref().is_some_and(|own| own.message_id.is_some());
-    let request = message.subject().filter(|_| is_site_stream(&stream.name) && !has_id());
+
+    // In the stream of a site, a message without an id can be a request to a subscriber.
+    let may_be_request = is_site_stream(&stream.name)
+        && message
+            .record
+            .properties
+            .as_ref()
+            .is_none_or(|properties| properties.message_id.is_none());
+    let request_subject = if may_be_request { message.subject() } else { None };
     Some(Stored {
         stream: stream.name.clone(),
         partition: u32::try_from(partition).ok()?,
@@ -56,7 +73,7 @@ pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
         offset,
         duplicate: false,
         no_ack: stream.options.no_ack,
-        responders: request.and_then(|subject| route.responders(subject)),
+        responders: request_subject.and_then(|subject| route.responders(subject)),
     })
 }
 
@@ -86,6 +103,7 @@ pub(super) fn reject_publish(
     if is_answered && matches!(rejection, RequestError::Stream(_)) {
         return reject_write(cx, reply_to, rejection);
     }
+
     let kind = if is_answered { DropKind::Rejected } else { DropKind::RejectedSilently };
     count_drops(cx, kind, 1, DropSite::Address(to), &rejection.to_string());
     cx.reject(reply_to, rejection);

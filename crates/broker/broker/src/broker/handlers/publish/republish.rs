@@ -60,9 +60,11 @@ impl BrokerHandle {
     ) {
         let Some(rule) = stream.options.republish.as_deref() else { return };
         let Some(to) = rule.transform.apply(subject) else { return };
+        // A record in the log of another stream is not subject to this rule.
         let Some(partition) = stream.logs.iter().position(|log| *log == position.log) else {
             return;
         };
+
         // A publisher must not reach a private subject through a wildcard of the destination.
         let is_unintended = to.is_private() && !is_private(rule.transform.destination());
         if is_unintended || position.republished >= REPUBLISHED_MAX {
@@ -74,6 +76,7 @@ impl BrokerHandle {
             let site = DropSite::Stream(&stream.name);
             return count_drops(cx, DropKind::RejectedSilently, 1, site, reason);
         }
+
         let origin = RecordOrigin {
             stream: &stream.name,
             partition: u32::try_from(partition).unwrap_or(u32::MAX),
@@ -86,6 +89,7 @@ impl BrokerHandle {
         let mut protocols = cx.shared.protocols.0.iter();
         let annotated = protocols.find_map(|protocol| protocol.republished(&origin, stored));
         let mut record = annotated.unwrap_or_else(|| stored.clone());
+
         if rule.headers_only {
             record.value = Some(bytes::Bytes::new());
         }
@@ -94,6 +98,7 @@ impl BrokerHandle {
         }
         record.retain = false;
         record.timestamp_ms = cx.now.unix_ms;
+
         let options = PublishOptions::of(PublishOrigin::Republished(position.republished + 1));
         self.publish_admitted(cx, None, options, Publish::new(stream.address_of(to), record));
     }

@@ -33,14 +33,16 @@ impl BrokerHandle {
         let options = pending.options().filter(|options| options.origin.retries() < RETRIES_MAX);
         let expected = options
             .and_then(|options| options.extras.stream_write.as_ref()?.expected_subject_end.clone());
-        let Some(((filter, _), log)) = expected.zip(pending.record.log()) else {
+        let (Some((filter, _)), Some(log)) = (expected, pending.record.log()) else {
             let to = &pending.message.address;
             return reject_publish(cx, pending.reply_to, to, RequestError::ResourceExhausted);
         };
-        let stored = pending
-            .stream()
-            .zip(filter.as_literal())
-            .map(|(stream, subject)| stream.stored_subject(&subject));
+
+        // The transform of a stream can store a subject under another name, so both are looked up.
+        let stored = match (pending.stream(), filter.as_literal()) {
+            (Some(stream), Some(subject)) => Some(stream.stored_subject(&subject)),
+            _ => None,
+        };
         let filters = [stored.as_ref().map(Filter::literal), Some(filter)];
         cx.load(pending.size(), move |engine, _| {
             // The engine remembers the offsets that it finds. After a read error, the retry fails.
@@ -78,35 +80,38 @@ impl BrokerHandle {
             let mut state = self.broker.lock();
             return state.delivery_handler().on_dead_letter_failed(cx, pending, *dead, error);
         }
+
         let options = pending.retry_options();
         let rejection = write_error(error);
+        let is_site_buffer_full = matches!(error, SubmitError::Limit(_))
+            && pending.stream().is_some_and(|stream| stream.name == SYNC_UP_STREAM);
         // A delayed message has been acknowledged, so it waits for room in the buffer of a site.
-        if matches!(error, SubmitError::Limit(_))
-            && options.scheduled().is_none()
-            && pending.stream().is_some_and(|stream| stream.name == SYNC_UP_STREAM)
-        {
-            let is_answered = needs_success(pending, &options);
+        if is_site_buffer_full && options.scheduled().is_none() {
+            let reports_success = needs_success(pending, &options);
             if visibility == Visibility::AtCommit {
                 self.deliver_unbuffered(cx, pending);
             }
-            if is_answered || options.due.is_some() || is_unconfirmed(pending) {
+            if reports_success || options.due.is_some() || is_unconfirmed(pending) {
                 cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
             }
+
             if options.due.is_some() {
                 let reason = "the sync buffer is full; its local receivers get it";
                 return drop_due(cx, &pending.message.address, options.due, &reason);
             }
-            if let Some(reply_to) = pending.reply_to.filter(|_| is_answered) {
+            if reports_success && let Some(reply_to) = pending.reply_to {
                 add(&cx.shared.counters.publishes_rejected, 1);
                 let queues = u32::try_from(pending.queue_count()).unwrap_or(u32::MAX);
                 let published = Published { matched: pending.receivers(), queues };
                 return cx.reply(reply_to, Reply::Published(published));
             }
         }
+
         if is_delivered_anyway(&options, &rejection) {
             self.deliver_unstored(cx, &pending.message, &pending.route, pending.chained_routes());
         }
         if visibility == Visibility::BeforeCommit {
+            // The subscribers already have the message, so it must not be delivered below.
             return self.block_or_reject(
                 cx,
                 pending.reply_to,
@@ -115,6 +120,7 @@ impl BrokerHandle {
                 rejection,
             );
         }
+
         let must_store = pending.durable_queues().iter().any(|target| target.store_all);
         let routed = RoutedPublish {
             reply_to: pending.reply_to,
@@ -149,13 +155,16 @@ impl BrokerHandle {
             if cx.shared.resources.storage_error().is_some() || cx.shared.forwarding.has_backlog() {
                 return;
             }
+
             let taken = {
                 let blocked = &mut self.broker.lock().blocked;
                 let taken = blocked.take(self.worker);
                 set(&cx.shared.counters.publishes_blocked, blocked.len());
                 taken
             };
-            let Some((conn, sequence, waiting)) = taken else { return };
+            let Some((conn, waiting)) = taken else { return };
+            let sequence = waiting.sequence;
+
             let reply_to = ReplyTo { conn, request_id: waiting.request_id };
             let options =
                 PublishOptions { sequence, ..PublishOptions::of(PublishOrigin::Unblocked) };
@@ -170,7 +179,7 @@ impl BrokerHandle {
 fn needs_success(pending: &PendingPublish, options: &PublishOptions) -> bool {
     let properties = pending.message.record.properties.as_ref();
     let is_request = pending.ack == AckKind::Position
-        && properties.is_none_or(|own| own.message_id.is_none())
+        && properties.is_none_or(|properties| properties.message_id.is_none())
         && pending.message.subject().and_then(|to| pending.route.responders(to)).is_some();
     // An acknowledgement would promise that these receivers get the message after a crash.
     let needs_disk = pending.route.may_reach_sessions()

@@ -117,6 +117,7 @@ impl BrokerHandle {
             reject_publish(cx, reply_to, &message.address, rejection);
             return RouteOutcome::Stopped;
         }
+
         let (mut queues, chained_routes) =
             resolve_header_bindings(route, &extras.routing_headers, Some(&message.record));
         if let Some(found) = found {
@@ -133,23 +134,21 @@ impl BrokerHandle {
                 record.make_persistent();
             }
         }
+
         if message.record.properties.is_some() {
             self.create_reply_alias(cx, &message, &options.principal);
         }
         if options.is_counted() && queues.is_empty() {
-            let to = &message.address;
-            let mut unroutable = publish.unroutable;
-            let has_meter = !is_for_subscribers(to);
-            if has_meter && options.due.is_some() {
-                // The publisher of a delayed message cannot be told any more.
-                unroutable = Unroutable::Dropped;
-            }
-            if unroutable != Unroutable::Ignored && has_no_readers(route, &chained_routes) {
-                self.broker.lock().count_unroutable(cx, self.broker.tenant(), to, unroutable);
-            } else if has_meter {
-                self.broker.lock().count_publish(cx, counted_exchange(to), 0);
-            }
+            self.count_unqueued(
+                cx,
+                &message.address,
+                route,
+                &chained_routes,
+                publish.unroutable,
+                &options,
+            );
         }
+
         // Such a message waits for the disk, is queued or is retained.
         let is_kept = !queues.is_empty()
             || shared.stream.is_some()
@@ -168,6 +167,7 @@ impl BrokerHandle {
             cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), RequestError::Unmatched);
             return RouteOutcome::Stopped;
         }
+
         let unshared = unshared(&mut message);
         let targets = match self.select_targets(cx, &queues, subscribers, unshared, &options) {
             Ok(targets) => targets,
@@ -176,6 +176,7 @@ impl BrokerHandle {
                 return RouteOutcome::Stopped;
             }
         };
+
         if ack_level == AckLevel::Captured
             && route.answers_requests()
             && route.receivers() == 0
@@ -191,11 +192,37 @@ impl BrokerHandle {
             self.add_sender(cx, unshared);
         }
         defer_certificate(cx, route, &message, &options);
+
         let route = route.clone();
         RouteOutcome::Persist(
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None },
             PublishOptions { ack_level, block_when_full, report_queue_drops, extras, ..options },
         )
+    }
+
+    /// Counts a message that reaches no queue: as unroutable if it has no other reader, and
+    /// otherwise as a publish to its exchange.
+    #[inline(always)]
+    fn count_unqueued(
+        &self,
+        cx: &RequestContext<'_>,
+        to: &Address,
+        route: &Route,
+        chained_routes: &[Arc<Route>],
+        mut unroutable: Unroutable,
+        options: &PublishOptions,
+    ) {
+        let has_meter = !is_for_subscribers(to);
+        if has_meter && options.due.is_some() {
+            // The publisher of a delayed message cannot be told any more.
+            unroutable = Unroutable::Dropped;
+        }
+
+        if unroutable != Unroutable::Ignored && has_no_readers(route, chained_routes) {
+            self.broker.lock().count_unroutable(cx, self.broker.tenant(), to, unroutable);
+        } else if has_meter {
+            self.broker.lock().count_publish(cx, counted_exchange(to), 0);
+        }
     }
 
     /// Selects the queues that accept a message, which also has this number of subscribers.
@@ -234,6 +261,7 @@ impl BrokerHandle {
         if let Err(rejection) = self.check_exchange(&route, &publish.to) {
             return cx.reject(reply_to, rejection);
         }
+
         let (ids, _) =
             resolve_header_bindings(&route, &publish.extras.routing_headers, Some(&publish.record));
         let queues = &self.broker.lock().queues;
@@ -314,31 +342,47 @@ impl BrokerHandle {
         if extra.is_empty() {
             return self.route(cx, address);
         }
+
         let names_queues = matches!(extra, [Address::Queue(_), ..]);
         let extra = extra.iter().take(EXTRA_ADDRESSES_MAX);
-        let (Address::Subject(exchange, subject), false) = (address, names_queues) else {
-            let mut queues = Vec::new();
-            for to in extra.chain([address]).filter(|to| matches!(to, Address::Queue(_))) {
-                queues.extend(&self.route(cx, to).queues);
+        let (exchange, subject) = match address {
+            Address::Subject(exchange, subject) if !names_queues => (exchange, subject),
+            Address::Subject(..) | Address::Queue(_) => {
+                return self.route_to_queues(cx, extra.chain([address]));
             }
-            queues.sort_unstable();
-            queues.dedup();
-            // The message passes through no exchange, so its own need not exist any more.
-            return Arc::new(Route { queues, exchange_checked: true.into(), ..Route::default() });
         };
+
         let subjects: Vec<&Subject> = extra
             .filter_map(|to| match to {
-                Address::Subject(target_exchange, subject) => {
-                    (target_exchange == exchange).then_some(subject)
+                Address::Subject(extra_exchange, subject) if extra_exchange == exchange => {
+                    Some(subject)
                 }
-                Address::Queue(_) => None,
+                Address::Subject(..) | Address::Queue(_) => None,
             })
             .collect();
-        let (epoch, router) = (cx.shared.router.epoch(), cx.shared.router.read());
+        let epoch = cx.shared.router.epoch();
+        let router = cx.shared.router.read();
         let mut route =
             Route { epoch: epoch.into(), ..router.route_with(exchange, subject, &subjects) };
         cx.shared.authorizer.filter_route(subject, &mut route);
         Arc::new(route)
+    }
+
+    /// Returns the route to the queues among `addresses`.
+    fn route_to_queues<'a>(
+        &mut self,
+        cx: &RequestContext<'_>,
+        addresses: impl Iterator<Item = &'a Address>,
+    ) -> Arc<Route> {
+        let mut queues = Vec::new();
+        for to in addresses.filter(|to| matches!(to, Address::Queue(_))) {
+            queues.extend(&self.route(cx, to).queues);
+        }
+        queues.sort_unstable();
+        queues.dedup();
+
+        // The message passes through no exchange, so its own need not exist any more.
+        Arc::new(Route { queues, exchange_checked: true.into(), ..Route::default() })
     }
 
     /// Returns the route of a subject from this worker's cache, computing it if necessary.
@@ -366,16 +410,19 @@ impl BrokerHandle {
         if is_inbox(reply_to) && properties.correlation.is_none() {
             return;
         }
+
         let authorizer = &cx.shared.authorizer;
-        let principal =
-            message.publisher.map_or_else(|| principal.clone(), |conn| authorizer.principal(conn));
+        let principal = match message.publisher {
+            Some(conn) => authorizer.principal(conn),
+            None => principal.clone(),
+        };
         let target = ReplyTarget {
             epoch: authorizer.epoch(),
             identity: principal
                 .as_ref()
                 .map(|known| (known.identity.clone(), known.client.clone())),
             address: detached_address(reply_to),
-            correlation: properties.correlation.as_ref().map(|c| Bytes::copy_from_slice(c)),
+            correlation: properties.correlation.as_deref().map(Bytes::copy_from_slice),
             requester: message.publisher,
             permissions: match message.publisher {
                 Some(conn) => self.permissions.get(authorizer, conn),
@@ -432,15 +479,20 @@ impl BrokerState {
             Unroutable::Returned => (MessageEvent::ReturnUnroutable, &counters.unroutable_returned),
         };
         add(counter, 1);
+
         // A reply is published to the default exchange.
-        let exchange = counted_exchange(to).filter(|_| !is_inbox(to));
+        let exchange = if is_inbox(to) { None } else { counted_exchange(to) };
         self.count_publish(cx, exchange, 0);
         let count = self.queues.traffic.count_unroutable(cx.now.unix_ms, exchange, to, event);
+
         if unroutable == Unroutable::Dropped
             && count.is_power_of_two()
             && THROTTLE.admit(cx.now.unix_ms).is_some()
         {
-            let cause = exchange.map_or("it does not exist", |_| "no binding matches the message");
+            let cause = match exchange {
+                Some(_) => "no binding matches the message",
+                None => "it does not exist",
+            };
             tracing::warn!(
                 tenant,
                 count,
@@ -518,22 +570,27 @@ fn follow_conditional_bindings(
     let mut queues = route.queues.clone();
     let mut chained_routes = Vec::new();
     let mut reached = HashSet::new();
-    let mut next = vec![route];
-    while let Some(part) = next.pop() {
+    let mut unvisited = vec![route];
+
+    while let Some(part) = unvisited.pop() {
         for destination in part.conditional.iter().flat_map(|rule| rule.select(&headers, record)) {
             match destination {
                 BindingDestination::Queue(queue) => queues.push(*queue),
-                BindingDestination::Exchange(exchange) if !reached.insert(exchange) => {}
                 BindingDestination::Exchange(exchange) => {
+                    let is_first_visit = reached.insert(exchange);
+                    if !is_first_visit {
+                        continue;
+                    }
                     // An exchange without a chained route is already part of the main route.
                     let Some(next_hop) = route.chained.get(exchange) else { continue };
                     queues.extend(&next_hop.queues);
                     chained_routes.push(next_hop.clone());
-                    next.push(next_hop);
+                    unvisited.push(next_hop);
                 }
             }
         }
     }
+
     queues.sort_unstable();
     queues.dedup();
     (queues, chained_routes)
@@ -561,6 +618,7 @@ pub(super) fn admit(
     if publish.extras.extra_addresses.len() > EXTRA_ADDRESSES_MAX {
         return Err(RequestError::Limit(Limit::AddressesPerMessage));
     }
+
     cx.traffic.add_publish(publish.record.size());
     if publish.record.timestamp_ms == 0 && publish.extras.delay_ms == 0 {
         publish.record.timestamp_ms = cx.now.unix_ms;

@@ -11,7 +11,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::connections::ConnectionStates;
 use crate::context::EventContext;
 use crate::event::BroadcastEvent;
-use crate::publish::broadcast::{ChosenMember, QueuedMessage};
+use crate::publish::broadcast::{ChosenMember, QueuedMessage, Slice};
 use crate::request_context::RequestContext;
 use crate::routing::router::{GroupMember, Route, RouteTarget, count_receivers, matched};
 use crate::sessions::{SessionEvent, Sessions};
@@ -37,12 +37,14 @@ impl BrokerHandle {
             }
             BroadcastEvent::Barrier(barrier) => self.on_barrier(cx, barrier),
             BroadcastEvent::EndWrite(ticket) => self.end_write(cx, ticket),
+            // A worker confirms a slice after the given number of its own iterations.
             BroadcastEvent::Confirm { worker, iterations: 0 } => {
                 cx.post(worker, BroadcastEvent::Confirmed)
             }
             BroadcastEvent::Confirm { worker, iterations } => {
                 cx.post(self.worker, BroadcastEvent::Confirm { worker, iterations: iterations - 1 })
             }
+            // The last confirmation starts the next slice.
             BroadcastEvent::Confirmed if self.broadcasts.unconfirmed > 1 => {
                 self.broadcasts.unconfirmed -= 1;
             }
@@ -58,27 +60,33 @@ impl BrokerHandle {
         while credit > 0 && !self.broadcasts.is_empty() {
             // The queue is moved out, because a delivery borrows the whole handle.
             let mut broadcasts = std::mem::take(&mut self.broadcasts);
-            if let Some((mut slice, messages, is_last)) = broadcasts.next_slice() {
+            if let Some(Slice { route: mut slice, messages, is_last }) = broadcasts.next_slice() {
                 // A message with members has a route of its own, so it is alone in its batch.
                 if is_last && !messages[0].members.is_empty() {
                     slice = self.route_to_members(cx, &messages[0]);
                 }
+
                 let receivers = count_receivers(&slice, &[], 0) as usize;
                 let sizes = messages.iter().map(|queued| queued.message.record.size());
                 let cost: usize = sizes.map(|bytes| 1 + bytes / STEP_BYTES).sum();
                 credit = credit.saturating_sub(cost * (1 + receivers));
+
                 self.update_slice(cx, &messages[0].message, &mut slice);
-                messages.iter().for_each(|queued| self.deliver_queued(cx, queued, &slice));
+                for queued in messages.iter() {
+                    self.deliver_queued(cx, queued, &slice);
+                }
             }
             self.broadcasts = broadcasts;
             self.finish_batch(cx);
         }
-        let rest = self.broadcasts.unparked.len().saturating_sub(UNPARKED_MAX);
-        for id in self.broadcasts.unparked.split_off(rest) {
+
+        let sessions_left = self.broadcasts.unparked.len().saturating_sub(UNPARKED_MAX);
+        for id in self.broadcasts.unparked.split_off(sessions_left) {
             cx.post(self.worker, SessionEvent::Resume(id));
         }
+
         self.broadcasts.unconfirmed = 0;
-        if !self.broadcasts.is_empty() || rest > 0 {
+        if !self.broadcasts.is_empty() || sessions_left > 0 {
             cx.sink.flush();
             let workers = cx.shared.workers.load(Ordering::Relaxed);
             self.broadcasts.unconfirmed = workers;
@@ -98,29 +106,36 @@ impl BrokerHandle {
                 .connections
                 .get(member.conn)
                 .and_then(|connection| connection.subscription(member.number));
-            matches!(active.map(|active| &active.target), Some(RouteTarget::Member { member: now, .. }) if now == member)
+            let target = active.map(|active| &active.target);
+            matches!(target, Some(RouteTarget::Member { member: current, .. }) if current == member)
         };
-        let current = |chosen: &ChosenMember| {
+
+        let current_target = |chosen: &ChosenMember| {
             if is_present(&chosen.member) {
                 return Some(target_of(&chosen.member));
             }
+
+            // The search for a replacement starts at the group's next position and wraps around.
             let group = chosen.route.groups.get(chosen.group)?;
             let first = group.next_position() % group.members.len();
             let (before, after) = group.members.split_at(first);
             let other = cx.shared.member_limits.choose(|is_below_limit| {
                 after.iter().chain(before).find(|&member| {
-                    let is_own = member.no_local && queued.message.publisher == Some(member.conn);
-                    !is_own && is_below_limit(member) && is_present(member)
+                    let is_excluded =
+                        member.no_local && queued.message.publisher == Some(member.conn);
+                    !is_excluded && is_below_limit(member) && is_present(member)
                 })
             });
             other.map(target_of)
         };
-        let live = queued.members.iter().filter_map(current).collect();
+
+        let live = queued.members.iter().filter_map(current_target).collect();
         Route { live, epoch: cx.shared.router.epoch().into(), ..Route::default() }
     }
 
     /// Removes the subscriptions of a slice that have ended or are not permitted.
     fn update_slice(&self, cx: &RequestContext<'_>, message: &Message, slice: &mut Route) {
+        // A message that is addressed to a queue has no subscriptions.
         let Some(subject) = message.subject() else { return };
         cx.shared.authorizer.filter_route(subject, slice);
         if slice.epoch() != cx.shared.router.epoch() {
@@ -138,6 +153,7 @@ impl BrokerHandle {
         if self.broadcasts.is_empty() && !batch.tickets.is_empty() {
             self.start_barrier(cx, None);
         }
+
         let mut state = self.broker.lock();
         for QueuedMessage { position, bytes, .. } in &batch.messages {
             state.commits.release(position.log, position.offset);
@@ -145,7 +161,10 @@ impl BrokerHandle {
         }
         self.broadcasts.unparked.extend(state.sessions.take_parked());
         drop(state);
-        batch.tickets.into_iter().for_each(|ticket| self.return_ticket(cx, ticket));
+
+        for ticket in batch.tickets {
+            self.return_ticket(cx, ticket);
+        }
         for barrier in batch.barriers {
             cx.post(self.worker, BroadcastEvent::Barrier(barrier));
         }
@@ -166,6 +185,7 @@ fn retain_subscribed(
         target.own.take_if(|own| !retain_numbers(own, is_kept));
         retain_numbers(&mut target.matched, is_kept)
     });
+
     slice.sessions.retain_mut(|(id, numbers)| {
         let Some(session) = sessions.get(*id) else { return false };
         let filter_of =
@@ -181,5 +201,7 @@ fn retain_numbers(numbers: &mut Matched, is_kept: impl Fn(u32) -> bool) -> bool 
         return is_kept(*number);
     }
     let kept = numbers.as_slice().iter().copied().filter(|number| is_kept(*number));
-    matched(kept).map(|kept| *numbers = kept).is_some()
+    let Some(kept) = matched(kept) else { return false };
+    *numbers = kept;
+    true
 }

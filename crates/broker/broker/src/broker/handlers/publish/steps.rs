@@ -80,10 +80,15 @@ impl BrokerHandle {
         routed: RoutedPublish,
         options: PublishOptions,
     ) {
+        // The batch has earlier messages, which must be written first.
         self.submit_batch(cx.sink);
-        if let Some(reply_to) = routed.reply_to.filter(|_| has_copies(&routed, &options)) {
+        if let Some(reply_to) = routed.reply_to
+            && has_copies(&routed, &options)
+        {
             return self.persist_with_copies(cx, reply_to, routed, options);
         }
+
+        // Without a plan, the message has been rejected.
         let Some(plan) = self.plan_write(cx, routed, options) else { return };
         let PlannedWrite { mut pending, mut write, worker, durability } = plan;
         let visibility = durability.visibility;
@@ -93,6 +98,7 @@ impl BrokerHandle {
             }
             return self.finish_unwritten(cx, pending);
         }
+
         if visibility == Visibility::BeforeCommit {
             self.deliver_or_hold(cx, &pending);
             if pending.queues.is_some() && pending.reorder_slot().is_none() {
@@ -101,8 +107,10 @@ impl BrokerHandle {
         }
         if durability.reply == ReplyTime::AfterRouting {
             reply_to_publisher(cx, &pending);
+            // The commit must not cause a second reply.
             pending.reply_to = pending.reply_to.map(|to| ReplyTo::silent(to.conn));
         }
+
         if pending.dead_letter().is_some() {
             self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
         }
@@ -123,27 +131,28 @@ impl BrokerHandle {
     ) {
         let reply_to = routed.reply_to;
         let can_wait = routed.is_persistent() || options.scheduled().is_some();
-        if !can_wait && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
-            let chained_routes = &routed.chained_routes[..];
-            let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
-            // The publisher gets no error if a subscriber has the message, but its queues do not.
-            let is_told = matched == 0 && reply_to.is_some_and(|to| to.request_id.is_some());
-            let kind = if is_told { DropKind::Rejected } else { DropKind::RejectedSilently };
-            let site = DropSite::Address(&routed.message.address);
-            count_drops(cx, kind, 1, site, &rejection.to_string());
-            if let Some(source) = options.due {
-                return cx.submit_detached(vec![source.remove_op()], WriteMode::Memory);
-            }
-            if matched == 0 {
-                return if let Some(reply_to) = reply_to {
-                    cx.reject(reply_to, rejection)
-                };
-            }
-            if let Some(reply_to) = reply_to {
-                cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
-            }
+        if can_wait || shared_route(&routed.route, &routed.chained_routes).stream.is_some() {
+            self.block_or_reject(cx, reply_to, &routed.message, options, rejection);
             return;
         }
-        self.block_or_reject(cx, reply_to, &routed.message, options, rejection);
+
+        let chained_routes = &routed.chained_routes[..];
+        let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
+
+        // The publisher gets no error if a subscriber has the message, but its queues do not.
+        let is_told = matched == 0 && reply_to.is_some_and(|to| to.request_id.is_some());
+        let kind = if is_told { DropKind::Rejected } else { DropKind::RejectedSilently };
+        let site = DropSite::Address(&routed.message.address);
+        count_drops(cx, kind, 1, site, &rejection.to_string());
+
+        if let Some(source) = options.due {
+            cx.submit_detached(vec![source.remove_op()], WriteMode::Memory);
+        } else if let Some(reply_to) = reply_to {
+            if matched == 0 {
+                cx.reject(reply_to, rejection);
+            } else {
+                cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
+            }
+        }
     }
 }

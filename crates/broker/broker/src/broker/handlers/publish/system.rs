@@ -28,7 +28,8 @@ impl Broker {
         let mut handle = self.new_handle(0);
         let mut sink = NullSink;
         let mut cx = RequestContext::new(now, &mut sink, &self.shared, 0);
-        while handle.write_client_events(&mut cx, true) {}
+        let is_last = true;
+        while handle.write_client_events(&mut cx, is_last) {}
     }
 }
 
@@ -47,10 +48,14 @@ impl BrokerHandle {
         if events.is_empty() {
             return false;
         }
+
         let mut write = WriteBuilder::new(None, WriteMode::Durable);
         let mut planned = 0;
         for WaitingEvent { event, row, .. } in &events {
-            let result = event.as_ref().map_or(Ok(()), |it| self.plan_event(cx, &mut write, it));
+            let result = match event {
+                Some(event) => self.plan_event(cx, &mut write, event),
+                None => Ok(()),
+            };
             // The write has reached its limit of queue references.
             if result.is_err() && planned > 0 {
                 break;
@@ -58,6 +63,7 @@ impl BrokerHandle {
             write.ops.extend(row.clone());
             planned += 1;
         }
+
         cx.shared.presence.put_back(events.split_off(planned));
         write.effect = WriteEffect::ClientEvents(events);
         write.submit(cx.shared, cx.shared.default_worker());
@@ -72,7 +78,10 @@ impl BrokerHandle {
         event: &ClientEvent,
     ) -> Result<(), RequestError> {
         let mut protocols = cx.shared.protocols.0.iter();
-        let Some(publish) = protocols.find_map(|it| it.client_event(event)) else { return Ok(()) };
+        let Some(publish) = protocols.find_map(|protocol| protocol.client_event(event)) else {
+            return Ok(());
+        };
+
         let mut message = Message::new(publish.to, publish.record, None);
         let route = self.route(cx, &message.address);
         let (queues, chained_routes) = resolve_header_bindings(&route, &[], Some(&message.record));
@@ -80,16 +89,16 @@ impl BrokerHandle {
             select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
         });
         // A queue that cannot take the event must not keep it out of the stream.
-        let message = Arc::new(message);
         let targets = targets.unwrap_or_default();
         let routed = RoutedPublish {
             reply_to: None,
-            message,
+            message: Arc::new(message),
             route,
             targets,
             chained_routes,
             dead_letter: None,
         };
+
         let log = Some(cx.shared.default_stream.logs[0]);
         let pending = self.plan_message(cx, write, routed, log, &PublishOptions::default())?;
         write.push_publish(pending);
@@ -108,10 +117,12 @@ impl BrokerHandle {
             presence.put_back(events);
             return presence.end_write();
         }
+
         let stored = events.iter().filter(|waiting| waiting.event.is_some()).count();
         add(&cx.shared.counters.client_events, stored);
         presence.end_write();
-        self.write_client_events(cx, false);
+        let is_last = false;
+        self.write_client_events(cx, is_last);
     }
 
     /// Publishes the messages that other messages have caused: certificates and dead letters.
@@ -131,7 +142,7 @@ impl BrokerHandle {
         let protocols = &self.broker.shared.protocols.0;
         let retained = &self.broker.shared.retained;
         let birth = Message::new(Address::shared(birth.clone()), Record::default(), None);
-        let address = protocols.iter().find_map(|it| it.birth_certificate(&birth))?.to;
+        let address = protocols.iter().find_map(|protocol| protocol.birth_certificate(&birth))?.to;
         let Address::Subject(exchange, subject) = address else { return None };
         let page =
             retained.page(&exchange, &Filter::literal(&subject), u64::MAX, None, 1, usize::MAX);
@@ -141,9 +152,15 @@ impl BrokerHandle {
     /// Retains a client's Sparkplug birth under the subject of its certificate.
     #[cold]
     fn publish_certificate(&mut self, cx: &mut RequestContext<'_>, birth: &Message) {
-        let Some(conn) = birth.publisher.filter(|_| cx.shared.shards.is_home()) else { return };
+        // A message of the server has no publisher, and gets no certificate.
+        let Some(conn) = birth.publisher else { return };
+        if !cx.shared.shards.is_home() {
+            return;
+        }
+
         let mut protocols = cx.shared.protocols.0.iter();
-        let Some(certificate) = protocols.find_map(|it| it.birth_certificate(birth)) else {
+        let Some(certificate) = protocols.find_map(|protocol| protocol.birth_certificate(birth))
+        else {
             return;
         };
         let principal = cx.shared.authorizer.principal(conn);

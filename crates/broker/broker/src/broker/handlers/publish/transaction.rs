@@ -31,9 +31,15 @@ use crate::streams::transactions::{WithheldLog, cursor_op, stored_cursors};
 
 /// Maximum number of rows of a decision that can use the reserve of a full disk. An abort has one.
 const RESERVE_ROWS_MAX: usize = 32;
+/// The size with which a marker wakes readers. It can make any number of bytes readable.
+const MARKER_READABLE_BYTES: usize = 1 << 30;
 
 /// The transaction of a batch, and its stream and partition.
-pub(super) type TransactionTarget = (AppendTransaction, StreamRef, u32);
+pub(super) struct TransactionTarget {
+    pub(super) transaction: AppendTransaction,
+    pub(super) stream: StreamRef,
+    pub(super) partition: u32,
+}
 
 impl BrokerHandle {
     /// Handles the completed write of a transactional batch or of a marker.
@@ -48,7 +54,9 @@ impl BrokerHandle {
         if let Some(last) = stored {
             state.delivery_handler().on_committed(cx, pending.log, last);
         }
+
         if let AppendRole::Marker(producer_id) = pending.role {
+            // A log that has been deleted needs no marker.
             let is_done = matches!(pending.result, Ok(_) | Err(SubmitError::NoLog(_)));
             state.transaction_handler().on_marker_written(
                 cx,
@@ -56,6 +64,7 @@ impl BrokerHandle {
                 is_done.then_some(pending.log),
             );
         } else if let Some(withheld) = state.transactions.logs.get_mut(&pending.log) {
+            debug_assert!(withheld.in_flight > 0, "a batch is counted when it is submitted");
             withheld.in_flight -= 1;
             withheld.has_cursor |= pending.result.is_ok();
             if let Some(last) = stored {
@@ -64,10 +73,13 @@ impl BrokerHandle {
         }
         state.transaction_handler().schedule_release(cx, pending.log);
         drop(state);
+
         if stored.is_some() {
-            // A marker can make any number of bytes readable.
-            let bytes =
-                if pending.role == AppendRole::Withheld { pending.batch.len() } else { 1 << 30 };
+            let bytes = if pending.role == AppendRole::Withheld {
+                pending.batch.len()
+            } else {
+                MARKER_READABLE_BYTES
+            };
             self.read_handler().wake_readers(cx, pending.log, bytes);
         }
     }
@@ -92,30 +104,37 @@ impl TransactionHandler<'_> {
             add(&cx.counters().publishes_rejected, 1);
             return cx.reply(pending.reply_to, *reply);
         }
+
         let subject = &pending.subject;
         let logs = self.transactions.producers.entry(producer.id).or_default();
         logs.entry(log).or_insert_with(|| subject.clone());
+        // A log with a relay stands for a partition on another shard.
         if self.relays.ends.contains_key(&log) {
             let PendingAppend { reply_to, subject, batch, .. } = pending;
             let append = RemoteAppend { reply_to, log, subject, batch, producer: *producer };
             return self.append_remotely(cx, append);
         }
+
         if !self.transactions.logs.contains_key(&log) {
             let handled = self.commits.handled(cx.engine(), log);
-            self.withhold(log, subject.clone(), handled..handled, false);
+            let has_cursor = false;
+            self.withhold(log, subject.clone(), handled..handled, has_cursor);
         }
+
         let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
         let pending = PendingAppend { role: AppendRole::Withheld, ..pending };
+        // No record gets a queue reference before its release, so the range is empty.
         write.push_batch(cx, pending, 0..0, Some(placement));
         if let Some(withheld) = self.transactions.logs.get_mut(&log) {
             withheld.in_flight += 1;
-            write.ops.extend(
-                (!withheld.has_cursor).then(|| cursor_op(log, Some(withheld.offsets.start))),
-            );
+            if !withheld.has_cursor {
+                write.ops.push(cursor_op(log, Some(withheld.offsets.start)));
+            }
         }
         write.submit(cx.shared, cx.worker_of(log));
     }
 
+    /// Checks that the stream and the coordinator accept a batch. The error is the reply to send.
     fn admit_batch(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -124,18 +143,23 @@ impl TransactionHandler<'_> {
         producer: &Producer,
     ) -> Result<(), Box<Reply>> {
         let invalid = |reason| Reply::Error(RequestError::InvalidRecord(reason));
-        let (transaction, stream, partition) =
+        let TransactionTarget { transaction, stream, partition } =
             target.ok_or_else(|| invalid("a transactional batch needs a transactional id"))?;
         let stream = stream_name(self.catalog, &stream).and_then(|name| self.catalog.stream(name));
-        let name = &stream.filter(|stream| supports_transactions(stream)).ok_or_else(|| invalid(
-            "transactions need a stream without a subject transform, a limit on the number of records, discard=new or retention by consumption"
-        ))?.name.clone();
+        let Some(stream) = stream.filter(|stream| supports_transactions(stream)) else {
+            return Err(Box::new(invalid(
+                "transactions need a stream without a subject transform, a limit on the number of \
+                 records, discard=new or retention by consumption",
+            )));
+        };
+        let name = stream.name.clone();
+
         let available = self.admission().available_memory(cx, reply_to.conn);
         self.coordinators.set_available_memory(available);
         let part = TransactionPart {
             producer_id: producer.id,
             epoch: producer.epoch,
-            stream: name,
+            stream: &name,
             partition,
         };
         self.coordinators.admit_batch(cx, self.timers, &transaction, part)
@@ -167,6 +191,8 @@ impl TransactionHandler<'_> {
         if !is_ready {
             return self.transactions.failed.push(*end);
         }
+
+        // The decision is not stored yet. The result of its write leads here again.
         if !end.ops.is_empty() {
             // An open transaction stops retention, so it must be able to end while the disk is full.
             let uses_reserve = end.ops.len() <= RESERVE_ROWS_MAX
@@ -177,26 +203,16 @@ impl TransactionHandler<'_> {
                 if result.is_ok() {
                     end.ops.clear();
                 }
-                CoordinatorEvent::End(end, result.is_ok())
+                CoordinatorEvent::End { end, is_ready: result.is_ok() }
             });
         }
+
         let Some(logs) = self.transactions.producers.get(&end.producer_id) else {
-            if let Some(name) =
-                self.coordinators.changelog_of(&end).filter(|_| !end.records.is_empty())
-            {
-                self.append_changes(cx, None, name.as_bytes(), &end.records);
-            }
-            let counters = cx.counters();
-            add(
-                if end.is_commit {
-                    &counters.transactions_committed
-                } else {
-                    &counters.transactions_aborted
-                },
-                1,
-            );
-            return self.coordinators.on_transaction_ended(cx, self.timers, &end);
+            // No log is left that needs a marker.
+            self.complete_transaction(cx, &end);
+            return;
         };
+
         let id = end.producer_id;
         let epoch = end.epoch;
         let kind = if end.is_commit { BatchKind::Commit } else { BatchKind::Abort };
@@ -221,7 +237,24 @@ impl TransactionHandler<'_> {
         self.transactions.ending.insert(id, (*end, writes));
     }
 
+    /// Reports a transaction whose decision and markers are stored to its coordinator.
+    fn complete_transaction(&mut self, cx: &mut RequestContext<'_>, end: &PendingEnd) {
+        if let Some(name) = self.coordinators.changelog_of(end)
+            && !end.records.is_empty()
+        {
+            self.append_changes(cx, None, name.as_bytes(), &end.records);
+        }
+
+        if end.is_commit {
+            add(&cx.counters().transactions_committed, 1);
+        } else {
+            add(&cx.counters().transactions_aborted, 1);
+        }
+        self.coordinators.on_transaction_ended(cx, self.timers, end);
+    }
+
     /// Counts the completed write of a marker. `done` is its log, unless the write has failed.
+    /// The result is ignored unless the producer's transaction is ending.
     pub(crate) fn on_marker_written(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -234,7 +267,9 @@ impl TransactionHandler<'_> {
             logs.remove(&log);
         }
         let is_complete = logs.is_empty();
+
         let Some((_, writes)) = transactions.ending.get_mut(&producer_id) else { return };
+        debug_assert!(*writes > 0, "the entry is removed with the result of its last marker");
         *writes -= 1;
         if *writes == 0
             && let Some((end, _)) = transactions.ending.remove(&producer_id)
@@ -249,7 +284,8 @@ impl TransactionHandler<'_> {
     /// Repeats the ends and the releases that have failed. It is called once per maintenance tick.
     pub(crate) fn retry_transactions(&mut self, cx: &mut RequestContext<'_>) {
         for end in std::mem::take(&mut self.transactions.failed) {
-            self.end_transaction(cx, Box::new(end), true);
+            let is_ready = true;
+            self.end_transaction(cx, Box::new(end), is_ready);
         }
         for log in self.transactions.logs.keys().copied().collect::<Vec<_>>() {
             self.schedule_release(cx, log);
@@ -260,26 +296,30 @@ impl TransactionHandler<'_> {
     /// first maintenance tick continues the releases.
     pub(crate) fn restore_transactions(&mut self, cx: &RequestContext<'_>) {
         let cursors = stored_cursors(cx.engine());
-        let has_cursor =
+        let has_withheld =
             |stream: &&Stream| stream.logs.iter().any(|log| cursors.contains_key(&LogId(*log)));
         let streams: Vec<Stream> = match cursors.is_empty() {
             true => Vec::new(),
-            false => self.catalog.streams().filter(has_cursor).cloned().collect(),
+            false => self.catalog.streams().filter(has_withheld).cloned().collect(),
         };
+
         for stream in streams {
             let subject = subject_of_stream(&stream.name, Some(&stream)).unwrap_or_default();
             for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
                 let (Some(&first), Some(bounds)) = (cursors.get(&log), cx.engine().bounds(log))
                 else {
+                    // The partition has no withheld records, or is not stored here.
                     continue;
                 };
                 let end = bounds.end + bounds.unstable;
                 self.commits.advance(log, end.saturating_sub(1));
-                self.withhold(log, subject.clone(), first..end.max(first), true);
-                let open = cx.engine().producers(log).into_iter();
-                for ProducerStatus { id, epoch, .. } in
-                    open.filter(|producer| producer.transaction_start.is_some())
-                {
+                let has_cursor = true;
+                self.withhold(log, subject.clone(), first..end.max(first), has_cursor);
+
+                let producers = cx.engine().producers(log).into_iter();
+                let in_transaction =
+                    producers.filter(|producer| producer.transaction_start.is_some());
+                for ProducerStatus { id, epoch, .. } in in_transaction {
                     self.transactions.producers.entry(id).or_default().insert(log, subject.clone());
                     let part =
                         TransactionPart { producer_id: id, epoch, stream: &stream.name, partition };
@@ -287,14 +327,21 @@ impl TransactionHandler<'_> {
                 }
             }
         }
+
         self.coordinators.start(cx.now.instant, self.timers);
     }
 
     /// Schedules the next step of a log's release, or stops withholding if no record is left.
     fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
-        let withheld = self.transactions.logs.get_mut(&log);
-        let Some(withheld) = withheld.filter(|withheld| !withheld.is_releasing) else { return };
+        // The log of a marker need not have withheld records.
+        let Some(withheld) = self.transactions.logs.get_mut(&log) else { return };
+        if withheld.is_releasing {
+            // `finish_release` schedules the next step.
+            return;
+        }
+
         let first = withheld.offsets.start;
+        // The records below this offset belong to no open transaction. A deleted log has none.
         let stable = cx.engine().bounds(log).map(|bounds| bounds.end);
         if !withheld.offsets.is_empty()
             && let Some(stable) = stable
@@ -312,10 +359,12 @@ impl TransactionHandler<'_> {
                      the transactional records at these offsets, even if they were committed"
                 );
             }
+
             self.transactions.logs.remove(&log);
             cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
             self.commits.release(log, first);
             self.commits.set_unordered(log, self.commits.end(log));
+            // A move of the partition waits until no record is withheld.
             if cx.shared.shards.seals.is_paused(log) {
                 cx.post(cx.worker, MoveEvent::Advance(log));
             }
@@ -330,11 +379,16 @@ impl TransactionHandler<'_> {
 
     /// Ends a step that has released the records below `next`.
     pub(super) fn finish_release(&mut self, cx: &RequestContext<'_>, log: LogId, next: u64) {
-        let Some(withheld) = self.transactions.logs.get_mut(&log) else { return };
+        let Some(withheld) = self.transactions.logs.get_mut(&log) else {
+            debug_assert!(false, "a log stays withheld while a step of its release runs");
+            return;
+        };
+
         withheld.is_releasing = false;
         self.commits.release(log, withheld.offsets.start);
         withheld.offsets.start = withheld.offsets.start.max(next);
         self.commits.hold(log, withheld.offsets.start);
+
         if !withheld.offsets.is_empty() || withheld.in_flight > 0 {
             cx.submit_detached(
                 vec![cursor_op(log, Some(withheld.offsets.start))],

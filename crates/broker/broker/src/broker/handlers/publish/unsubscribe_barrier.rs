@@ -19,6 +19,8 @@ use crate::request_context::RequestContext;
 use crate::routing::large::Subscriber;
 
 const ROUNDS: usize = 3;
+/// The round in which held messages are forwarded. The barrier waits behind no queue in it.
+const FORWARDING_ROUND: usize = 1;
 /// The consecutive visits to a worker per round. Each follows the events that the worker had
 /// posted to itself before the previous one.
 const VISITS: usize = 2;
@@ -48,6 +50,7 @@ impl BrokerHandle {
 
     #[cold]
     fn execute_delayed_unsubscribe(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        // The delayed requests can all belong to other connections.
         let Some((reply_to, number)) = self.unsubscribing.remove(&conn) else { return };
         let mut state = self.broker.lock();
         let before = state.admission().memory.total(cx);
@@ -72,6 +75,7 @@ impl BrokerHandle {
         let workers = cx.shared.workers.load(Ordering::Relaxed);
         let per_round = VISITS * usize::from(workers);
         let Barrier { subscription, visits } = barrier;
+
         if visits >= ROUNDS * per_round {
             if let Some((conn, number)) = subscription
                 && self.unsubscribing.get(&conn).is_some_and(|(_, delayed)| *delayed == number)
@@ -79,14 +83,19 @@ impl BrokerHandle {
                 cx.requester = Some(conn);
                 self.finish_unsubscribe(cx, conn);
             }
-            return charge(cx, BARRIER_BYTES, 0);
+            charge(cx, BARRIER_BYTES, 0);
+            return;
         }
+
         let next = Barrier { subscription, visits: visits + 1 };
-        let may_wait = visits.is_multiple_of(VISITS) && visits / per_round != 1;
+        let is_first_visit = visits.is_multiple_of(VISITS);
+        let may_wait = is_first_visit && visits / per_round != FORWARDING_ROUND;
         if may_wait && subscription.is_some_and(|(conn, _)| self.has_queued_for(conn)) {
             return self.broadcasts.keep_barrier(next);
         }
+
         let worker = match subscription {
+            // The barrier ends on the worker that keeps the request.
             Some((conn, _)) if next.visits == ROUNDS * per_round => conn.worker,
             _ => u16::try_from(next.visits % per_round / VISITS).unwrap_or(0),
         };

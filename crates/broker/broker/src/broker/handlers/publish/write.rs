@@ -40,19 +40,22 @@ impl WriteBuilder {
     /// Submits the write. The `earlier` events are handled just before its result.
     fn submit_after(self, shared: &SharedState, worker: u16, earlier: Vec<OrderEvent>) {
         add(&shared.counters.stored, self.stored);
+
         // Only an atomic publish can have records for several workers.
         let mut workers = Vec::new();
         if matches!(self.effect, WriteEffect::Atomic(_)) {
             let logs = self.records.iter().map(|record| record.commit.log());
             workers.extend(logs.map(|log| self.worker_of(shared, log, worker)));
         }
-        let sender = (!earlier.is_empty() || !workers.is_empty())
-            .then(|| (shared.events.clone(), shared.default_worker()));
+        let posts_events = !earlier.is_empty() || !workers.is_empty();
+        let sender = posts_events.then(|| (shared.events.clone(), shared.default_worker()));
+
         let mut write = Box::new(PendingWrite::new(self.records, self.effect));
         // The engine calls this in commit order, so each worker gets its records in that order.
         let complete = move |result: Result<Committed, SubmitError>| {
             write.complete(result);
             let Some((sender, default_worker)) = sender else { return EventKind::Written(write) };
+
             // Each message is an event of its own, so that a worker can write its output in between.
             for event in earlier {
                 sender.post(default_worker, BrokerEvent(event.into()));
@@ -65,6 +68,7 @@ impl WriteBuilder {
             }
             EventKind::Written(write)
         };
+
         if self.ops.is_empty() {
             shared.post(worker, complete(Ok(Committed::default())));
         } else {
@@ -83,6 +87,7 @@ impl BrokerHandle {
         worker: u16,
     ) {
         let Some(conn) = publisher else { return write.submit(cx.shared, worker) };
+
         let mut records = std::mem::take(&mut write.records);
         let mut earlier = Vec::new();
         let mut has_ticket = false;
@@ -90,27 +95,32 @@ impl BrokerHandle {
         // Adjacent records of one log are delivered in order, so the last one has their ticket.
         for run in records.chunk_by_mut(|one, next| one.commit.log() == next.commit.log()) {
             let mut batches = run.iter_mut().filter_map(|record| record.commit.as_publishes());
-            let last = batches.rfind(|one| {
-                one.visibility == Visibility::AtCommit
-                    && one.publishes[0].message.subject().is_some()
+            let last = batches.rfind(|batch| {
+                batch.visibility == Visibility::AtCommit
+                    && batch.publishes[0].message.subject().is_some()
             });
+            // Only a message that can reach subscribers at its commit needs a ticket.
             let Some(last) = last else { continue };
-            let delivering = write.worker_of(cx.shared, last.log, worker);
-            let (ticket, held) =
-                self.order.begin_write(conn, delivering == cx.shared.default_worker());
+
+            let delivering_worker = write.worker_of(cx.shared, last.log, worker);
+            let is_default_worker = delivering_worker == cx.shared.default_worker();
+            let (ticket, held) = self.order.begin_write(conn, is_default_worker);
             last.tickets.push(ticket);
             if last.publishes[0].reply_to.is_none() {
                 last.publishes[0].extras_mut().caused_by = Some(conn);
             }
             earlier.extend(held.into_iter().map(OrderEvent::Deliver));
             has_ticket = true;
-            changes_worker |= delivering != cx.worker;
+            changes_worker |= delivering_worker != cx.worker;
         }
         write.records = records;
+
         if has_ticket {
             self.limit_publisher(cx, conn);
         }
         if changes_worker {
+            // The deliveries of the other worker must not overtake those that this one has
+            // buffered.
             cx.sink.flush();
         }
         write.submit_after(cx.shared, worker, earlier);

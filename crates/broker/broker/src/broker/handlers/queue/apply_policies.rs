@@ -1,6 +1,7 @@
 //! Gives queues and exchanges the options that the tenant's policies define (ADR 82).
 
 use broker_api::{Declare, ExchangeDeclaration, ExchangeOptions, QueueDeclaration, QueueOptions};
+use model::record::Exchange;
 use security::Action;
 use storage::Op;
 
@@ -22,9 +23,10 @@ impl TopologyHandler<'_> {
         effective: &QueueDeclaration,
     ) -> Vec<Op> {
         let retention = |options: &QueueOptions| (options.max_age_ms, options.max_bytes);
-        let before = self.queues.get(id).map(|queue| retention(queue.declaration.options()));
+        let old_retention = self.queues.get(id).map(|queue| retention(queue.declaration.options()));
         let kept_ttl = self.queues.keep_ttl(cx, id, effective.options().message_ttl_ms);
         self.queues.set_effective(cx, self.timers, id, effective.options.clone());
+
         let options = effective.options();
         if let Some(declared) = self.queues.get(id).map(|queue| queue.declared())
             && options.dead_letter.is_some()
@@ -33,9 +35,11 @@ impl TopologyHandler<'_> {
                 self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declared);
             self.queues.set_creators(id, creators);
         }
-        match options.is_stream && before.is_some_and(|before| before != retention(options)) {
-            true => self.stream_handler().apply_stream_limits(cx, &effective.name, options),
-            false => kept_ttl.into_iter().collect(),
+
+        if options.is_stream && old_retention.is_some_and(|old| old != retention(options)) {
+            self.stream_handler().apply_stream_limits(cx, &effective.name, options)
+        } else {
+            kept_ttl.into_iter().collect()
         }
     }
 }
@@ -51,35 +55,57 @@ impl QueueHandler<'_> {
         let protocols = &cx.shared.protocols.0;
         let id = exchange_named(&declared.name);
         let mut options = self.policies.exchange(protocols, declared).options().clone();
-        let is_denied = |is_declared: bool, route: ExchangeOptions| {
-            let author = || {
-                let applied =
-                    self.policies.apply(protocols, &Declare::Exchange(declared.clone()))?;
-                Some(RouteKey::policy(&applied.policy?))
-            };
-            let key = is_declared.then(|| RouteKey::exchange(&declared.name)).or_else(author);
-            let Some(creator) = key.and_then(|key| self.creators.get(&key)) else { return false };
-            let permissions = creator.permissions(&cx.shared.authorizer);
-            let checked = implicit_bindings(&id, &route).iter().try_for_each(|binding| {
-                check_exchange(&permissions, Action::Consume, &binding.source, &binding.filter)?;
-                check_exchange(&permissions, Action::Publish, &binding.target, &binding.filter)
-            });
-            let Err(denied_action) = checked else { return false };
-            tracing::warn!(
-                exchange = ?declared.name,
-                "suspending a route of an exchange: its creator is denied {denied_action}"
-            );
-            cx.deny_principal(&creator.principal, None, denied_action);
-            true
-        };
-        options.alternate.take_if(|alternate| {
+
+        if let Some(alternate) = &options.alternate {
             let route = ExchangeOptions { alternate: Some(alternate.clone()), ..<_>::default() };
-            is_denied(declared.options().alternate.is_some(), route)
-        });
-        options.shared.take_if(|shared| {
+            let is_declared = declared.options().alternate.is_some();
+            if !self.authorize_exchange_route(cx, &id, declared, &route, is_declared) {
+                options.alternate = None;
+            }
+        }
+        if let Some(shared) = &options.shared {
             let route = ExchangeOptions { shared: Some(shared.clone()), ..<_>::default() };
-            is_denied(declared.options().shared.is_some(), route)
-        });
+            let is_declared = declared.options().shared.is_some();
+            if !self.authorize_exchange_route(cx, &id, declared, &route, is_declared) {
+                options.shared = None;
+            }
+        }
+
         cx.shared.router.update(|router| router.set_exchange_options(&id, &options));
+    }
+
+    /// Returns `false`, and reports the denial, if the creator of a route is denied it. The route
+    /// comes from the declaration of the exchange if `is_declared`, and otherwise from a policy.
+    fn authorize_exchange_route(
+        &self,
+        cx: &RequestContext<'_>,
+        id: &Exchange,
+        declared: &ExchangeDeclaration,
+        route: &ExchangeOptions,
+        is_declared: bool,
+    ) -> bool {
+        let key = if is_declared {
+            RouteKey::exchange(&declared.name)
+        } else {
+            let declare = Declare::Exchange(declared.clone());
+            let applied = self.policies.apply(&cx.shared.protocols.0, &declare);
+            let Some(policy) = applied.and_then(|applied| applied.policy) else { return true };
+            RouteKey::policy(&policy)
+        };
+        let Some(creator) = self.creators.get(&key) else { return true };
+
+        let permissions = creator.permissions(&cx.shared.authorizer);
+        let checked = implicit_bindings(id, route).iter().try_for_each(|binding| {
+            check_exchange(&permissions, Action::Consume, &binding.source, &binding.filter)?;
+            check_exchange(&permissions, Action::Publish, &binding.target, &binding.filter)
+        });
+        let Err(denied_action) = checked else { return true };
+
+        tracing::warn!(
+            exchange = ?declared.name,
+            "suspending a route of an exchange: its creator is denied {denied_action}"
+        );
+        cx.deny_principal(&creator.principal, None, denied_action);
+        false
     }
 }

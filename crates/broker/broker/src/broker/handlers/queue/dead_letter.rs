@@ -8,9 +8,10 @@
 //! A copy that would return to a queue where it has already died is discarded, unless a consumer
 //! has rejected it since. Otherwise it would cycle forever.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use broker_api::{DeadLetter, Message};
+use broker_api::{DeadLetter, Message, RequestError};
 use bytes::Bytes;
 use model::record::{Address, DEATHS_MAX, DeadLetterReason, Death, Record};
 use model::render;
@@ -22,12 +23,14 @@ use crate::broker::handlers::publish::persist::can_be_stored;
 use crate::broker::handlers::publish::route::{RoutedPublish, resolve_header_bindings};
 use crate::broker::handlers::queue::select_queues;
 use crate::context::EventContext;
+use crate::context::ids::QueueId;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::pending::{PendingPublish, PublishOptions, QueueOrder};
 use crate::publish::reorder::Publisher;
 use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
+use crate::queues::dispatch::QueueTargets;
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers, shared_route};
@@ -54,10 +57,12 @@ impl BrokerHandle {
             let Some(dead) = next else { return };
             self.dead_letter_queue_entry(cx, dead);
         }
+
         cx.deferred.dead_letters = false;
         cx.post(cx.worker, QueueEvent::PublishDeadLetters);
     }
 
+    /// Loads the message of a dropped entry, and publishes its copy or moves it to its stream.
     fn dead_letter_queue_entry(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -72,6 +77,7 @@ impl BrokerHandle {
             // The dead letter can wait for a retry, and its buffer does not count the message.
             dead.entry.evict();
         }
+
         let copy = match read {
             LoadResult::Found(message) => {
                 // The size limits the work of retries, and is unknown for a restored entry.
@@ -84,9 +90,12 @@ impl BrokerHandle {
             LoadResult::Missing => Err("its record is no longer stored"),
             LoadResult::NotResident => return self.broker.lock().queues.load_dead_letter(cx, dead),
         };
+
         // A fixed address replaces all of the original ones.
-        let keeps_key = copy.as_ref().ok().filter(|_| !matches!(dead.to, DeadLetter::To(_)));
-        let extra = keeps_key.map(|copy| extra_addresses_of(cx, copy)).unwrap_or_default();
+        let extra = match &copy {
+            Ok(copy) if !matches!(dead.to, DeadLetter::To(_)) => extra_addresses_of(cx, copy),
+            Ok(_) | Err(_) => Vec::new(),
+        };
         match copy {
             Ok(copy) if !self.authorize_dead_letter(cx, &dead, &copy, &extra) => {
                 let state = &mut *self.broker.lock();
@@ -101,6 +110,7 @@ impl BrokerHandle {
         }
     }
 
+    /// Routes the copy of a dead letter and persists it, or reports to its queue why it cannot.
     fn publish_dead_letter(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -112,36 +122,20 @@ impl BrokerHandle {
         let routing_headers = routing_headers_of(cx, &route, &copy);
         let (mut queues, chained_routes) =
             resolve_header_bindings(&route, &routing_headers, Some(&copy.record));
+
         let stream = &shared_route(&route, &chained_routes).stream;
         let options = PublishOptions::stored();
-        let is_over_quota = stream.as_ref().is_some_and(|stream| {
+        let mut is_over_quota = false;
+        if let Some(stream) = stream {
             self.count_unmeasured(cx, copy.record.size());
-            self.is_over_quota(cx, stream, &options)
-        });
+            is_over_quota = self.is_over_quota(cx, stream, &options);
+        }
         // The other rules of a stream do not apply to dead letters.
         let rules = stream.as_ref().and_then(|stream| stream.record_rules.as_ref());
         let stream_refuses = is_over_quota || rules.is_some_and(|rules| rules.is_copy);
-        let has_queues = !queues.is_empty();
-        let targets = {
-            let state = self.broker.lock();
-            if dead.reason != DeadLetterReason::Rejected {
-                queues.to_mut().retain(|id| {
-                    let name = state.queues.get(*id).map(|queue| &queue.declaration.name);
-                    !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
-                });
-            }
-            let mut targets = select_queues(&state.queues, &state.reorder, cx, &queues, &mut copy);
-            if let Ok(targets) = &mut targets {
-                let budget = cx.shared.resources.budget();
-                targets.must_wait = state.reorder.must_wait(Publisher::Queue(dead.queue), budget);
-                // Unlike a publish, a dead letter can wait for space on a full disk.
-                if !copy.record.is_persistent() {
-                    state.queues.spill(targets);
-                }
-            }
-            targets
-        };
-        let Ok(targets) = targets else {
+
+        let route_has_queues = !queues.is_empty();
+        let Ok(targets) = self.select_dead_letter_queues(cx, &dead, &mut queues, &mut copy) else {
             let state = &mut *self.broker.lock();
             return state.queues.on_dead_letter_failed(
                 cx,
@@ -150,14 +144,16 @@ impl BrokerHandle {
                 &SubmitError::Busy,
             );
         };
+
         // A queue of the route can have been deleted since the routing.
         let has_destination = count_receivers(&route, &chained_routes, targets.accepted.len()) > 0
             || stream.is_some();
         let is_refused = targets.rejected || targets.overflows || !has_destination;
-        let is_cycle = has_queues
+        let is_cycle = route_has_queues
             && queues.is_empty()
             && !has_destination
             && !can_be_stored(&copy.address, shared_route(&route, &chained_routes), None);
+        // The cause is reported only if a destination does not get the copy.
         let cause = if is_over_quota {
             "the destination stream is over a storage quota"
         } else if stream_refuses {
@@ -169,6 +165,7 @@ impl BrokerHandle {
         } else {
             NO_ROUTE
         };
+
         detach(&mut copy);
         let mut routed = RoutedPublish {
             reply_to: None,
@@ -178,6 +175,8 @@ impl BrokerHandle {
             chained_routes,
             dead_letter: None,
         };
+
+        // An at-least-once dead letter is kept until all of its destinations can take it.
         let is_unrouted = match dead.is_kept {
             true => is_refused || stream_refuses || !self.reserve_destinations(&mut routed),
             false => is_cycle || (stream_refuses && routed.targets.accepted.is_empty()),
@@ -186,6 +185,7 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead, cause);
         }
+
         if stream_refuses {
             // The queues still get their copies.
             count_lost_dead_letter(cx, &dead, cause);
@@ -196,13 +196,41 @@ impl BrokerHandle {
         self.persist(cx, routed, options);
     }
 
+    /// Removes the queues from `queues` in which a dead letter would cycle, and selects those of
+    /// the others that accept it.
+    fn select_dead_letter_queues(
+        &self,
+        cx: &RequestContext<'_>,
+        dead: &PendingDeadLetter,
+        queues: &mut Cow<'_, [QueueId]>,
+        copy: &mut Message,
+    ) -> Result<QueueTargets, RequestError> {
+        let state = self.broker.lock();
+        if dead.reason != DeadLetterReason::Rejected {
+            queues.to_mut().retain(|id| {
+                let name = state.queues.get(*id).map(|queue| &queue.declaration.name);
+                !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
+            });
+        }
+
+        let mut targets = select_queues(&state.queues, &state.reorder, cx, queues, copy)?;
+        let budget = cx.shared.resources.budget();
+        targets.must_wait = state.reorder.must_wait(Publisher::Queue(dead.queue), budget);
+        // Unlike a publish, a dead letter can wait for space on a full disk.
+        if !copy.record.is_persistent() {
+            state.queues.spill(&mut targets);
+        }
+        Ok(targets)
+    }
+
     /// Reserves room for an at-least-once dead letter in all of its queues. Returns `false` if one of
     /// them is full, or has been deleted since the routing.
     fn reserve_destinations(&self, routed: &mut RoutedPublish) -> bool {
         let growth: Vec<_> = routed.growth().collect();
         let queues = &mut self.broker.lock().queues;
+        let can_dead_letter = false;
         let has_room = growth.iter().all(|(id, _)| queues.get(*id).is_some())
-            && queues.check_growth(&growth, false).is_ok();
+            && queues.check_growth(&growth, can_dead_letter).is_ok();
         if has_room {
             queues.reserve_room(routed.targets.reservation.get_or_insert_default(), growth);
         }
@@ -221,7 +249,9 @@ impl DeliveryHandler<'_> {
     ) {
         if pending.record.position().is_some() {
             self.queues.end_dead_letter_write(cx, dead, pending.message.record.size());
-            add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
+            if !dead.is_for_stream {
+                add(&cx.shared.counters.dead_lettered, 1);
+            }
             self.queues.reset_backoff(dead.queue);
             self.queues.release(dead.queue, &dead.entry);
         } else if pending.receivers() == 0 && !dead.is_kept {
@@ -293,10 +323,13 @@ fn dead_letter_copy(
     // Dead-lettering removes the publisher's TTL, as in RabbitMQ.
     properties.expires_at_ms = None;
     let lifetime = properties.queue_ttl.take();
-    let known = properties.deaths.iter().position(|d| d.queue == *name && d.reason == reason);
-    let death = match known {
-        Some(at) => {
-            let death = properties.deaths.remove(at);
+
+    // The history has one entry per queue and reason, with the latest one first.
+    let earlier =
+        properties.deaths.iter().position(|death| death.queue == *name && death.reason == reason);
+    let death = match earlier {
+        Some(index) => {
+            let death = properties.deaths.remove(index);
             Death { count: death.count.saturating_add(1), ..death }
         }
         None => Death {
@@ -310,9 +343,10 @@ fn dead_letter_copy(
         },
     };
     properties.deaths.insert(0, death);
-    (properties.deaths.len() <= DEATHS_MAX)
-        .then(|| Message::new(address, record, None))
-        .ok_or("too many queues have dead-lettered it")
+    if properties.deaths.len() > DEATHS_MAX {
+        return Err("too many queues have dead-lettered it");
+    }
+    Ok(Message::new(address, record, None))
 }
 
 /// Returns the dead-letter address of a message that was published to `original`.
@@ -324,8 +358,9 @@ fn dead_letter_address(to: &DeadLetter, original: &Address) -> Option<Address> {
                 Address::Subject(_, subject) => subject.clone(),
                 Address::Queue(name) => render::queue_name::parse(name).ok()?,
             };
-            let hidden = exchange.is_shared() && subject.is_private();
-            Address::Subject(if hidden { private } else { exchange }.clone(), subject)
+            let is_private = exchange.is_shared() && subject.is_private();
+            let destination = if is_private { private } else { exchange };
+            Address::Subject(destination.clone(), subject)
         }
         (DeadLetter::ByName, Address::Queue(name)) => Address::Queue(name.clone()),
         (DeadLetter::ByName, Address::Subject(_, subject)) => {

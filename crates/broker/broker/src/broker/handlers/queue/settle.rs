@@ -21,7 +21,6 @@ impl DeliveryHandler<'_> {
     ) {
         let conn = reply_to.conn;
         let mut touched = Vec::new();
-        let mut unknown = false;
         let mut session_tags = Vec::new();
         let mut returned_tags = Vec::new();
         for tag in settle.tags {
@@ -34,25 +33,29 @@ impl DeliveryHandler<'_> {
                 None => session_tags.push(tag),
             }
         }
+
+        let mut has_settled_all = true;
         if !returned_tags.is_empty() {
-            unknown |=
-                !self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut touched);
+            has_settled_all &=
+                self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut touched);
         }
         if !session_tags.is_empty() {
-            let session = self.connections.session_of(conn);
-            let outcome = settle.outcome;
-            let Self { sessions, timers, connections, commits, .. } = self;
-            unknown |= !session.is_some_and(|id| {
-                let all = sessions.settle(cx, timers, commits, id, &session_tags, outcome);
+            if let Some(id) = self.connections.session_of(conn) {
+                let Self { sessions, timers, connections, commits, .. } = self;
+                has_settled_all &=
+                    sessions.settle(cx, timers, commits, id, &session_tags, settle.outcome);
                 sessions.resume(cx, connections, id);
-                all
-            });
+            } else {
+                has_settled_all = false;
+            }
         }
-        self.after_settle(cx, conn, touched, settle.outcome != Settlement::Ack);
-        if unknown {
-            cx.reject(reply_to, RequestError::NotFound);
-        } else {
+
+        let has_requeued = settle.outcome != Settlement::Ack;
+        self.after_settle(cx, conn, touched, has_requeued);
+        if has_settled_all {
             cx.reply(reply_to, Reply::Done);
+        } else {
+            cx.reject(reply_to, RequestError::NotFound);
         }
     }
 
@@ -118,6 +121,7 @@ impl DeliveryHandler<'_> {
                 self.queues.after_requeue(cx, self.timers, self.connections, queue);
             }
         }
+
         // Freed prefetch capacity can be used by any queue that this connection consumes.
         touched.extend(self.queues.consumers_of(conn).map(|(_, queue)| queue));
         touched.sort_unstable();
@@ -128,6 +132,7 @@ impl DeliveryHandler<'_> {
             let first = next_random(self.random) % touched.len() as u64;
             touched.rotate_left(usize::try_from(first).unwrap_or(0));
         }
+
         for queue in touched {
             self.queues.dispatch(cx, self.timers, self.connections, queue);
         }

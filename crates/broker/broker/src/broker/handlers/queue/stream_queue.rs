@@ -50,6 +50,7 @@ impl StreamHandler<'_> {
         if !queue.durable || queue.exclusive || queue.auto_delete {
             return Err(RequestError::InvalidNumber);
         }
+
         let name = &queue.name;
         let options = queue.options();
         let existing = self.catalog.stream(name);
@@ -68,12 +69,14 @@ impl StreamHandler<'_> {
         {
             return Err(RequestError::Reserved);
         }
+
         if let Some(stream) = existing {
             let max_age_ms = options.max_age_ms.or(stream.retention.max_age_ms);
             let max_bytes = options.max_bytes.or(stream.retention.max_bytes);
             ops.extend(self.set_stream_limits(cx, name, max_age_ms, max_bytes));
             return Ok(());
         }
+
         let max_age_ms = effective.max_age_ms;
         let max_bytes = effective.max_bytes;
         let declaration = StreamDeclaration {
@@ -109,7 +112,9 @@ impl StreamHandler<'_> {
     /// Makes the denies that apply to a message cover the stream that it is about to enter.
     fn remember_inputs(&mut self, cx: &RequestContext<'_>, name: &[u8], message: &Message) {
         let sources = origins::with_inputs_of(self.catalog, name, message);
-        let Some((sources, old)) = sources.zip(self.catalog.stream(name)) else { return };
+        // The sources already cover the message, or the stream has been deleted.
+        let (Some(sources), Some(old)) = (sources, self.catalog.stream(name)) else { return };
+
         let mut stream = old.clone();
         let mut ops = Vec::new();
         Arc::make_mut(&mut stream.options).sources = Some(Box::new(sources));
@@ -119,6 +124,8 @@ impl StreamHandler<'_> {
         cx.reply_after_catalog_change(ops, ReplyTo::NOBODY, Reply::Done);
     }
 
+    /// Changes the limits of a stream, and returns the operations to write. There are none if the
+    /// limits are unchanged or invalid, or if the stream is missing or sealed.
     fn set_stream_limits(
         &mut self,
         cx: &RequestContext<'_>,
@@ -132,6 +139,7 @@ impl StreamHandler<'_> {
         if retention == old.retention || !retention.is_valid() || old.options.sealed {
             return ops;
         }
+
         let stream = Stream { retention, ..old.clone() };
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
         register_capture(cx, &stream);
@@ -183,6 +191,7 @@ impl PermissionHandler<'_> {
         if !queue.options().is_stream || is_stream_queue(&self.broker.lock().catalog, &queue.name) {
             return Ok(());
         }
+
         let exists = self.broker.lock().catalog.stream(&queue.name).is_some();
         let stream = StreamRef::Name(queue.name.clone());
         if !exists {
@@ -236,6 +245,7 @@ impl BrokerHandle {
     ) -> Result<Option<RoutedPublish>, RequestError> {
         let subject = subject_of_stream(name, self.broker.lock().catalog.stream(name));
         let Some(subject) = subject else { return Ok(None) };
+
         let mut route = self.subject_route(cx, &Exchange::SHARED, &subject);
         if route.stream.as_ref().is_none_or(|stream| stream.name != name) {
             // The filters of the stream do not capture the subject of its name.
@@ -248,6 +258,7 @@ impl BrokerHandle {
             route = Arc::new(Route { stream: Some(stream), shared: true, ..receivers });
         }
         let Some(stream) = route.stream.clone() else { return Ok(None) };
+
         self.broker.lock().stream_handler().remember_inputs(cx, name, original);
         let mut record = stream_record(original, cx.now.unix_ms);
         self.apply_record_rules(cx, &stream, &mut record)?;
@@ -256,6 +267,7 @@ impl BrokerHandle {
         if self.is_over_quota(cx, &stream, &PublishOptions::default()) {
             return Err(RequestError::OverQuota);
         }
+
         Ok(Some(RoutedPublish {
             reply_to: None,
             message: Arc::new(Message::new(address, record, original.publisher)),
@@ -279,6 +291,7 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             return state.queues.skip_dead_letter(cx, &mut state.timers, &entry);
         }
+
         // The publisher's order is not tracked here, because it belongs to another worker.
         let mut message = Message::new(message.address.clone(), message.record.clone(), None);
         detach(&mut message);
@@ -291,6 +304,7 @@ impl BrokerHandle {
             Ok(None) => (false, "the stream does not exist".to_owned()),
             Err(error) => (error == RequestError::OverQuota, error.to_string()),
         };
+
         let state = &mut *self.broker.lock();
         if can_wait {
             state.queues.on_dead_letter_unrouted(cx, &mut state.timers, entry, &cause);
@@ -309,6 +323,7 @@ fn stream_record(message: &Message, unix_ms: i64) -> Record {
         properties.expires_at_ms = None;
         properties.queue_ttl = None;
     }
+
     let (exchange, key) = match &message.address {
         Address::Queue(name) => (Some(Bytes::new()), name.clone()),
         Address::Subject(exchange, subject) => (
@@ -316,12 +331,14 @@ fn stream_record(message: &Message, unix_ms: i64) -> Record {
             render::queue_name::to_bytes(subject).unwrap_or_default(),
         ),
     };
+
     record
         .headers
         .retain(|header| header.name != EXCHANGE_HEADER && header.name != ROUTING_KEY_HEADER);
     for (name, value) in [(EXCHANGE_HEADER, exchange), (ROUTING_KEY_HEADER, Some(key))] {
-        let name = Bytes::from_static(name.as_bytes());
-        record.headers.extend(value.map(|value| Header { name, value: Some(value) }));
+        if value.is_some() {
+            record.headers.push(Header { name: Bytes::from_static(name.as_bytes()), value });
+        }
     }
     record
 }

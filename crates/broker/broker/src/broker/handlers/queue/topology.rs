@@ -48,60 +48,74 @@ impl TopologyHandler<'_> {
         reply_to: ReplyTo,
         delete: Delete,
     ) {
-        let conn = reply_to.conn;
         match delete {
             Delete::Exchange { name, if_unused } => {
                 self.delete_exchange(cx, reply_to, name, if_unused)
             }
             Delete::Queue { name, if_unused, if_empty } => {
-                let id = match self.queues.usable(conn, &name) {
-                    Ok(id) => id,
-                    Err(error) => return cx.reject(reply_to, error),
-                };
-                let queue = self.queues.get(id).expect("usable");
-                if if_unused && queue.consumers() > 0 {
-                    return cx.reject(reply_to, RequestError::InUse);
-                }
-                let has_records = || {
-                    is_stream_queue(self.catalog, &name)
-                        && stream_length(self.catalog, cx, &name) > 0
-                };
-                if if_empty && (!queue.is_empty() || queue.incoming() > 0 || has_records()) {
-                    return cx.reject(reply_to, RequestError::NotEmpty);
-                }
-                // The later steps of a deletion have no requester.
-                if cx.requester.is_some() {
-                    record_queue(cx, self.queues, conn, "delete queue", id);
-                }
-                if is_stream_queue(self.catalog, &name) && self.catalog.stream(&name).is_some() {
-                    // The queue is deleted with its stream.
-                    return self.stream_handler().delete_stream(
-                        cx,
-                        reply_to,
-                        &StreamRef::Name(name),
-                    );
-                }
-                let target = BindTarget::Queue(name.clone());
-                if let Some(ops) = self.queue_handler().shed_bindings(cx, &target) {
-                    cx.submit_detached(ops, WriteMode::Async);
-                    let rest = Delete::Queue { name, if_unused: false, if_empty: false };
-                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
-                }
-                if self.queue_handler().delete_after_dead_letters(cx, reply_to, &name) {
-                    return;
-                }
-                let (count, ops) = self.queue_handler().take_queue(cx, &name);
-                cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));
+                self.delete_queue(cx, reply_to, name, if_unused, if_empty)
             }
             Delete::ExclusiveQueues => {
-                self.queue_handler().remove_exclusive_queues(cx, conn);
+                self.queue_handler().remove_exclusive_queues(cx, reply_to.conn);
                 cx.reply(reply_to, Reply::Deleted(0));
             }
         }
     }
+
+    /// Deletes a queue for a client, or takes the next step of that deletion.
+    fn delete_queue(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        name: Bytes,
+        if_unused: bool,
+        if_empty: bool,
+    ) {
+        let conn = reply_to.conn;
+        let id = match self.queues.usable(conn, &name) {
+            Ok(id) => id,
+            Err(error) => return cx.reject(reply_to, error),
+        };
+        let queue = self.queues.get(id).expect("usable");
+        if if_unused && queue.consumers() > 0 {
+            return cx.reject(reply_to, RequestError::InUse);
+        }
+        let has_records =
+            || is_stream_queue(self.catalog, &name) && stream_length(self.catalog, cx, &name) > 0;
+        if if_empty && (!queue.is_empty() || queue.incoming() > 0 || has_records()) {
+            return cx.reject(reply_to, RequestError::NotEmpty);
+        }
+
+        // The later steps of a deletion have no requester.
+        if cx.requester.is_some() {
+            record_queue(cx, self.queues, conn, "delete queue", id);
+        }
+        if is_stream_queue(self.catalog, &name) && self.catalog.stream(&name).is_some() {
+            // The queue is deleted with its stream.
+            self.stream_handler().delete_stream(cx, reply_to, &StreamRef::Name(name));
+            return;
+        }
+
+        // A queue with very many bindings loses them over several iterations.
+        let target = BindTarget::Queue(name.clone());
+        if let Some(ops) = self.queue_handler().shed_bindings(cx, &target) {
+            cx.submit_detached(ops, WriteMode::Async);
+            let rest = Delete::Queue { name, if_unused: false, if_empty: false };
+            self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
+            return;
+        }
+        let is_postponed = self.queue_handler().delete_after_dead_letters(cx, reply_to, &name);
+        if is_postponed {
+            return;
+        }
+
+        let (count, ops) = self.queue_handler().take_queue(cx, &name);
+        cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));
+    }
 }
 
 impl QueueHandler<'_> {
+    /// Creates an exchange, or checks the declaration against the existing exchange of its name.
     fn declare_exchange(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -115,15 +129,17 @@ impl QueueHandler<'_> {
             return cx.reject(reply_to, error);
         }
         detach_exchange(&mut exchange);
-        if is_new && let Err(error) = self.admit_exchange(cx, &exchange) {
-            return cx.reject(reply_to, error);
-        }
         if is_new {
+            if let Err(error) = self.admit_exchange(cx, &exchange) {
+                return cx.reject(reply_to, error);
+            }
             let details = || format!("type: {}", String::from_utf8_lossy(&exchange.kind));
             cx.record_change(reply_to.conn, "create exchange", &exchange.name, details);
         }
+
         let mut ops = Vec::new();
         if is_new && self.policies.exchange(&cx.shared.protocols.0, &exchange).options.is_some() {
+            // The options that come from a policy have the creator of that policy.
             if exchange.options.is_some() {
                 let key = RouteKey::exchange(&exchange.name);
                 let conn = reply_to.conn;
@@ -131,12 +147,15 @@ impl QueueHandler<'_> {
             }
             self.set_effective_exchange(cx, &exchange);
         }
+
         let mut changes = Vec::new();
         match existing {
             Some(existing) if !is_same_exchange(&existing, &exchange) => {
                 return cx.reject(reply_to, RequestError::DifferentExchange(Box::new(existing)));
             }
-            existing => self.catalog.add_exchange(existing.unwrap_or(exchange), &mut changes),
+            // An existing exchange is added again, so that a row that is missing gets written.
+            Some(existing) => self.catalog.add_exchange(existing, &mut changes),
+            None => self.catalog.add_exchange(exchange, &mut changes),
         }
         ops.extend(missing_rows(cx, is_new, changes));
         cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Exchange));
@@ -159,6 +178,7 @@ impl QueueHandler<'_> {
         Ok(())
     }
 
+    /// Adds a binding for a client. It is durable only if its source and its target are.
     pub(crate) fn bind(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -166,12 +186,15 @@ impl QueueHandler<'_> {
         mut binding: Binding,
     ) {
         detach_binding(&mut binding);
-        // The shared exchange and the private exchanges of protocols always exist.
-        let source = match declared_name(&binding.source).map(|name| self.catalog.exchange(name)) {
-            Some(None) => return cx.reject(reply_to, RequestError::NotFound),
-            source => source.flatten(),
+
+        let source_durable = match declared_name(&binding.source) {
+            // The shared exchange and the private exchanges of protocols always exist.
+            None => true,
+            Some(name) => match self.catalog.exchange(name) {
+                Some(exchange) => exchange.durable || exchange.builtin,
+                None => return cx.reject(reply_to, RequestError::NotFound),
+            },
         };
-        let source_durable = source.is_none_or(|s| s.durable || s.builtin);
         let target_durable = match &binding.target {
             BindTarget::Queue(name) => match self.queues.usable(reply_to.conn, name) {
                 Ok(id) => id.is_durable(),
@@ -184,12 +207,14 @@ impl QueueHandler<'_> {
                 None => return cx.reject(reply_to, RequestError::NotFound),
             },
         };
+
         if self.catalog.binding(&binding).is_none() {
             if let Err(error) = self.admit_binding(cx, &binding) {
                 return cx.reject(reply_to, error);
             }
             record_binding(cx, self.queues, reply_to.conn, "bind", &binding);
         }
+
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();
         let key = RouteKey::binding(&binding);
@@ -198,6 +223,7 @@ impl QueueHandler<'_> {
         let filter = binding.filter.clone();
         let is_new = self.add_binding(cx, binding, &mut changes);
         self.relay_handler().start_relays(cx, reply_to.conn, &source, &filter);
+
         let mut ops = missing_rows(cx, is_new, changes);
         if is_new || !ops.is_empty() {
             self.creators.record(&cx.shared.authorizer, reply_to.conn, key, durable, &mut ops);
@@ -222,6 +248,7 @@ impl QueueHandler<'_> {
                 (Lifetime::Shared, EXCHANGE_STEPS, Some(exchange_named(name)))
             }
         };
+
         // The key and the value of a row both contain the identity.
         let row = ROW_BYTES + 2 * binding.identity.len() + binding.filter.memory();
         self.admission().admit(
@@ -229,6 +256,7 @@ impl QueueHandler<'_> {
             lifetime,
             binding_memory(binding) + index_memory(&binding.filter) + row,
         )?;
+
         let steps = steps + binding.headers.as_ref().map_or(0, condition_steps);
         let entry = CostEntry::routed(&binding.filter, steps);
         self.admission().admit_route(cx, &binding.source, entry, next_hop.as_ref())
@@ -266,6 +294,7 @@ impl QueueHandler<'_> {
         router.insert(&binding.source, &binding.filter, target);
     }
 
+    /// Returns the router's entry for a binding, or `None` if its queue does not exist.
     fn binding_target(&self, binding: &Binding, number: u64) -> Option<RouteTarget> {
         Some(match &binding.target {
             BindTarget::Queue(name) => {
@@ -279,10 +308,10 @@ impl QueueHandler<'_> {
 
     /// Removes bindings, and the auto-delete exchanges that lose their last binding. Returns the
     /// operations to write.
-    pub(crate) fn unbind(&mut self, cx: &RequestContext<'_>, removed_ones: &[Binding]) -> Vec<Op> {
+    pub(crate) fn unbind(&mut self, cx: &RequestContext<'_>, bindings: &[Binding]) -> Vec<Op> {
         let mut changes = Vec::new();
         let mut ops = Vec::new();
-        let mut removed = self.catalog.unbind(removed_ones, &mut changes);
+        let mut removed = self.catalog.unbind(bindings, &mut changes);
         // Deleting an exchange removes the bindings to it, so a whole chain can be deleted.
         while let Some(binding) = removed.pop() {
             if let Some(number) = self.bindings.remove(&binding)
@@ -294,15 +323,21 @@ impl QueueHandler<'_> {
                 });
             }
             self.creators.remove(RouteKey::binding(&binding), &mut ops);
-            let Some(name) = binding.source.name().and_then(|n| n.strip_prefix("exchange/")) else {
+
+            // Only a declared exchange can be deleted.
+            let Some(name) = binding.source.name().and_then(|name| name.strip_prefix("exchange/"))
+            else {
                 continue;
             };
-            let auto = self.catalog.exchange(name.as_bytes()).is_some_and(|s| s.auto_delete);
-            if auto && self.catalog.bindings_from(binding.source.clone()).next().is_none() {
+            let is_auto_delete =
+                self.catalog.exchange(name.as_bytes()).is_some_and(|source| source.auto_delete);
+            if is_auto_delete && self.catalog.bindings_from(binding.source.clone()).next().is_none()
+            {
                 let unused = self.take_exchange(cx, name.as_bytes(), &mut ops);
                 removed.extend(self.catalog.unbind(&unused, &mut changes));
             }
         }
+
         ops.extend(catalog_ops(changes));
         ops
     }

@@ -50,6 +50,7 @@ impl TopologyHandler<'_> {
         if let Some(stored) = self.catalog.binding(&binding) {
             record_binding(cx, self.queues, reply_to.conn, "unbind", stored);
         }
+
         let streams = match self.catalog.binding(&binding) {
             None => Vec::new(),
             Some(stored) => match declared_name(&stored.source) {
@@ -67,6 +68,7 @@ impl TopologyHandler<'_> {
             (&binding.source, &binding.target) == (&first.source, &first.target)
                 && binding.identity.starts_with(&first.identity)
         });
+
         let mut identities = Vec::new();
         let mut bytes = 0;
         for binding in self.catalog.binding(first).into_iter().chain(later) {
@@ -96,6 +98,7 @@ impl TopologyHandler<'_> {
         if if_unused && self.catalog.bindings_from(exchange_named(&name)).next().is_some() {
             return cx.reject(reply_to, RequestError::InUse);
         }
+
         cx.record_change(reply_to.conn, "delete exchange", &name, String::new);
         let streams = self.spread_inputs(cx, &name);
         self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Exchange { name, if_unused });
@@ -109,7 +112,7 @@ impl TopologyHandler<'_> {
         let target = BindTarget::Exchange(Bytes::copy_from_slice(name));
         let has_inputs = self.catalog.bindings_to(&target).next().is_some()
             || cx.shared.router.read().has_implicit_input(&exchange_named(name));
-        self.relays.streams.keys().copied().filter(|_| has_inputs).collect()
+        if has_inputs { self.relays.streams.keys().copied().collect() } else { Vec::new() }
     }
 
     fn unbind_after_relays(
@@ -121,6 +124,7 @@ impl TopologyHandler<'_> {
     ) {
         self.queue_handler().relay_handler().drain_for_queues(cx, reply_to.conn, streams);
         let event = EventKind::Unbind(reply_to, unbinding);
+        // The event is returned if there is no relay to wait for.
         if let Some(EventKind::Unbind(_, unbinding)) =
             wait_for_relays(self.confirmations, cx, reply_to, event)
         {
@@ -139,6 +143,7 @@ impl TopologyHandler<'_> {
         if let Err(error) = self.check_unbinding(cx, &unbinding, &withheld) {
             return cx.reject(reply_to, error);
         }
+
         let mut queues = self.queue_handler();
         let (mut ops, reply) = match &unbinding {
             Unbinding::Binding(binding) => {
@@ -146,12 +151,14 @@ impl TopologyHandler<'_> {
             }
             Unbinding::Exchange { name, .. } => {
                 match queues.shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
+                    // The exchange has more bindings, so a later step replies.
                     Some(ops) => (ops, None),
                     None => (queues.remove_exchange(cx, name), Some(Reply::Deleted(0))),
                 }
             }
         };
         self.keep_bound(cx, withheld, &mut ops);
+
         if let Some(reply) = reply {
             return cx.reply_when_stored(reply_to, ops, reply);
         }
@@ -175,7 +182,9 @@ impl TopologyHandler<'_> {
                 if is_used { Err(RequestError::InUse) } else { Ok(()) }
             }
             Unbinding::Binding(_) | Unbinding::Exchange { .. } => {
-                match withheld.values().map(|it| it.logs.len() * it.queues.len()).sum::<usize>() {
+                let rows_per_subject =
+                    withheld.values().map(|subject| subject.logs.len() * subject.queues.len());
+                match rows_per_subject.sum::<usize>() {
                     0 => Ok(()),
                     rows => self.admission().admit(cx, Lifetime::Shared, 2 * rows * ROW_BYTES),
                 }
@@ -185,22 +194,28 @@ impl TopologyHandler<'_> {
 
     /// Returns the subjects whose records wait for the end of a transaction.
     fn withheld_subjects(&self, cx: &RequestContext<'_>) -> BTreeMap<Subject, WithheldSubject> {
-        let local = self.transactions.logs.iter().filter(|(_, own)| !own.offsets.is_empty());
-        let local = local.map(|(log, own)| (*log, &own.subject, own.offsets.end));
+        let local = self
+            .transactions
+            .logs
+            .iter()
+            .filter(|(_, withheld)| !withheld.offsets.is_empty())
+            .map(|(log, withheld)| (*log, &withheld.subject, withheld.offsets.end));
         let remote = self.relays.ends.iter().filter(|(_, end)| end.has_withheld());
         let remote =
             remote.filter_map(|(log, end)| Some((*log, end.subject.as_ref()?, end.withheld_end)));
-        let mut all = BTreeMap::<Subject, WithheldSubject>::new();
+
+        let mut subjects = BTreeMap::<Subject, WithheldSubject>::new();
         for (log, subject, end) in local.chain(remote) {
             if !is_unrouted(self.catalog, log, subject) {
-                all.entry(subject.clone()).or_default().logs.push((log, end));
+                subjects.entry(subject.clone()).or_default().logs.push((log, end));
             }
         }
-        all.retain(|subject, withheld| {
+
+        subjects.retain(|subject, withheld| {
             withheld.queues = cx.shared.fresh_route(&Exchange::SHARED, subject).queues;
             !withheld.queues.is_empty()
         });
-        all
+        subjects
     }
 
     /// Keeps the queues that have lost their route bound to the withheld records.
@@ -218,6 +233,7 @@ impl TopologyHandler<'_> {
                 ops.extend(rows.flatten());
             }
         }
+
         // A binding can be removed while the disk is full.
         if ops.len() > removals {
             ops.insert(0, Op::UseReserve);

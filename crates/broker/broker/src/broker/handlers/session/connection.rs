@@ -16,6 +16,7 @@ impl BrokerState {
     pub(crate) fn on_disconnect(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         // Detach the session first, so that it keeps the deliveries that must not be requeued.
         self.session_handler().detach_session(cx, ReplyTo::silent(conn), DetachSession::default());
+
         close_link(cx, conn);
         self.queue_handler().remove_consumers(cx, conn);
         self.consumers.on_connection_ready(cx, conn);
@@ -25,11 +26,14 @@ impl BrokerState {
         self.tail_readers.remove_connection(conn);
         drop_blocked(&mut self.blocked, cx, conn);
         self.confirmations.remove_connection(conn);
-        if let Some(claiming) = self.connections.get(conn).and_then(|c| c.pending_session()) {
+        if let Some(claiming) = self.connections.get(conn).and_then(|state| state.pending_session())
+        {
             self.sessions.remove_waiting(claiming, conn);
         }
         self.queues.remove_connection(conn);
         self.retained.remove_connection(conn);
+
+        // A connection is registered only once it needs state, such as a subscription.
         let Some(state) = self.connections.remove(conn) else { return };
         if state.is_paused() {
             cx.shared.paused.set(conn, false);
@@ -40,13 +44,16 @@ impl BrokerState {
 }
 
 impl DeliveryHandler<'_> {
+    /// Pauses the deliveries to a connection, or resumes all of their sources.
     pub(crate) fn set_paused(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, paused: bool) {
+        // A connection that is not registered has nothing to pause.
         let Some(state) = self.connections.get_mut(conn) else { return };
         state.set_paused(paused);
         cx.shared.paused.set(conn, paused);
         if paused {
             return;
         }
+
         let session = state.session();
         let queues: Vec<QueueId> = self.queues.consumers_of(conn).map(|(_, queue)| queue).collect();
         for queue in queues {

@@ -55,6 +55,7 @@ impl SessionHandler<'_> {
         }
     }
 
+    /// Makes a connection a leaf link. It replaces the user's earlier link of the same name.
     fn open_link(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -76,6 +77,7 @@ impl SessionHandler<'_> {
             return Err(RequestError::Exists);
         }
         self.admission().admit(cx, Lifetime::Connection, open.name.len())?;
+
         let user = authorizer.user(conn).unwrap_or_default();
         let stale = router.read().interest().and_then(|table| table.find(&user, &open.name));
         if let Some(stale) = stale {
@@ -86,6 +88,8 @@ impl SessionHandler<'_> {
             self.unroute_connection(cx, subscriptions);
             cx.sink.notice(stale, Notice::SessionTakenOver);
         }
+
+        // The other links get the pending changes before the new one is added.
         announce_interest(cx);
         self.connections.register(conn);
         let permissions = authorizer.permissions(conn);
@@ -103,6 +107,8 @@ impl SessionHandler<'_> {
         if !cx.shared.router.is_link(conn) {
             return Err(RequestError::NotFound);
         }
+
+        // A link detects loops with a marker subscription, which the other server can send back.
         let router = &cx.shared.router;
         let returned =
             router.read().interest().and_then(|table| table.returned_marker(conn, &filter));
@@ -115,36 +121,51 @@ impl SessionHandler<'_> {
             }
             None => {}
         }
+
         let subscribe = Subscribe {
             group: group.map(SubscriptionGroup::Named),
             no_local: true,
             ..Subscribe::live(number, exchange, filter.detached())
         };
         let Subscribe { exchange, filter, .. } = &subscribe;
-        let authorizer = &cx.shared.authorizer;
-        // Reading an inbox needs no grant, so the claim of one is checked as for any client.
-        // A delivery is checked without its queue group, so a permission for groups is checked here.
-        if (is_inbox_filter(exchange, filter)
-            || (authorizer.permissions(conn).has_queue_permissions()
-                && !filter.literal_prefix().starts_with(b"$LDS/")))
-            && (authorizer.is_foreign_inbox(conn, exchange, filter)
-                || check_subscribe_request(cx, &authorizer.permissions(conn), &subscribe).is_err())
-        {
+        if is_denied_to_link(cx, conn, &subscribe) {
             cx.deny(conn, format!("consume subject {filter}"));
             return Err(RequestError::PermissionDenied);
         }
+
         let is_new = !self
             .connections
             .get(conn)
             .is_some_and(|connection| connection.has_subscription(number));
         self.admit_subscription(cx, conn, None, &subscribe, is_new)?;
-        authorizer.claim_inbox(conn, number, exchange, filter);
+
+        cx.shared.authorizer.claim_inbox(conn, number, exchange, filter);
         let replaced = self.take_subscription(cx, conn, number).unwrap_or_default();
         self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(filter)));
+        // The weight 0 is reserved for local members of a group.
         self.subscribe_weighted(cx, conn, weight.max(1), &subscribe, filter, &replaced.routes);
         self.relay_handler().start_relays(cx, conn, exchange, filter);
         Ok(Reply::Subscribed)
     }
+}
+
+/// Returns `true` if a link must not have a subscription. Most subscriptions need no check here,
+/// because each of their deliveries is authorized.
+fn is_denied_to_link(cx: &RequestContext<'_>, conn: ConnId, subscribe: &Subscribe) -> bool {
+    let Subscribe { exchange, filter, .. } = subscribe;
+    let authorizer = &cx.shared.authorizer;
+
+    // Reading an inbox needs no grant, so the claim of one is checked as for any client.
+    // A delivery is checked without its queue group, so a permission for groups is checked here.
+    let is_loop_marker = || filter.literal_prefix().starts_with(b"$LDS/");
+    let needs_check = is_inbox_filter(exchange, filter)
+        || (authorizer.permissions(conn).has_queue_permissions() && !is_loop_marker());
+    if !needs_check {
+        return false;
+    }
+
+    authorizer.is_foreign_inbox(conn, exchange, filter)
+        || check_subscribe_request(cx, &authorizer.permissions(conn), subscribe).is_err()
 }
 
 /// Tells the links of changed interest. The state lock ensures that a subscription is announced

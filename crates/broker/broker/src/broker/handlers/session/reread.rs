@@ -20,6 +20,8 @@ use crate::streams::StreamEvent;
 const READ_BYTES: usize = 256 * 1024;
 /// Bytes to read per offset if the offsets are close to each other.
 const MESSAGE_BYTES: usize = 256;
+/// Offsets are close to each other if their average distance is below this.
+const DENSE_DISTANCE: u64 = 4;
 
 impl BrokerHandle {
     pub(crate) fn reread(
@@ -53,9 +55,9 @@ impl BrokerHandle {
             let Some((exchange, subject)) = matched_in(message) else { continue };
             let mut route = self.subject_route(cx, &exchange, subject);
             if let Some(large) = &route.large {
-                let mut own = large.route_to(reply_to.conn.into());
-                cx.shared.authorizer.filter_route(subject, &mut own);
-                route = own.into();
+                let mut own_route = large.route_to(reply_to.conn.into());
+                cx.shared.authorizer.filter_route(subject, &mut own_route);
+                route = own_route.into();
             }
             if let Ok(index) = route.live.binary_search_by_key(&reply_to.conn, |target| target.conn)
             {
@@ -63,6 +65,7 @@ impl BrokerHandle {
                 batch.deliveries.push(Delivery { settled: true, ..delivery });
             }
         }
+
         let reply = match batch.covered {
             0 => Reply::Error(RequestError::NotFound),
             _ => Reply::Reread(batch),
@@ -83,26 +86,34 @@ fn read_messages(
     let mut messages = Vec::new();
     let mut bytes = 0;
     while bytes < READ_BYTES {
-        let before = messages.len();
-        let rest = reread.offsets.get(before..).unwrap_or_default();
+        let read_before = messages.len();
+        let rest = reread.offsets.get(read_before..).unwrap_or_default();
         let (Some(&from), Some(&last)) = (rest.first(), rest.last()) else { break };
-        let is_dense = last.saturating_sub(from) < 4 * rest.len() as u64;
+
+        // Distant offsets are read one by one, each with the smallest possible read.
+        let is_dense = last.saturating_sub(from) < DENSE_DISTANCE * rest.len() as u64;
         let max_bytes = if is_dense { rest.len() * MESSAGE_BYTES } else { 1 };
         let limits = ReadLimits { max_bytes, include_pinned: true };
         let stored = match engine.read(LogId(reread.source), from, limits) {
-            Err(_) if before > 0 => break,
+            Err(_) if read_before > 0 => break,
             read => read?,
         };
+
         let records = usize::try_from(last.saturating_sub(from) + 1).unwrap_or(usize::MAX);
         let step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
         for (offset, message) in step.messages {
             if reread.offsets.get(messages.len()) == Some(&offset) {
-                let message = inverse.and_then(|_| as_published(&message)).unwrap_or(message);
+                let message = match inverse {
+                    Some(_) => as_published(&message).unwrap_or(message),
+                    None => message,
+                };
                 // A slice would keep the whole read in memory while the message is queued.
                 messages.push(detached(&message));
             }
         }
-        if messages.len() == before {
+
+        if messages.len() == read_before {
+            // The next requested offset is no longer stored.
             break;
         }
         bytes += step.bytes;

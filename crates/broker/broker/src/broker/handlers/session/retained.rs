@@ -16,6 +16,7 @@ impl BrokerHandle {
     /// stored, does not count towards the limits, and is not delivered to existing subscriptions.
     pub fn set_volatile_retained(&self, conn: ConnId, message: Message) {
         let message = Arc::new(message);
+        // Only a subject can have a retained message.
         let Address::Subject(exchange, subject) = &message.address else { return };
         let shared = &self.broker.shared;
         let value = (message.clone(), shared.authorizer.principal(conn));
@@ -32,13 +33,17 @@ impl ConfirmationHandler<'_> {
         retained: RetainedDelivery,
     ) {
         let conn = retained.conn;
-        let first = self.retained.is_idle(conn);
+        let is_first = self.retained.is_idle(conn);
         let is_ready =
             self.connections.is_ready(conn) && !cx.shared.resources.should_postpone_retained();
-        let rest = match first && is_ready {
-            true => self.deliver_retained_page(cx, retained),
-            false => Some(retained).filter(|retained| self.is_still_subscribed(retained)),
+        let rest = if is_first && is_ready {
+            self.deliver_retained_page(cx, retained)
+        } else if self.is_still_subscribed(&retained) {
+            Some(retained)
+        } else {
+            None
         };
+
         if let Some(rest) = rest {
             self.retained.push(rest);
             self.retained.schedule(cx, conn);
@@ -56,6 +61,8 @@ impl ConfirmationHandler<'_> {
         if cx.shared.resources.should_postpone_retained() {
             return self.retained.postpone(conn);
         }
+
+        // The subscription can have ended since the event was posted.
         let Some(retained) = self.retained.pop(conn) else { return };
         if let Some(rest) = self.deliver_retained_page(cx, retained) {
             self.retained.push(rest);

@@ -46,6 +46,7 @@ impl SessionHandler<'_> {
         if self.queues.id(name).is_some() {
             return Ok(());
         }
+
         // A queue that is deleted with its members does not count towards its creator's quota.
         let is_permanent = !is_deleted_when_unused(name);
         let declaration =
@@ -61,25 +62,27 @@ impl SessionHandler<'_> {
         };
         self.queue_handler().check_queue_limits(cx, &declaration, is_permanent)?;
         self.queue_handler().admit_binding(cx, &binding)?;
+
         self.queue_handler().create_queue(cx, declaration, None, ops);
         if is_permanent {
+            let is_durable = true;
             self.owners.record(
                 &cx.shared.authorizer,
                 cx.requester,
                 OwnedKind::Queue,
                 name,
-                true,
+                is_durable,
                 ops,
             );
         }
         let mut changes = Vec::new();
         self.queue_handler().add_binding(cx, binding, &mut changes);
         ops.extend(catalog_ops(changes));
-        // Existing live members become consumers of the queue.
 
+        // Existing live members become consumers of the queue.
         for (conn, number) in self.groups.take_live(name) {
             if let Some(active) =
-                self.connections.get_mut(conn).and_then(|c| c.remove_subscription(number))
+                self.connections.get_mut(conn).and_then(|state| state.remove_subscription(number))
             {
                 self.unroute(cx, std::slice::from_ref(&active));
                 self.join_share(cx, conn, number, name.clone());
@@ -100,9 +103,10 @@ impl SessionHandler<'_> {
             .connections
             .session_of(conn)
             .and_then(|id| self.sessions.get(id))
-            .map_or(1, |s| s.window());
+            .map_or(1, |session| session.window());
         self.connections.register(conn);
         self.queues.ensure_prefetch(conn, SHARE_WINDOW, window);
+
         let consume = Consume {
             number,
             queue,
@@ -118,8 +122,13 @@ impl SessionHandler<'_> {
     /// Turns the members of a shared subscription back into live members after its queue could not
     /// be stored.
     pub(crate) fn revert_to_live_group(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) {
-        let queue = self.queues.id(name).filter(|_| is_deleted_when_unused(name));
-        let Some((queue, filter)) = queue.zip(shared_queue_filter(name)) else { return };
+        // The rollback calls this for every queue, but only these can have been a live group.
+        if !is_deleted_when_unused(name) {
+            return;
+        }
+        let Some(queue) = self.queues.id(name) else { return };
+        let Some(filter) = shared_queue_filter(name) else { return };
+
         for (conn, number) in self.queues.members_of(queue) {
             self.queue_handler().cancel(cx, conn, number);
             let subscribe = Subscribe {

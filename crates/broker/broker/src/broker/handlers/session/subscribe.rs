@@ -39,6 +39,8 @@ use crate::sessions::subscription::{StoredSubscription, remove_subscription_op, 
 /// Maximum number of partitions that a new durable subscription can reach. It gets a cursor on each
 /// of them in one step.
 const PARTITIONS_MAX: usize = 20_000;
+/// The mark in the retained store for a subscription that gets its messages from a queue.
+const NO_RETAINED_MARK: u64 = 0;
 
 /// The subscription that a new one with the same number replaces.
 #[derive(Default)]
@@ -83,24 +85,27 @@ impl SessionHandler<'_> {
         let quota = cx.shared.authorizer.quota(conn).subscriptions;
         let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
         let state = self.connections.get(conn);
-        let owned = self.connections.session_of(conn);
+        let attached_session = self.connections.session_of(conn);
         let count = state.map_or(0, |state| state.subscriptions().len())
-            + owned.map_or(0, |id| self.sessions.subscriptions(id));
+            + attached_session.map_or(0, |id| self.sessions.subscriptions(id));
         if is_new && count >= limit {
             return Err(RequestError::Limit(Limit::SubscriptionsPerConnection));
         }
-        let present = match session {
-            Some(id) => {
-                self.sessions.get(id).and_then(|s| Some(&s.subscriptions.get(number)?.filter))
-            }
+
+        let current_filter = match session {
+            Some(id) => self
+                .sessions
+                .get(id)
+                .and_then(|session| Some(&session.subscriptions.get(number)?.filter)),
             None => state.and_then(|state| state.filter_of(*number)),
         };
         // Repeating a subscription adds nothing.
-        if present == Some(filter) {
+        if current_filter == Some(filter) {
             return Ok(());
         }
+
         let queue = self.queue_for(subscribe, filter);
-        let routed = if queue.is_some() { CONSUMER_BYTES } else { index_memory(filter) };
+        let route_bytes = if queue.is_some() { CONSUMER_BYTES } else { index_memory(filter) };
         if session.is_some() {
             let logs = if group.is_some() {
                 0
@@ -112,17 +117,17 @@ impl SessionHandler<'_> {
                 return Err(RequestError::Limit(Limit::PartitionsPerDurableSubscription));
             }
             // Each log can need a new cursor, and the subscription and the cursors have rows.
-            let own = subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
-            let cursors = logs * (CURSOR_BYTES + ROW_BYTES);
-            self.admission().admit(cx, Lifetime::Shared, routed + 2 * own + cursors)?;
+            let stored_bytes =
+                subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
+            let cursor_bytes = logs * (CURSOR_BYTES + ROW_BYTES);
+            let bytes = route_bytes + 2 * stored_bytes + cursor_bytes;
+            self.admission().admit(cx, Lifetime::Shared, bytes)?;
         } else {
-            let key = group.as_ref().map(|group| group_key(group, filter).len());
-            self.admission().admit(
-                cx,
-                Lifetime::Connection,
-                routed + live_subscription_memory(filter, key),
-            )?;
+            let key_bytes = group.as_ref().map(|group| group_key(group, filter).len());
+            let bytes = route_bytes + live_subscription_memory(filter, key_bytes);
+            self.admission().admit(cx, Lifetime::Connection, bytes)?;
         }
+
         // The limits for a queue are checked when it is created.
         if queue.is_none() {
             self.admission().admit_route(cx, exchange, CostEntry::routed(filter, 0), None)?;
@@ -131,6 +136,7 @@ impl SessionHandler<'_> {
         Ok(())
     }
 
+    /// Adds a subscription, which replaces the connection's subscription with the same number.
     pub(crate) fn subscribe(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -141,17 +147,20 @@ impl SessionHandler<'_> {
         if model::system_subjects::is_audit_filter(&subscribe.filter) {
             subscribe.exchange = crate::routing::audit::audit_exchange();
         }
-        let owned = self.connections.session_of(conn);
+
+        let attached_session = self.connections.session_of(conn);
         let number = subscribe.number;
-        let durable_owner = owned.filter(|id| self.sessions.has_subscription(*id, number));
+        let durable_owner =
+            attached_session.filter(|id| self.sessions.has_subscription(*id, number));
         let is_new = durable_owner.is_none()
-            && !self.connections.get(conn).is_some_and(|c| c.has_subscription(number));
+            && !self.connections.get(conn).is_some_and(|state| state.has_subscription(number));
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
-        let session = owned.filter(|_| subscribe.durable).or(durable_owner);
+        let session = if subscribe.durable { attached_session } else { durable_owner };
         if let Err(error) = self.admit_subscription(cx, conn, session, &subscribe, is_new) {
             return cx.reject(reply_to, error);
         }
+
         let filter = subscribe.filter.detached();
         let exchange = subscribe.exchange.clone();
         if cx.shared.authorizer.is_foreign_inbox(conn, &exchange, &filter) {
@@ -162,6 +171,7 @@ impl SessionHandler<'_> {
         if subscribe.exclusive && !self.reserve_exclusive(&exchange, &filter, (owner, number)) {
             return cx.reject(reply_to, RequestError::InUse);
         }
+
         let mut ops = Vec::new();
         let queue = self.queue_for(&subscribe, &filter);
         if let Some(queue) = &queue {
@@ -171,6 +181,7 @@ impl SessionHandler<'_> {
             // Keep the queue and its messages while the subscription is replaced [MQTT-3.8.4-4].
             self.groups.add_durable(queue);
         }
+
         cx.shared.authorizer.claim_inbox(conn, number, &exchange, &filter);
         report_subscribe(cx, conn, &subscribe);
         let replaced = self.take_subscription(cx, conn, number);
@@ -182,26 +193,28 @@ impl SessionHandler<'_> {
             SendRetained::Always => true,
             SendRetained::IfNew => replaced.is_none(),
         };
+
         let replaced = replaced.unwrap_or_default();
         let mark = match (session, queue) {
             (Some(id), None) => {
                 self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops)
             }
             (None, None) => self.subscribe_live(cx, conn, &subscribe, &filter, &replaced.routes),
-            (session, Some(queue)) => {
-                if let Some(id) = session {
-                    self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops);
-                } else {
-                    self.unroute(cx, &replaced.routes);
-                }
+            (Some(id), Some(queue)) => {
+                self.subscribe_durable(cx, id, subscribe, &filter, replaced, &mut ops);
+                self.join_share(cx, conn, number, queue);
+                NO_RETAINED_MARK
+            }
+            (None, Some(queue)) => {
+                self.unroute(cx, &replaced.routes);
                 self.join_share(cx, conn, number, queue.clone());
-                if session.is_none() {
-                    self.leave_share(cx, &queue);
-                }
-                0
+                // This undoes `add_durable` above. The new consumer now keeps the queue.
+                self.leave_share(cx, &queue);
+                NO_RETAINED_MARK
             }
         };
         self.relay_handler().start_relays(cx, conn, &exchange, &filter);
+
         let retained = wants_retained.then(|| {
             Box::new(RetainedDelivery { conn, number, exchange, filter, mark, after: None })
         });
@@ -230,6 +243,7 @@ impl SessionHandler<'_> {
             reply_to,
             EventKind::Subscribed { reply_to, retained },
         );
+        // If the event is not returned, it leads here again when the relays have started.
         let Some(EventKind::Subscribed { retained, .. }) = due else { return };
         self.confirmation_handler().reply_after_revocations(
             cx,
@@ -251,6 +265,7 @@ impl SessionHandler<'_> {
     }
 
     /// Adds a live subscription. In a group, it has the [`GroupMember::remote_weight`].
+    /// Returns the mark of the retained store at the moment when the subscription took effect.
     pub(super) fn subscribe_weighted(
         &mut self,
         cx: &RequestContext<'_>,
@@ -280,6 +295,7 @@ impl SessionHandler<'_> {
                 }
             }
         };
+
         let filters = replaced.iter().map(|active| &active.filter).chain([filter]);
         let mark = cx.shared.router.update_subscriptions(filters, |router| {
             replaced.iter().for_each(|active| active.remove_from(router));
@@ -287,6 +303,7 @@ impl SessionHandler<'_> {
             cx.shared.retained.mark()
         });
         self.consumers.on_subscription_changed(cx, filter);
+
         // Copy the filter: a shared `Bytes` clone would cost more memory than these few bytes.
         let exchange = subscribe.exchange.clone();
         let filter = filter.detached();
@@ -299,6 +316,8 @@ impl SessionHandler<'_> {
         mark
     }
 
+    /// Adds a subscription to a session, and its rows to `ops`. Returns the mark of the retained
+    /// store at the moment when the subscription took effect.
     fn subscribe_durable(
         &mut self,
         cx: &RequestContext<'_>,
@@ -315,14 +334,16 @@ impl SessionHandler<'_> {
         };
         let old = replaced.durable.filter(is_same);
         let is_new = old.is_none();
-        let changes =
-            old.as_ref().is_none_or(|o| o.options_blob != options_blob || o.no_local != no_local);
+        let is_changed = old
+            .as_ref()
+            .is_none_or(|old| old.options_blob != options_blob || old.no_local != no_local);
         let since = match old {
             // Message flow is not interrupted, and undelivered messages are kept [MQTT-3.8.4-4].
             Some(old) => old.since,
             None if group.is_none() => self.start_offsets(cx, filter),
             None => Vec::new(),
         };
+
         let subscription = StoredSubscription {
             exchange: exchange.clone(),
             filter: filter.clone(),
@@ -332,14 +353,17 @@ impl SessionHandler<'_> {
             exclusive,
             since,
         };
+
         let (key, value) = subscription_row(id, number, &subscription);
         // The in-memory subscription may have no row if its earlier write failed.
         let has_row = || cx.shared.engine.get(table::SUBSCRIPTIONS, &key).as_ref() == Some(&value);
-        if changes || !has_row() {
+        if is_changed || !has_row() {
             ops.push(Op::Put { table: table::SUBSCRIPTIONS, key, value });
         }
+
         let is_shared = subscription.group.is_some();
         self.sessions.add_subscription(self.commits, id, number, subscription, is_new, ops);
+        // From the first durable subscription on, the live ones have `LiveMode::follows_session`.
         if self.sessions.subscriptions(id) == 1
             && let Some(owner) = self.sessions.get(id).and_then(|session| session.owner)
             && let Some(connection) = self.connections.get_mut(owner)
@@ -347,9 +371,10 @@ impl SessionHandler<'_> {
         {
             cx.shared.router.update(|router| connection.follow_session(router));
         }
+
         if is_shared {
             self.unroute(cx, &replaced.routes);
-            return 0; // Messages are routed to the shared subscription's queue instead.
+            return NO_RETAINED_MARK;
         }
         let filters = replaced.routes.iter().map(|active| &active.filter).chain([filter]);
         cx.shared.router.update_subscriptions(filters, |router| {
@@ -383,6 +408,7 @@ impl SessionHandler<'_> {
             Some(subject) => logs.push(default.log(subject, None, None)),
             None => logs.extend(&default.logs),
         }
+
         // Streams capture private subjects only for protocols without durable sessions.
         let streams = match crate::routing::target::is_private(filter) {
             true => Vec::new(),
@@ -400,7 +426,8 @@ impl SessionHandler<'_> {
         conn: ConnId,
         number: u32,
     ) -> Option<ReplacedSubscription> {
-        let active = self.connections.get_mut(conn).and_then(|c| c.remove_subscription(number));
+        let active =
+            self.connections.get_mut(conn).and_then(|state| state.remove_subscription(number));
         let consumes = self.queues.has_consumer(conn, number);
         if consumes {
             self.queue_handler().cancel(cx, conn, number);
@@ -410,7 +437,8 @@ impl SessionHandler<'_> {
             .connections
             .session_of(conn)
             .and_then(|id| Some((id, self.sessions.remove_subscription(id, number)?)));
-        let found = active.is_some() || consumes || durable.is_some();
+        let existed = active.is_some() || consumes || durable.is_some();
+
         let mut routes = Vec::from_iter(active);
         if let Some((id, old)) = &durable {
             routes.extend(self.drop_durable(cx, *id, number, old));
@@ -418,7 +446,7 @@ impl SessionHandler<'_> {
         self.connections.update_overlap(conn, |cost| {
             routes.iter().for_each(|route| cost.remove(CostEntry::counted(&route.filter)));
         });
-        found.then_some(ReplacedSubscription { routes, durable: durable.map(|(_, old)| old) })
+        existed.then_some(ReplacedSubscription { routes, durable: durable.map(|(_, old)| old) })
     }
 
     /// Describes the subscription with this number for a client event.
@@ -431,13 +459,17 @@ impl SessionHandler<'_> {
             };
             return describe_subscription(&live.exchange, &live.filter, key);
         }
+
         let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
         match session.and_then(|session| session.subscriptions.get(&number)) {
-            Some(own) => describe_subscription(&own.exchange, &own.filter, own.queue().as_ref()),
+            Some(stored) => {
+                describe_subscription(&stored.exchange, &stored.filter, stored.queue().as_ref())
+            }
             None => describe_consumer(self.queues, conn, number),
         }
     }
 
+    /// Ends the subscription or the tail reader with this number.
     pub(crate) fn unsubscribe(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -445,33 +477,39 @@ impl SessionHandler<'_> {
         number: u32,
     ) {
         let ReplyTo { conn, request_id } = reply_to;
-        let mut ops = Vec::new();
         report_subscription(cx, conn, ClientEventKind::Unsubscribed, || {
             self.describe(conn, number)
         });
         let was_tailing = self.tail_readers.end(cx, (conn, number), Reply::Done);
-        let removed_ones = self.take_subscription(cx, conn, number);
+        let removed = self.take_subscription(cx, conn, number);
         self.retained.remove(conn, number);
         cx.shared.authorizer.release_inbox(conn, number);
-        if let Some(removed_ones) = &removed_ones {
-            self.unroute(cx, &removed_ones.routes);
-            let session =
-                self.connections.session_of(conn).filter(|_| removed_ones.durable.is_some());
-            ops.extend(session.map(|id| remove_subscription_op(id, number)));
+
+        let mut ops = Vec::new();
+        let mut has_left_group = false;
+        if let Some(removed) = &removed {
+            self.unroute(cx, &removed.routes);
+            if removed.durable.is_some()
+                && let Some(id) = self.connections.session_of(conn)
+            {
+                ops.push(remove_subscription_op(id, number));
+            }
+            has_left_group = removed
+                .routes
+                .iter()
+                .any(|active| matches!(active.target, RouteTarget::Member { .. }));
         }
-        let is_member =
-            |active: &ActiveSubscription| matches!(active.target, RouteTarget::Member { .. });
-        let left = removed_ones
-            .as_ref()
-            .is_some_and(|removed_ones| removed_ones.routes.iter().any(is_member));
+
         match request_id {
-            Some(request_id) if left && ops.is_empty() => {
+            // Other workers may have chosen this member for messages, which must precede the reply.
+            Some(request_id) if has_left_group && ops.is_empty() => {
                 let barrier = EventKind::LeaveBarrier { conn, request_id, hops: 0 };
-                if self.confirmation_handler().wait_for_revocations(cx, conn, barrier).is_some() {
+                let due_now = self.confirmation_handler().wait_for_revocations(cx, conn, barrier);
+                if due_now.is_some() {
                     cx.reply_after_barrier(conn, request_id, 0);
                 }
             }
-            Some(_) if removed_ones.is_some() && ops.is_empty() => {
+            Some(_) if removed.is_some() && ops.is_empty() => {
                 self.confirmation_handler().reply_after_revocations(
                     cx,
                     reply_to,
@@ -479,7 +517,7 @@ impl SessionHandler<'_> {
                     None,
                 );
             }
-            _ if removed_ones.is_some() || was_tailing => {
+            _ if removed.is_some() || was_tailing => {
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
             }
             _ => cx.reject(reply_to, RequestError::NotFound),
@@ -487,19 +525,20 @@ impl SessionHandler<'_> {
     }
 
     /// Removes subscriptions from the router.
-    pub(crate) fn unroute(&mut self, cx: &RequestContext<'_>, all: &[ActiveSubscription]) {
-        if all.is_empty() {
+    pub(crate) fn unroute(&mut self, cx: &RequestContext<'_>, ended: &[ActiveSubscription]) {
+        if ended.is_empty() {
             return;
         }
-        cx.shared.router.update_subscriptions(all.iter().map(|active| &active.filter), |router| {
-            all.iter().for_each(|active| active.remove_from(router))
+        let filters = ended.iter().map(|active| &active.filter);
+        cx.shared.router.update_subscriptions(filters, |router| {
+            ended.iter().for_each(|active| active.remove_from(router))
         });
-        self.leave_groups(cx, all);
+        self.leave_groups(cx, ended);
     }
 
     /// Removes ended subscriptions from their groups, and tells the push consumers.
-    fn leave_groups(&mut self, cx: &RequestContext<'_>, all: &[ActiveSubscription]) {
-        for active in all {
+    fn leave_groups(&mut self, cx: &RequestContext<'_>, ended: &[ActiveSubscription]) {
+        for active in ended {
             self.consumers.on_subscription_changed(cx, &active.filter);
             if let RouteTarget::Member { group, member } = &active.target {
                 self.groups.remove_live(group, member.conn, member.number);

@@ -40,6 +40,7 @@ impl SessionHandler<'_> {
             *slot = None;
             return Ok(());
         }
+
         self.admission().admit(cx, Lifetime::Connection, will_bytes(&will.publish))?;
         detach_publish(&mut will.publish);
         Ok(())
@@ -65,6 +66,11 @@ impl SessionHandler<'_> {
         if !can_store && stored_row.is_none() {
             log_unstored(cx, name);
         }
+
+        let row = match stored_row {
+            None if can_store => Some(self.sessions.allocate_id()),
+            row => row,
+        };
         let will = SessionWill {
             will: DelayedMessage {
                 publish,
@@ -73,13 +79,15 @@ impl SessionHandler<'_> {
                 due_unix_ms: 0,
                 is_will: true,
             },
-            row: stored_row.or_else(|| can_store.then(|| self.sessions.allocate_id())),
+            row,
             state: WillState::Connected { delay_ms },
         };
-        let put = stored_row.is_none().then(|| will.put_op(id, name, &cx.shared.authorizer));
+        let put =
+            if stored_row.is_none() { will.put_op(id, name, &cx.shared.authorizer) } else { None };
+
         self.sessions.replace_will(id, Some(Box::new(will)));
         self.admission().account_memory(cx);
-        put.flatten()
+        put
     }
 
     /// Schedules or discards the will of a connection that has detached. Returns the removal of its
@@ -97,14 +105,18 @@ impl SessionHandler<'_> {
         if discard || !session.is_accepted() {
             return will.row.map(remove_will_op);
         }
+
         let delay_ms = session.cap_will_delay(will.delay_ms()?);
         let Publish { to, record, .. } = &will.will.publish;
         let is_stored = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
         let is_over_quota = is_stored && check_quotas(self.owners, cx, to).is_err();
+
         let mut removal = None;
         if delay_ms == 0 {
             // Without its row, the will is subject to the quotas and is not retried.
-            removal = will.row.take_if(|_| is_over_quota).map(remove_will_op);
+            if is_over_quota {
+                removal = will.row.take().map(remove_will_op);
+            }
         } else if is_over_quota {
             let reason = "it is a delayed will, and a storage quota is used up";
             count_drops(cx, DropKind::RejectedSilently, 1, DropSite::Address(to), reason);
@@ -115,6 +127,7 @@ impl SessionHandler<'_> {
             add(&cx.shared.counters.session_states_discarded, 1);
             return will.row.map(remove_will_op);
         }
+
         // The client may have authenticated again.
         will.will.principal = cx.shared.authorizer.principal(conn);
         will.schedule(cx.shared.engine.clock_ms(), cx.now.unix_ms, delay_ms, delay_ms);

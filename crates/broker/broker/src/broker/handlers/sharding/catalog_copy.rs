@@ -44,8 +44,11 @@ fn logs_with_new_limits(cx: &RequestContext<'_>, ops: &[Op]) -> Vec<LogId> {
     let changed = |op: &Op| {
         let Op::SetRetention { log, policy } = op else { return None };
         // The sweep measures a partition that arrives, so that its clients need not wait for that.
-        cx.engine().bounds(*log).filter(|_| !cx.shared.shards.seals.is_paused(*log))?;
-        (limits(&cx.engine().retention(*log).unwrap_or_default()) != limits(policy)).then_some(*log)
+        if cx.engine().bounds(*log).is_none() || cx.shared.shards.seals.is_paused(*log) {
+            return None;
+        }
+        let old_policy = cx.engine().retention(*log).unwrap_or_default();
+        (limits(&old_policy) != limits(policy)).then_some(*log)
     };
     ops.iter().filter_map(changed).collect()
 }
@@ -69,24 +72,30 @@ impl BrokerHandle {
         shard_channel: ShardChannelId,
         Update { scope, tables, version }: Update,
     ) {
-        let (mut state, mut stored) = (self.broker.lock(), Vec::new());
+        let mut state = self.broker.lock();
+
         // Deletions have a write of their own, which a full disk does not refuse.
         let (deletions, others): (Vec<_>, Vec<_>) =
             tables.into_iter().partition(|rows| rows.table == CopiedTable::RemovedStreams);
-        let deletions = Some((deletions, None)).filter(|(tables, _)| !tables.is_empty());
-        for (tables, version) in deletions.into_iter().chain([(others, version)]) {
+        // Only the last write confirms the version.
+        let deletions = if deletions.is_empty() { None } else { Some((deletions, None)) };
+        let writes = deletions.into_iter().chain([(others, version)]);
+
+        let mut changed_streams = Vec::new();
+        for (tables, version) in writes {
             // A write that puts a row cannot overtake earlier ones, which its version confirms too.
             let mut ops = vec![Op::UseReserve, row_op(table::NODE, b"catalog_copy", Some(b"1"))];
-            if !tables
-                .into_iter()
-                .all(|rows| state.stream_handler().copy_rows(cx, rows, &mut ops, &mut stored))
-            {
+            let is_decoded = tables.into_iter().all(|rows| {
+                state.stream_handler().copy_rows(cx, rows, &mut ops, &mut changed_streams)
+            });
+            if !is_decoded {
                 tracing::error!(
                     shard = %shard_channel.peer,
                     "failed to decode the catalog of another shard; run the same version on all nodes"
                 );
                 cx.shared.shards.shard_channels.reset(shard_channel);
             }
+
             let kind = Some(CrossScopeWrite::Catalog);
             // The first confirmation opens the tenant's channel, so it does not wait.
             let is_open = cx.shared.shards.channel(shard_channel.peer).is_some();
@@ -100,7 +109,8 @@ impl BrokerHandle {
                 }
             });
         }
-        for name in stored {
+
+        for name in changed_streams {
             if let Some(stream) = state.catalog.stream(&name).cloned() {
                 state.follow_moves(cx, &stream);
                 state.stream_handler().announce_partitions(cx, &stream.logs);
@@ -126,6 +136,7 @@ impl BrokerHandle {
                 events.post(worker, BrokerEvent(event));
             }
         };
+
         let keys = keys.into_iter().map(|key| (CopiedTable::Schemas, key)).collect();
         let change = CatalogChange { keys, placements: Vec::new() };
         shards.shard_channels.commit(Scope::Catalog(shards.tenant()), change, Box::new(reply));
@@ -136,11 +147,12 @@ impl BrokerHandle {
         let shards = &cx.shared.shards;
         let engine = cx.shared.engine.clone();
         let rows = engine.scan(table::REMOVED_STREAMS, b"", TOMBSTONES_PER_SWEEP);
-        let all = shards.shard_channels.data_shards();
+        let data_shards = shards.shard_channels.data_shards();
         let is_connected = |shard| shard == shards.own() || shards.channel(shard).is_some();
-        if rows.is_empty() || all.is_empty() || !all.into_iter().all(is_connected) {
+        if rows.is_empty() || data_shards.is_empty() || !data_shards.into_iter().all(is_connected) {
             return;
         }
+
         let keys = rows.iter().map(|(key, _)| (CopiedTable::RemovedStreams, key.clone())).collect();
         let remove = move |is_applied: bool| {
             if is_applied {
@@ -166,9 +178,11 @@ impl StreamHandler<'_> {
     ) -> bool {
         let decode =
             |key: &[u8], value: &[u8]| StreamRow::decode(key, Bytes::copy_from_slice(value));
+
         match rows.table {
             CopiedTable::RemovedStreams => {
                 for (key, value) in rows.rows {
+                    // The removal of a tombstone at the home changes nothing here.
                     let Some(value) = value else { continue };
                     let Ok(row) = decode(&key, &value) else { return false };
                     self.delete_records(cx, row, ops);
@@ -200,6 +214,7 @@ impl StreamHandler<'_> {
                     stored.extend(self.copy_row(cx, &key, row, ops));
                 }
             }
+            // These tables are not part of a tenant's catalog.
             CopiedTable::RemovedTenants
             | CopiedTable::Tenants
             | CopiedTable::Security
@@ -221,21 +236,32 @@ impl StreamHandler<'_> {
         if matches!(&old, Some(StreamRow::Stream(stream)) if stream.internal) {
             return None;
         }
+
         let Some(row) = row.filter(|row| cx.shared.shards.is_copied(row)) else {
+            // The row was removed, or this host does not need it.
             let is_stored = old.is_some() || cx.engine().get(table::CATALOG, key).is_some();
-            old.into_iter().for_each(|old| self.remove_entry(cx, old, ops));
-            ops.extend(is_stored.then(|| row_op(table::CATALOG, key, None)));
+            if let Some(old) = old {
+                self.remove_entry(cx, old, ops);
+            }
+            if is_stored {
+                ops.push(row_op(table::CATALOG, key, None));
+            }
             return None;
         };
+
+        // The stored row is compared too, because its earlier write can have failed.
         if old.as_ref() == Some(&row) && cx.engine().get(table::CATALOG, key) == Some(row.encode())
         {
             return None;
         }
+
+        // A new stream or view replaces any other entry of its name.
         if old.is_none_or(|old| old.id() != row.id())
             && let Some(other) = StreamRow::named(self.catalog, row.name())
         {
             self.remove_entry(cx, other, ops);
         }
+
         ops.extend(catalog_ops([(row.key(), Some(row.encode()))]));
         self.catalog.insert(row.clone());
         match row {
@@ -245,6 +271,7 @@ impl StreamHandler<'_> {
             }
             StreamRow::FilterView(view) => {
                 cx.shared.router.update(|router| {
+                    // The filter is removed first, in case the router has it already.
                     router.set_view_filter(&view, false);
                     router.set_view_filter(&view, true);
                 });
@@ -262,12 +289,14 @@ impl StreamHandler<'_> {
         cx.shared.scopes.add_partitions(&stream.logs);
         let mode = durability_of(stream.durability);
         let policy = log_policy(stream);
+
         for log in stream.logs.iter().map(|log| LogId(*log)) {
             if cx.shared.shards.is_hosted(log) {
                 ops.extend(catalog_ops(self.catalog.reserve_log_id(log.0)));
                 // A full disk refuses a new log, but must not keep a partition from leaving.
-                let is_new = cx.engine().bounds(log).is_none();
-                ops.extend(is_new.then_some(Op::CreateLog { log, mode, first: 0 }));
+                if cx.engine().bounds(log).is_none() {
+                    ops.push(Op::CreateLog { log, mode, first: 0 });
+                }
                 ops.push(Op::SetRetention { log, policy: policy.clone() });
             }
         }
@@ -275,24 +304,29 @@ impl StreamHandler<'_> {
 
     /// Removes an entry from the catalog, and keeps its records.
     fn remove_entry(&mut self, cx: &mut RequestContext<'_>, row: StreamRow, ops: &mut Vec<Op>) {
-        let mut all = Vec::new();
+        let mut deletion_ops = Vec::new();
         match row {
             StreamRow::Stream(stream) => {
-                self.take_stream(cx, &StreamOrView::Stream(stream), &mut all)
+                self.take_stream(cx, &StreamOrView::Stream(stream), &mut deletion_ops)
             }
-            StreamRow::View(view) => self.take_stream(cx, &StreamOrView::View(view), &mut all),
+            StreamRow::View(view) => {
+                self.take_stream(cx, &StreamOrView::View(view), &mut deletion_ops)
+            }
             StreamRow::FilterView(view) => {
-                return ops.extend(self.take_filter_view(cx, &view.name));
+                ops.extend(self.take_filter_view(cx, &view.name));
+                return;
             }
         };
+
         let is_entry = |op: &Op| matches!(op, Op::Remove { table, .. } if *table == table::CATALOG);
-        ops.extend(all.into_iter().filter(is_entry));
+        ops.extend(deletion_ops.into_iter().filter(is_entry));
     }
 
     /// Deletes what this host stores of a deleted stream or view. A repetition has no effect.
     fn delete_records(&mut self, cx: &mut RequestContext<'_>, row: StreamRow, ops: &mut Vec<Op>) {
         let current =
             StreamRow::find(self.catalog, &row.key()).filter(|current| current.id() == row.id());
+
         match (current, row) {
             (Some(StreamRow::Stream(stream)), _) => {
                 self.take_stream(cx, &StreamOrView::Stream(stream), ops);
@@ -307,9 +341,12 @@ impl StreamHandler<'_> {
             }
             // The entry was replaced or removed before its tombstone arrived.
             (None, StreamRow::Stream(stream)) => {
-                let own = cx.shared.shards.own();
-                let logs =
-                    stream.logs.iter().zip(&stream.shards).filter(|(_, shard)| **shard == own);
+                let own_shard = cx.shared.shards.own();
+                let logs = stream
+                    .logs
+                    .iter()
+                    .zip(&stream.shards)
+                    .filter(|(_, shard)| **shard == own_shard);
                 for log in logs.map(|(log, _)| LogId(*log)) {
                     let stored = LogId(stream.moves.stored_log(log.0));
                     if cx.engine().bounds(stored).is_some() {

@@ -36,6 +36,13 @@ const TARGETS_MAX: usize = 4096;
 const QUOTA_SHARE: u64 = 5;
 const BYTES_MAX: usize = 128 << 20;
 
+/// The way in which a connection receives the messages of a subject.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReceiverRole {
+    Subscriber,
+    GroupMember,
+}
+
 /// The receivers of a route that is being computed.
 #[derive(Default)]
 struct Receivers {
@@ -46,16 +53,17 @@ struct Receivers {
 
 impl Receivers {
     /// Returns the position of a connection, or `None` if it cannot be a receiver of this route.
-    fn add(&mut self, cx: &RequestContext<'_>, conn: ConnId, is_member: bool) -> Option<u16> {
+    fn add(&mut self, cx: &RequestContext<'_>, conn: ConnId, role: ReceiverRole) -> Option<u16> {
         self.targets += 1;
         let next = u16::try_from(self.by_conn.len()).ok()?;
-        let entry = self.by_conn.entry(conn).or_insert((next, false));
-        entry.1 |= is_member;
-        let is_allowed = usize::from(entry.0) < RECEIVERS_MAX
+        let (position, is_member) = self.by_conn.entry(conn).or_insert((next, false));
+        *is_member |= role == ReceiverRole::GroupMember;
+
+        let is_allowed = usize::from(*position) < RECEIVERS_MAX
             && self.targets <= TARGETS_MAX
             && !cx.shared.is_in_process(conn)
             && !cx.shared.router.is_link(conn);
-        is_allowed.then_some(entry.0)
+        is_allowed.then_some(*position)
     }
 
     /// Returns the targets of a subject, or `None` if its messages need the home.
@@ -77,22 +85,27 @@ impl Receivers {
         if !is_live_only {
             return None;
         }
+
         let mut targets = DirectTargets::default();
         for target in &route.live {
-            let all = Some(&target.matched);
-            if let Some(matched) = if target.conn == publisher { target.own.as_ref() } else { all }
-            {
-                targets.subscribers.push((self.add(cx, target.conn, false)?, matched.clone()));
+            // The publisher itself gets its messages only through subscriptions without `no_local`.
+            let matched =
+                if target.conn == publisher { target.own.as_ref() } else { Some(&target.matched) };
+            if let Some(matched) = matched {
+                let position = self.add(cx, target.conn, ReceiverRole::Subscriber)?;
+                targets.subscribers.push((position, matched.clone()));
             }
         }
+
         for group in &route.groups {
-            let members = group
-                .members
-                .iter()
-                .filter(|member| !(member.no_local && member.conn == publisher));
-            let members =
-                members.map(|member| Some((self.add(cx, member.conn, true)?, member.number)));
-            let members: Vec<_> = members.collect::<Option<_>>()?;
+            let mut members = Vec::new();
+            for member in group.members.iter() {
+                if member.no_local && member.conn == publisher {
+                    continue;
+                }
+                let position = self.add(cx, member.conn, ReceiverRole::GroupMember)?;
+                members.push((position, member.number));
+            }
             if !members.is_empty() {
                 targets.groups.push(members);
             }
@@ -122,6 +135,8 @@ impl BrokerHandle {
             DirectRequest::Open(id, subjects) => self.open_direct_route(cx, conn, &id, &subjects),
             DirectRequest::Report(_, traffic) => {
                 count_traffic(cx, traffic);
+                // The publisher's router enforces the limits of the grant, which a reload can
+                // change.
                 let granted = cx.shared.router.read().direct.get(conn).map(|route| route.limits);
                 if granted.is_some_and(|limits| limits != message_limits(cx)) {
                     cx.shared.router.with_direct(|routes| routes.revoke(conn));
@@ -140,6 +155,8 @@ impl BrokerHandle {
         announce_revocations(cx);
     }
 
+    /// Replaces the route of a publisher and invites its receivers. A refusal is sent as a
+    /// revocation.
     fn open_direct_route(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -149,6 +166,7 @@ impl BrokerHandle {
     ) {
         self.close_direct_route(cx, publisher);
         self.submit_batch(cx.sink);
+
         let memory_max = cx.budget().share(QUOTA_SHARE, BYTES_MAX);
         // The invitations must follow all earlier messages of the publisher.
         let is_possible = cx.shared.shards.is_home()
@@ -158,6 +176,7 @@ impl BrokerHandle {
         if !is_possible {
             return cx.sink.notice(publisher, DirectNotice::Revoked(id.number).into());
         }
+
         // From now on, a change of the router on another worker revokes the route.
         cx.shared.router.with_direct(|routes| routes.insert(publisher, id.clone(), subjects));
         let mut receivers = Receivers::default();
@@ -169,10 +188,13 @@ impl BrokerHandle {
             self.close_direct_route(cx, publisher);
             return cx.sink.notice(publisher, DirectNotice::Revoked(id.number).into());
         };
+
         let conns: Vec<_> = receivers.by_conn.keys().copied().collect();
-        let limits @ (max_message_bytes, max_headers) = message_limits(cx);
+        let limits = message_limits(cx);
         cx.shared.router.with_direct(|routes| routes.set_grant(publisher, &conns, limits));
         self.broker.lock().admission().account_memory(cx);
+
+        let (max_message_bytes, max_headers) = limits;
         let grant = DirectGrant {
             receivers: u16::try_from(conns.len()).unwrap_or(u16::MAX),
             targets,
@@ -197,6 +219,7 @@ impl BrokerHandle {
         if subject.is_inbox() || subject.is_private() {
             return None;
         }
+
         let permissions = self.permissions.get(&cx.shared.authorizer, conn);
         let publish = Publish::new(Address::shared(subject.clone()), Record::default());
         check_publish_address(&permissions, &publish.to).ok()?;
@@ -210,6 +233,7 @@ impl BrokerHandle {
         if !HAS_SHARDS || !cx.shared.router.has_direct_routes() {
             return;
         }
+
         let ends = |route: &DirectRoute| (route.id.clone(), route.receivers.clone());
         let Some((id, receivers)) = cx.shared.router.read().direct.get(publisher).map(ends) else {
             return;
@@ -219,13 +243,17 @@ impl BrokerHandle {
         }
         // The notices must precede the replies that wait for this route, on whichever worker.
         cx.sink.flush();
+
         let mut state = self.broker.lock();
-        let open = cx.shared.router.with_direct(|routes| {
+        let open_revocations = cx.shared.router.with_direct(|routes| {
             routes.remove(publisher);
             routes.open_revocations()
         });
-        let is_due =
-            |(newest, ..): &mut (u64, _, _)| open.is_none_or(|(oldest, _)| *newest < oldest);
+
+        // An event is due when the newest revocation that it awaits is older than all open ones.
+        let is_due = |(awaited, ..): &mut (u64, _, _)| {
+            open_revocations.is_none_or(|(oldest, _)| *awaited < oldest)
+        };
         while let Some((_, worker, event)) = state.after_revocations.pop_front_if(is_due) {
             cx.post(worker, event);
         }
@@ -255,6 +283,7 @@ impl ConfirmationHandler<'_> {
             return self.confirm(cx, reply_to, reply, retained);
         }
         let event = EventKind::Confirmed { reply_to, reply, retained };
+        // The event is returned if there is no revocation to wait for.
         if let Some(EventKind::Confirmed { reply, retained, .. }) =
             self.wait_for_revocations(cx, reply_to.conn, event)
         {

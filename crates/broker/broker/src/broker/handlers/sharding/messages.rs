@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 
 use broker_api::{Publish, RequestError};
 use bytes::Bytes;
+use model::filter::Filter;
 use model::subject::Subject;
 use model::tree::subtree_end;
 use storage::{LogId, SubjectSpan};
@@ -94,11 +95,13 @@ impl BrokerHandle {
         {
             return Some(publish);
         }
+
         let channel =
             shards.channel(shards.home()).filter(|channel| !shards.is_congested(*channel));
         let to = publish.to.clone();
         let message = TenantMessage::Publish(Box::new(publish));
-        if !channel.is_some_and(|channel| shards.send_message(channel, message)) {
+        let is_sent = channel.is_some_and(|channel| shards.send_message(channel, message));
+        if !is_sent {
             let reason = "the home shard of the tenant is unreachable or congested";
             count_drops(cx, DropKind::NoMemory, 1, DropSite::Address(&to), reason);
         }
@@ -109,22 +112,29 @@ impl BrokerHandle {
     pub(crate) fn sweep_shards(&self, cx: &RequestContext<'_>) {
         self.broker.lock().sweep_moves(cx);
         let shards = &cx.shared.shards;
+        // All tenants share the shard channels, so only one of them drives their tick.
         if shards.tenant() == 0 {
             shards.shard_channels.post(cx.worker, crate::sharding::shards::ShardEvent::Tick);
         }
         if !shards.is_home() {
             return self.report_soon(cx);
         }
+
+        // The hosts learn of every change in the exhausted quotas.
         let (quotas, ticks) = {
             let state = self.broker.lock();
-            let streams = state.catalog.streams();
-            let streams = streams.take_while(|_| cx.shared.resources.any_owner_over_quota());
-            let streams = streams.filter(|stream| state.owners.check_bytes(&stream.name).is_err());
-            let streams = streams
-                .filter(|stream| !stream.shards.is_empty())
-                .map(|stream| stream.name.clone());
+            let mut streams = Vec::new();
+            for stream in state.catalog.streams() {
+                if !cx.shared.resources.any_owner_over_quota() {
+                    break;
+                }
+                let is_spread = !stream.shards.is_empty();
+                if state.owners.check_bytes(&stream.name).is_err() && is_spread {
+                    streams.push(stream.name.clone());
+                }
+            }
             let tenant = cx.shared.resources.is_over_quota();
-            (ExhaustedQuotas { tenant, streams: streams.collect() }, state.ticks)
+            (ExhaustedQuotas { tenant, streams }, state.ticks)
         };
         let before = std::mem::replace(&mut shards.reports().quotas, quotas.clone());
         if before != quotas {
@@ -132,11 +142,13 @@ impl BrokerHandle {
                 shards.send_message(channel, TenantMessage::Quotas(quotas.clone()));
             }
         }
+
         if ticks.is_multiple_of(TOMBSTONE_TICKS) {
             self.sweep_tombstones(cx);
         }
     }
 
+    /// Returns `true` if a worker can collect the report without a reader thread.
     fn is_small(&self) -> bool {
         let catalog = &self.broker.lock().catalog;
         catalog.stream_count() + catalog.view_count() <= INLINE_REPORT_MAX
@@ -154,11 +166,13 @@ impl BrokerHandle {
         }
     }
 
+    /// Answers a query of the home. All but a small report are executed on a reader thread.
     fn answer(&self, cx: &RequestContext<'_>, channel: TenantChannel, id: u64, query: Query) {
         let broker = self.broker.clone();
         let send = move |broker: &Arc<Broker>, result| {
             broker.shared.shards.send_message(channel, TenantMessage::Answer(id, result));
         };
+
         if matches!(query, Query::Report) && self.is_small() {
             return send(&broker, broker.run_query(query));
         }
@@ -195,24 +209,9 @@ impl Broker {
             }
             Query::Subjects { logs, filter, after, limit } => {
                 let after = after.map(scan_position).transpose()?;
-                let mut all = Vec::new();
-                for log in logs {
-                    let left = limit.saturating_sub(all.len());
-                    match shared.engine.subjects(LogId(log), &filter, after.as_ref(), left) {
-                        Ok(found) => all.extend(
-                            found
-                                .into_iter()
-                                .map(|(subject, span)| (log, subject, (span.first, span.last))),
-                        ),
-                        Err(storage::ReadError::NoLog) => {}
-                        Err(error) => return Err(read_error(&error)),
-                    }
-                    if all.len() >= limit {
-                        break;
-                    }
-                }
-                Ok(Answer::Subjects(all))
+                self.scan_subjects(&logs, &filter, after.as_ref(), limit)
             }
+
             Query::Records { stream, partition, from, limit, max_bytes } => {
                 let reader = self
                     .local_reader(Permit::already_authorized(&stream), partition)
@@ -248,6 +247,33 @@ impl Broker {
         }
     }
 
+    /// Lists up to `limit` matching subjects, log by log. A deleted log has none.
+    fn scan_subjects(
+        &self,
+        logs: &[u64],
+        filter: &Filter,
+        after: Option<&Subject>,
+        limit: usize,
+    ) -> Result<Answer, RequestError> {
+        let mut listed = Vec::new();
+        for &log in logs {
+            let remaining = limit.saturating_sub(listed.len());
+            match self.shared.engine.subjects(LogId(log), filter, after, remaining) {
+                Ok(subjects) => {
+                    for (subject, span) in subjects {
+                        listed.push((log, subject, (span.first, span.last)));
+                    }
+                }
+                Err(storage::ReadError::NoLog) => {}
+                Err(error) => return Err(read_error(&error)),
+            }
+            if listed.len() >= limit {
+                break;
+            }
+        }
+        Ok(Answer::Subjects(listed))
+    }
+
     /// Returns the state of a record in the shared consumers of a partition that this kernel stores.
     pub(crate) fn consumer_statuses(&self, lookup: &RecordLookup) -> ConsumerStatuses {
         let state = self.lock();
@@ -260,19 +286,29 @@ impl Broker {
     fn send_report(&self) {
         let shared = &self.shared;
         let shards = &self.shared.shards;
+        // `open_channel` sends a complete report when the home is reachable again.
         let Some(channel) = shards.channel(shards.home()) else { return };
         let _in_order = shards.report_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (logs, views): (Vec<_>, Vec<_>) = {
-            let state = self.lock();
-            let is_hosted = |log: &u64| shards.is_hosted(LogId(*log));
-            let logs =
-                state.catalog.streams().flat_map(|stream| &stream.logs).copied().filter(is_hosted);
-            let views = state.catalog.views().filter(|view| is_hosted(&view.log));
-            (
-                logs.map(|log| (log, state.consumers.count(LogId(log)) as u64)).collect(),
-                views.take(REPORTED_VIEWS_MAX).cloned().collect(),
-            )
-        };
+
+        let state = self.lock();
+        let is_hosted = |log: &u64| shards.is_hosted(LogId(*log));
+        let logs: Vec<_> = state
+            .catalog
+            .streams()
+            .flat_map(|stream| &stream.logs)
+            .copied()
+            .filter(is_hosted)
+            .map(|log| (log, state.consumers.count(LogId(log)) as u64))
+            .collect();
+        let views: Vec<_> = state
+            .catalog
+            .views()
+            .filter(|view| is_hosted(&view.log))
+            .take(REPORTED_VIEWS_MAX)
+            .cloned()
+            .collect();
+        drop(state);
+
         let of_log = |(log, consumers): (u64, u64)| {
             Some((log, LogReport::new(shared.engine.bounds(LogId(log))?, consumers)))
         };
@@ -293,8 +329,10 @@ impl Broker {
             }),
             traffic: shared.counters.of_traffic().map(model::counter::Counter::get).into(),
         });
+
         let has_changes = shards.reports().keep_changes(shards.own(), &mut report);
         if has_changes && !shards.send_message(channel, TenantMessage::Report(report)) {
+            // The home has missed these changes, so the next report must be complete.
             shards.reports().forget_sent();
         }
     }

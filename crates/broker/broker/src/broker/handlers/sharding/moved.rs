@@ -38,6 +38,7 @@ impl BrokerHandle {
             self.park(cx, reply_to, request);
             return None;
         }
+
         if !shards.is_home() && is_routed_write(&request) {
             // Here the mark of a direct publisher covers one write, which the home has authorized.
             let is_authorized = self.direct_publishers.remove(&conn);
@@ -46,13 +47,17 @@ impl BrokerHandle {
                 && (self.restricted_writers.contains(&conn)
                     || self.needs_bindings(cx, conn, shard, &request))
             {
+                // Only the home can check this write, and later ones must not overtake it.
                 self.restricted_writers.insert(conn);
                 shard = shards.home();
             }
         }
+
         if shard == shards.own() {
             return Some(request);
         }
+
+        // A write for another host is authorized before it is returned.
         if shard != shards.home() && is_routed_write(&request) {
             if let Err(error) = self.authorize(cx, conn, &request) {
                 reject_denied(cx, reply_to, &request, error);
@@ -61,16 +66,20 @@ impl BrokerHandle {
             if shards.is_home() {
                 self.remember_origins(cx, conn, &request);
                 let moves = shards.seals.completed_moves();
-                if self.announced_moves.insert(conn, moves) != Some(moves) {
+                let last_announced = self.announced_moves.insert(conn, moves);
+                if last_announced != Some(moves) {
                     cx.sink.notice(conn, ShardNotice::PartitionMoved.into());
                 }
             }
         }
+
         if is_routed_write(&request) && self.session_hashes.contains_key(&conn) {
             // The later messages of the session must follow this one through the home.
             self.restricted_writers.insert(conn);
         }
-        let reply = Reply::Moved(Some(shard).filter(|to| *to != shards.home()), Box::new(request));
+
+        let host = if shard == shards.home() { None } else { Some(shard) };
+        let reply = Reply::Moved(host, Box::new(request));
         cx.sink.reply(conn, request_id.unwrap_or(RequestId::NONE), reply);
         None
     }
@@ -88,6 +97,7 @@ impl BrokerHandle {
         if self.shard_of(cx, conn, request) != shards.own() || self.must_park(cx, conn, request) {
             return false;
         }
+
         shards.is_home()
             || !(self.direct_publishers.contains(&conn)
                 || self.restricted_writers.contains(&conn)
@@ -105,15 +115,19 @@ impl BrokerHandle {
     ) -> bool {
         if !denies::restricts_bindings(&self.permissions.get(&cx.shared.authorizer, conn)) {
             return false;
-        } else if shard != cx.shared.shards.own() {
+        }
+        // This kernel knows the relays only of its own partitions.
+        if shard != cx.shared.shards.own() {
             return true;
         }
+
         let mut logs = Vec::new();
         for (to, _) in messages_of(request) {
-            logs.extend(
-                self.route(cx, to).stream.iter().flat_map(|stream| stream.logs.iter().copied()),
-            );
+            if let Some(stream) = &self.route(cx, to).stream {
+                logs.extend(stream.logs.iter().copied());
+            }
         }
+
         let state = self.broker.lock();
         if let Request::Write(WriteRequest::Append(append)) = request {
             let name = stream_name(&state.catalog, &append.stream);
@@ -128,8 +142,9 @@ impl BrokerHandle {
 
     /// Records the publisher of the messages that the relay will bring back for their receivers.
     fn remember_origins(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) {
-        for (to, record) in messages_of(request).filter(|_| !cx.shared.is_in_process(conn)) {
-            if let Address::Subject(_, subject) = to
+        for (to, record) in messages_of(request) {
+            if !cx.shared.is_in_process(conn)
+                && let Address::Subject(_, subject) = to
                 && self.route(cx, to).receivers() > 0
             {
                 self.broker.lock().relays.origins.remember(conn, subject, record);
@@ -141,18 +156,24 @@ impl BrokerHandle {
     fn shard_of(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) -> ShardId {
         let own = cx.shared.shards.own();
         let home = cx.shared.shards.home();
+        let publishes_directly = true;
+
         // Shard 0 stores no partitions, and has no copy of the catalogs.
         if own == ShardId::META {
-            let is_own =
-                matches!(request.destination(true), Destination::Login | Destination::Meta);
+            let is_own = matches!(
+                request.destination(publishes_directly),
+                Destination::Login | Destination::Meta
+            );
             return if is_own { own } else { home };
         }
         if let Request::Publish(publish) = request {
             return self.shard_of_publish(cx, conn, publish);
         }
-        match request.destination(true) {
+
+        match request.destination(publishes_directly) {
             Destination::Partition(stream, partition) => {
-                let (stream, mut state) = (stream.into(), self.broker.lock());
+                let stream: StreamRef = stream.into();
+                let mut state = self.broker.lock();
                 // A filter view only returns the records, which the session then publishes.
                 let is_append = matches!(request, Request::Write(WriteRequest::Append(_)));
                 match is_append && find_filter_view(&state.catalog, &stream).is_some() {
@@ -163,11 +184,10 @@ impl BrokerHandle {
             Destination::Address(to, key) => self.shard_of_record(cx, to, key, None),
             Destination::Several(Spread::Read(read)) => {
                 let mut state = self.broker.lock();
-                let all = read
-                    .items
-                    .iter()
-                    .map(|it| shard_of_partition(&mut state.catalog, cx, &it.stream, it.partition));
-                first_other(all, own)
+                let shards = read.items.iter().map(|item| {
+                    shard_of_partition(&mut state.catalog, cx, &item.stream, item.partition)
+                });
+                first_other(shards, own)
             }
             Destination::Several(Spread::Tail(tail)) => {
                 shard_of_tail(&mut self.broker.lock().catalog, cx, conn, tail)
@@ -206,6 +226,8 @@ impl BrokerHandle {
         if needs_home || !is_direct {
             return shards.home();
         }
+
+        // The partition of a message with an id does not depend on its publisher.
         let publisher = if publish.extras.has_message_id() { None } else { Some(conn) };
         self.shard_of_record(cx, &publish.to, publish.record.key.as_ref(), publisher)
     }
@@ -226,6 +248,7 @@ impl BrokerHandle {
         if !can_be_stored(to, &route, publisher) {
             return shards.home();
         }
+
         let hash = || publisher.map(|conn| self.publisher_hash(conn));
         cx.shard_of(partition_of(cx, target, subject, key, hash))
     }
@@ -240,13 +263,17 @@ fn shard_of_partition(
 ) -> ShardId {
     let shards = &cx.shared.shards;
     let Some(name) = stream_name(catalog, stream) else { return shards.home() };
+
     if let Some(stream) = catalog.stream(name).or_else(|| catalog.filter_view(name)) {
         let log = stream.logs.get(partition as usize);
         return log.map_or(shards.home(), |log| cx.shard_of(LogId(*log)));
     }
-    let Some(view) = catalog.view(name).filter(|_| partition == 0).cloned() else {
+
+    // The view of a subject has one partition.
+    if partition != 0 {
         return shards.home();
-    };
+    }
+    let Some(view) = catalog.view(name).cloned() else { return shards.home() };
     let log = PartitionSource::of_view(&cx.shared.router, view.clone()).log();
     if shards.is_relay_log(log) && catalog.is_listed(name) {
         // A listed view has no row, so the other shard does not know it yet.
@@ -268,10 +295,12 @@ fn shard_of_tail(
     let own = cx.shared.shards.own();
     let stream = &tail.stream;
     match &tail.from {
-        StartPosition::Offsets(all) => first_other(
-            all.iter().map(|at| shard_of_partition(catalog, cx, stream, at.partition)),
-            own,
-        ),
+        StartPosition::Offsets(positions) => {
+            let shards = positions
+                .iter()
+                .map(|position| shard_of_partition(catalog, cx, stream, position.partition));
+            first_other(shards, own)
+        }
         StartPosition::Offset(Some(partition), _) => {
             shard_of_partition(catalog, cx, stream, *partition)
         }
@@ -281,11 +310,12 @@ fn shard_of_tail(
         | StartPosition::Next
         | StartPosition::Time(_) => {
             let count = partition_count(catalog, stream).max(1);
-            let all: Vec<_> =
-                (0..count).map(|at| shard_of_partition(catalog, cx, stream, at)).collect();
-            match all.contains(&own) && !cx.shared.is_in_process(conn) {
+            let shards: Vec<_> = (0..count)
+                .map(|partition| shard_of_partition(catalog, cx, stream, partition))
+                .collect();
+            match shards.contains(&own) && !cx.shared.is_in_process(conn) {
                 true => own,
-                false => first_other(all.into_iter(), own),
+                false => first_other(shards.into_iter(), own),
             }
         }
     }

@@ -25,6 +25,9 @@ use crate::sharding::shards::HAS_SHARDS;
 use crate::sharding::shards::message::{Answer, TenantMessage};
 use crate::sharding::shards::seals::Seal;
 
+/// A number of new bytes that is large enough to wake the delayed fetches of a log.
+const WAKE_ALL_BYTES: usize = 1 << 30;
+
 fn stream_by_id<'a>(catalog: &'a Catalog, id: &[u8; 16]) -> Option<&'a Stream> {
     catalog.stream(catalog.name_of(id)?)
 }
@@ -60,6 +63,7 @@ impl BrokerHandle {
                 let answer = TenantMessage::Answer(query, (*result).map(Answer::Move));
                 cx.shared.shards.send_message(channel, answer);
             }
+            // The event passes through all workers, and the last one freezes the partition.
             MoveEvent::Freeze(step)
                 if cx.worker + 1 < cx.shared.workers.load(Ordering::Relaxed) =>
             {
@@ -69,7 +73,7 @@ impl BrokerHandle {
                 let (caller, id) = *step;
                 self.broker.lock().freeze(cx, caller, id);
                 // The delayed fetches end, so that their clients ask again.
-                self.read_handler().wake_readers(cx, LogId(id.log), 1 << 30);
+                self.read_handler().wake_readers(cx, LogId(id.log), WAKE_ALL_BYTES);
             }
             MoveEvent::Written(write) => self.broker.lock().on_step_written(cx, *write),
             MoveEvent::Resume => self.resume_parked(cx),
@@ -90,17 +94,22 @@ impl BrokerState {
                     shards.seals.set(log, Some(Seal::Paused));
                 }
             } else if was_hosted && !shards.is_local(log) {
+                // The partition has moved to another shard.
                 self.relays.ends.remove(&log);
                 shards.reports().forget_logs(&[log.0]);
                 self.leave_partition(cx, log);
             } else if shards.seals.is_paused(log) {
                 self.unseal(cx, log);
             }
-            if !was_hosted && shards.is_local(log) && stream.moves.completed(log.0).is_some() {
+
+            let has_arrived =
+                !was_hosted && shards.is_local(log) && stream.moves.completed(log.0).is_some();
+            if has_arrived {
                 self.consumers.reload(cx, &mut self.timers, &self.catalog, log);
                 arrived.push(log);
             }
         }
+
         self.stream_handler().activate_stream(cx, stream);
         for log in arrived {
             self.relay_handler().restore_relay(cx, log);
@@ -156,7 +165,9 @@ impl BrokerState {
     fn drop_obsolete_logs(&self, cx: &RequestContext<'_>) {
         for (key, value) in TableScanner::new(cx.engine(), table::MOVES).flatten() {
             let log = key.first_chunk().map(|id| LogId(u64::from_be_bytes(*id)));
-            let Some((log, (stream, stored))) = log.zip(watched(&value)) else { continue };
+            // A malformed row names nothing to drop.
+            let (Some(log), Some((stream, stored))) = (log, watched(&value)) else { continue };
+
             let moves = stream_by_id(&self.catalog, &stream).map(|stream| &stream.moves);
             let is_partition = moves.is_some_and(|moves| moves.stored_log(log.0) == stored);
             let current = moves.and_then(|moves| moves.current(log.0));
@@ -164,9 +175,12 @@ impl BrokerState {
             if is_moving || self.moves.storing.contains(&log) {
                 continue;
             }
+
             let mut ops = vec![Op::Remove { table: table::MOVES, key }];
             if !cx.is_local(log) {
-                ops.extend(cx.engine().bounds(LogId(stored)).map(|_| Op::DropLog(LogId(stored))));
+                if cx.engine().bounds(LogId(stored)).is_some() {
+                    ops.push(Op::DropLog(LogId(stored)));
+                }
                 self.remove_partition_rows(cx, log, &mut ops);
             }
             submit(cx, ops, |_| EventKind::Noop);

@@ -48,7 +48,11 @@ impl BrokerHandle {
         let state = &mut *self.broker.lock();
         for log in state.relays.logs_of(channel.peer) {
             state.relays.congested.remove(&log);
-            let Some(end) = state.relays.ends.get_mut(&log) else { continue };
+            let Some(end) = state.relays.ends.get_mut(&log) else {
+                debug_assert!(false, "each listed log has a relay end");
+                continue;
+            };
+
             if end.sends_on.is_some() {
                 end.interrupt(cx.now.instant);
             }
@@ -56,7 +60,8 @@ impl BrokerHandle {
             end.sending = None;
             end.parked = None;
             end.abandon_drains();
-            send::report_progress(cx, log, end, false);
+            let is_flowing = false;
+            send::report_progress(cx, log, end, is_flowing);
         }
         state.transaction_handler().fail_remote_appends(cx, channel);
     }
@@ -83,6 +88,7 @@ impl BrokerHandle {
         self.broker.lock().confirmation_handler().reply_after_relays(cx, to, Reply::Done);
     }
 
+    /// Handles a message from the other end of a relay.
     pub(crate) fn on_relay_message(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -97,38 +103,38 @@ impl BrokerHandle {
                 self.read_handler().on_step_acknowledged(cx, channel, ack);
                 self.broker.lock().relay_handler().confirm_started(cx);
             }
+
             RelayMessage::Ready { logs } => {
                 let logs: Vec<_> = logs.into_iter().map(LogId).collect();
                 self.broker.lock().relay_handler().resume_relays(cx, channel, &logs);
             }
-            RelayMessage::Start { log, position, skips_backlog } => self
-                .broker
-                .lock()
-                .relay_handler()
-                .start_sending(cx, channel, LogId(log), position, skips_backlog),
+            RelayMessage::Start { log, position, skips_backlog } => {
+                let mut state = self.broker.lock();
+                state.relay_handler().start_sending(
+                    cx,
+                    channel,
+                    LogId(log),
+                    position,
+                    skips_backlog,
+                );
+            }
             RelayMessage::Started { log } => {
                 self.broker.lock().relay_handler().on_started(cx, LogId(log))
             }
             RelayMessage::Stop { logs } => {
                 self.broker.lock().relay_handler().stop_sending(cx, &logs)
             }
+
             RelayMessage::Drain { log, number, awaits_withheld } => {
                 self.broker.lock().relay_handler().on_drain(cx, LogId(log), number, awaits_withheld)
             }
             RelayMessage::Drained { log, number, withheld_end } => {
                 self.broker.lock().relay_handler().on_drained(cx, LogId(log), number, withheld_end)
             }
+
             RelayMessage::Append { id, log, subject, batch, is_commit } => {
-                append_for_home(
-                    &self.broker.lock().relays,
-                    cx,
-                    channel,
-                    id,
-                    LogId(log),
-                    subject,
-                    batch,
-                    is_commit,
-                );
+                let relays = &self.broker.lock().relays;
+                append_for_home(relays, cx, channel, id, LogId(log), subject, batch, is_commit);
             }
             RelayMessage::Appended { id, reply } => {
                 self.broker.lock().transaction_handler().on_remote_appended(cx, id, *reply)
@@ -140,31 +146,28 @@ impl BrokerHandle {
         match event {
             _ if !HAS_SHARDS => {}
             RelayEvent::Send(log) => self.read_handler().send_step(cx, log),
-            RelayEvent::Loaded(log, channel, step) => self
-                .broker
-                .lock()
-                .relay_handler()
-                .on_step_read(cx, log, channel, step.map(|step| *step)),
+            RelayEvent::Loaded(log, channel, step) => {
+                let mut state = self.broker.lock();
+                state.relay_handler().on_step_read(cx, log, channel, step.map(|step| *step));
+            }
             RelayEvent::Receive(channel, step) => self.receive_step(cx, channel, *step),
             RelayEvent::FloorWritten { log, starts, is_stored } => {
                 self.broker.lock().relay_handler().on_floor_written(cx, log, starts, is_stored)
             }
             RelayEvent::PublishesStored(to, stage) => self.on_publishes_stored(cx, to, &stage),
-            RelayEvent::Bound(reply_to) => self
-                .broker
-                .lock()
-                .confirmation_handler()
-                .reply_after_relays(cx, reply_to, Reply::Done),
-            RelayEvent::TransactionStored(log, producer_id, error) => self
-                .broker
-                .lock()
-                .transaction_handler()
-                .on_transaction_stored(cx, (log, producer_id), error),
-            RelayEvent::NotSent(append, error) => self
-                .broker
-                .lock()
-                .transaction_handler()
-                .finish_remote_append(cx, &append, Reply::Error(error)),
+            RelayEvent::Bound(reply_to) => {
+                let mut state = self.broker.lock();
+                state.confirmation_handler().reply_after_relays(cx, reply_to, Reply::Done);
+            }
+
+            RelayEvent::TransactionStored(log, producer_id, error) => {
+                let mut state = self.broker.lock();
+                state.transaction_handler().on_transaction_stored(cx, (log, producer_id), error);
+            }
+            RelayEvent::NotSent(append, error) => {
+                let mut state = self.broker.lock();
+                state.transaction_handler().finish_remote_append(cx, &append, Reply::Error(error));
+            }
             RelayEvent::Appended(append) => self.on_appended_for_home(cx, &append),
         }
     }

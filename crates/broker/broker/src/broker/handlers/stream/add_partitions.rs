@@ -27,6 +27,7 @@ const CURSORS_MAX: usize = 10_000;
 const PERMANENT: RequestError = RequestError::Stream(StreamViolation::PermanentPartitions);
 
 impl StreamHandler<'_> {
+    /// Creates the logs of new partitions. [`Self::on_partitions_created`] adds them to the stream.
     pub(crate) fn add_partitions(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -38,10 +39,12 @@ impl StreamHandler<'_> {
             Ok(stream) => stream,
             Err(error) => return cx.reject(reply_to, error),
         };
+
         let before = stream.logs.len();
-        let mut ops = Vec::new();
         let details = || format!("partitions: {before} -> {}", add.total);
         cx.record_change(reply_to.conn, "alter stream", &stream.name, details);
+
+        let mut ops = Vec::new();
         for _ in before..add.total as usize {
             let log = allocate_log(self.catalog, &mut ops);
             ops.push(Op::CreateLog { log, mode: durability_of(stream.durability), first: 0 });
@@ -50,6 +53,7 @@ impl StreamHandler<'_> {
         if stream.shards.is_empty() {
             ops.extend(catalog_ops([stream.row()]));
         }
+
         let logs = stream.logs.split_off(before);
         cx.shared.scopes.add_partitions(&logs);
         let kind = Some(CrossScopeWrite::Catalog);
@@ -73,24 +77,29 @@ impl StreamHandler<'_> {
             }
             Some(StreamOrView::View(_)) | None => return Err(PERMANENT),
         };
+
         let added = (add.total as usize).saturating_sub(stream.logs.len());
         let options = &stream.options;
         check_partitions(cx, add.total)?;
         if added == 0 {
             return Err(RequestError::InvalidNumber);
-        } else if options.sealed {
+        }
+        if options.sealed {
             return Err(RequestError::Stream(StreamViolation::Sealed));
-        } else if stream.single_subject().is_none()
+        }
+
+        let has_permanent_partitions = stream.single_subject().is_none()
             || options.transform.is_some()
             || options.allow_schedules
             || !options.metadata.is_empty()
             // A new partition would remove its records before their consumers have found it.
             || options.consumption == broker_api::Consumption::Interest
             || security::is_service_stream(&stream.name)
-            || !self.catalog.views_within(&stream.filters).is_empty()
-        {
+            || !self.catalog.views_within(&stream.filters).is_empty();
+        if has_permanent_partitions {
             return Err(PERMANENT);
         }
+
         let sessions = self.sessions_overlapping(cx, &stream.filters).len();
         let cursors = sessions * added * (CURSOR_BYTES + ROW_BYTES);
         self.admission().admit(cx, Lifetime::Shared, stream_memory(&[], added) + cursors)?;
@@ -107,14 +116,21 @@ impl StreamHandler<'_> {
         if let Some(error) = error {
             return cx.reject(reply_to, error);
         }
+
         let name = self.catalog.name_of(&stream);
         let current = name.and_then(|name| self.catalog.stream(name)).cloned();
         let Some(mut stream) = current.clone().filter(|stream| stream.logs.len() == before) else {
+            // The first write may have stored a row with the new logs, which the current one
+            // replaces.
             let mut ops = catalog_ops(current.as_ref().map(Stream::row));
             ops.extend(logs.into_iter().map(|log| Op::DropLog(LogId(log))));
-            let error = current.map_or(RequestError::NotFound, |_| RequestError::InvalidNumber);
+            let error = match current {
+                Some(_) => RequestError::InvalidNumber,
+                None => RequestError::NotFound,
+            };
             return cx.reply_after_catalog_change(ops, reply_to, Reply::Error(error));
         };
+
         // The change cannot be undone any more, so a full disk must not reject its write.
         let mut ops = vec![Op::UseReserve];
         let sessions = self.sessions_overlapping(cx, &stream.filters);
@@ -125,6 +141,7 @@ impl StreamHandler<'_> {
             stream.shards = cx.shared.shards.extend(&stream.shards, stream.logs.len());
         }
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
+
         // The cursors must precede the first record of the new logs.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);

@@ -34,37 +34,16 @@ impl StreamHandler<'_> {
         old: &Stream,
         alter: &Alter,
     ) -> Result<Stream, RequestError> {
-        let mut new = Stream { retention: alter.retention.clone(), ..old.clone() };
         if (old.internal && (alter.options.is_some() || alter.filters.is_some()))
             || security::is_service_stream(&old.name)
             || alter.filters.iter().flatten().any(is_service_filter)
         {
             return Err(RequestError::Reserved);
         }
+
+        let mut new = Stream { retention: alter.retention.clone(), ..old.clone() };
         if let Some(options) = &alter.options {
-            catalog::check_options(options)?;
-            check_processing(options, old.logs.len())?;
-            let StreamOptions { first_offset, consumption, deny_delete, deny_purge, .. } =
-                *old.options;
-            let changes_consumption = options.consumption != consumption;
-            let has_work_queue =
-                [options.consumption, consumption].contains(&Consumption::WorkQueue);
-            if (changes_consumption && has_work_queue)
-                || options.counter != old.options.counter
-                || (deny_delete && !options.deny_delete)
-                || (deny_purge && !options.deny_purge)
-            {
-                return Err(RequestError::Stream(StreamViolation::PermanentOption));
-            }
-            if changes_consumption && options.consumption == Consumption::Interest {
-                check_interest_retention(self.catalog, old)?;
-            }
-            let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
-            let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
-            sources::resolve(self.catalog, &old.name, Some(&*old.options), &mut options, || {
-                encoded_requester(cx)
-            })?;
-            new.options = options.into();
+            new.options = self.altered_options(cx, old, options)?.into();
         }
         // A protocol that lacks this setting passes the old value, even if it changes the policy.
         new.retention.keep_unread &= new.options.consumption == Consumption::Interest;
@@ -74,9 +53,11 @@ impl StreamHandler<'_> {
                 "a subject transform requires discard_unread under interest retention",
             ));
         }
-        if let Some(reason) = home_setting(&new).filter(|_| !new.shards.is_empty()) {
+        let is_spread = !new.shards.is_empty();
+        if is_spread && let Some(reason) = home_setting(&new) {
             return Err(RequestError::InvalidRecord(reason));
         }
+
         if new.options.no_capture {
             if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
                 return Err(RequestError::InvalidNumber);
@@ -87,31 +68,23 @@ impl StreamHandler<'_> {
             let filters = self.catalog.check_filters(&old.name, filters)?;
             new.filters = filters.iter().map(Filter::detached).collect();
         }
+
         if old.options.sealed && new != *old {
             return Err(RequestError::Stream(StreamViolation::Sealed));
         }
         check_uploaded(self.catalog, &new.name, &new.filters, &new.options, &new.retention, None)?;
+
         let added = added_filters(old, &new);
         if new.filters != old.filters {
-            if old.logs.len() > 1
+            let has_permanent_filters = old.logs.len() > 1
                 || old.predecessor.is_some()
-                || !self.catalog.views_within(&added).is_empty()
-            {
+                || !self.catalog.views_within(&added).is_empty();
+            if has_permanent_filters {
                 return Err(RequestError::Stream(StreamViolation::PermanentFilters));
             }
-            new.former_filters.extend(old.filters.iter().cloned());
         }
-        if new.options.copied_filters != old.options.copied_filters
-            || new.options.transform != old.options.transform
-        {
-            new.former_filters.extend(old.uncaptured_filters().cloned());
-        }
-        new.former_filters.retain(|filter| !new.filters.contains(filter));
-        new.former_filters.sort_unstable();
-        new.former_filters.dedup();
-        if new.former_filters.len() > FORMER_FILTERS_MAX {
-            return Err(RequestError::Limit(Limit::RemovedSubjectsPerStream));
-        }
+        update_former_filters(old, &mut new)?;
+
         let routes: usize = added.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
         let cursors = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);
         let growth = new.memory().saturating_sub(old.memory()) + routes + cursors;
@@ -119,6 +92,37 @@ impl StreamHandler<'_> {
             self.admission().admit(cx, Lifetime::Shared, growth)?;
         }
         Ok(new)
+    }
+
+    /// Checks that a stream can change to the requested options, and returns the ones to store.
+    fn altered_options(
+        &self,
+        cx: &RequestContext<'_>,
+        old: &Stream,
+        options: &StreamOptions,
+    ) -> Result<StreamOptions, RequestError> {
+        catalog::check_options(options)?;
+        check_processing(options, old.logs.len())?;
+
+        let StreamOptions { first_offset, consumption, deny_delete, deny_purge, .. } = *old.options;
+        let changes_consumption = options.consumption != consumption;
+        let has_work_queue = [options.consumption, consumption].contains(&Consumption::WorkQueue);
+        let changes_permanent_option = (changes_consumption && has_work_queue)
+            || options.counter != old.options.counter
+            || (deny_delete && !options.deny_delete)
+            || (deny_purge && !options.deny_purge);
+        if changes_permanent_option {
+            return Err(RequestError::Stream(StreamViolation::PermanentOption));
+        }
+        if changes_consumption && options.consumption == Consumption::Interest {
+            check_interest_retention(self.catalog, old)?;
+        }
+
+        let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
+        let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
+        let creator = || encoded_requester(cx);
+        sources::resolve(self.catalog, &old.name, Some(&*old.options), &mut options, creator)?;
+        Ok(options)
     }
 
     /// Gives the durable sessions that receive a stream's new subjects a cursor at its end.
@@ -130,11 +134,33 @@ impl StreamHandler<'_> {
         ops: &mut Vec<Op>,
     ) {
         let sessions = self.sessions_overlapping(cx, &added_filters(old, new));
-        if let Some(log) = new.logs.first().filter(|_| !sessions.is_empty()) {
+        if !sessions.is_empty()
+            && let Some(log) = new.logs.first()
+        {
             let end = self.commits.handled(&*cx.shared.engine, LogId(*log));
             self.sessions.open_cursors(new, &sessions, end, CURSORS_MAX, ops);
         }
     }
+}
+
+/// Remembers the filters that a stream no longer has, because it can still hold their records.
+fn update_former_filters(old: &Stream, new: &mut Stream) -> Result<(), RequestError> {
+    if new.filters != old.filters {
+        new.former_filters.extend(old.filters.iter().cloned());
+    }
+    if new.options.copied_filters != old.options.copied_filters
+        || new.options.transform != old.options.transform
+    {
+        new.former_filters.extend(old.uncaptured_filters().cloned());
+    }
+
+    new.former_filters.retain(|filter| !new.filters.contains(filter));
+    new.former_filters.sort_unstable();
+    new.former_filters.dedup();
+    if new.former_filters.len() > FORMER_FILTERS_MAX {
+        return Err(RequestError::Limit(Limit::RemovedSubjectsPerStream));
+    }
+    Ok(())
 }
 
 /// Checks that the buffer of a site can copy each record once from a stream that takes some of its
@@ -149,9 +175,11 @@ pub(super) fn check_uploaded(
 ) -> Result<(), RequestError> {
     let keeps_unread = options.consumption == Consumption::Limits || retention.keep_unread;
     let keeps_records = keeps_unread && options.transform.is_none();
+
     let buffers = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM].into_iter();
     for buffer in buffers.filter_map(|buffer| catalog.stream(buffer.as_bytes())) {
-        let overlaps = |filter: &Filter| buffer.filters.iter().any(|own| own.overlaps(filter));
+        let overlaps =
+            |filter: &Filter| buffer.filters.iter().any(|uploaded| uploaded.overlaps(filter));
         let inherits = predecessor.is_some_and(|log| buffer.logs.contains(&log));
         if (inherits || !keeps_records) && buffer.name != name && filters.iter().any(overlaps) {
             return Err(RequestError::InvalidRecord(
@@ -189,7 +217,8 @@ pub(super) fn check_removal(
     if matches!(selector, PurgeSelector::Lost(_)) {
         return Ok(());
     }
-    let violation = |stream: &Stream| {
+
+    let violation_of = |stream: &Stream| {
         let is_delete = matches!(selector, PurgeSelector::Offsets(_));
         match &*stream.options {
             options if options.sealed => Some(StreamViolation::Sealed),
@@ -197,18 +226,22 @@ pub(super) fn check_removal(
             options => options.deny_purge.then_some(StreamViolation::PurgeDenied),
         }
     };
+
     let violation = match found {
-        StreamOrView::Stream(stream) => violation(stream),
+        StreamOrView::Stream(stream) => violation_of(stream),
         StreamOrView::View(view) => {
             let target =
                 shared.router.target_stream(&view.subject).map(|stream| stream.name.clone());
             let holds = |stream: &&Stream| {
                 stream.logs.contains(&view.log) || target.as_ref() == Some(&stream.name)
             };
-            catalog.streams().filter(holds).find_map(violation)
+            catalog.streams().filter(holds).find_map(violation_of)
         }
     };
-    violation.map_or(Ok(()), |violation| Err(RequestError::Stream(violation)))
+    match violation {
+        Some(violation) => Err(RequestError::Stream(violation)),
+        None => Ok(()),
+    }
 }
 
 /// Returns the identity of the requester in the form that is stored.

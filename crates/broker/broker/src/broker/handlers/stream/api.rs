@@ -27,16 +27,22 @@ impl ReadHandler<'_> {
             ApiCall::Attempt(..) => return cx.reply(reply_to, Reply::Done),
             ApiCall::Count { failed } => {
                 add(&cx.shared.counters.stream_api_calls, 1);
-                add(&cx.shared.counters.stream_api_errors, usize::from(failed));
+                if failed {
+                    add(&cx.shared.counters.stream_api_errors, 1);
+                }
                 return cx.reply(reply_to, Reply::Done);
             }
         };
+
         let conn = reply_to.conn;
         let permissions =
             cx.permissions.clone().unwrap_or_else(|| cx.shared.authorizer.permissions(conn));
-        let checked = match resource_of(&to).filter(|_| permissions.is_explicit()) {
-            Some((kind, name)) => check_permission(&permissions, (Action::Publish, kind, name)),
-            None => denies::check_address(&permissions, Action::Publish, &to),
+        // Explicit permissions must allow the subject of the call. Others must only not deny it.
+        let checked = match resource_of(&to) {
+            Some((kind, name)) if permissions.is_explicit() => {
+                check_permission(&permissions, (Action::Publish, kind, name))
+            }
+            Some(_) | None => denies::check_address(&permissions, Action::Publish, &to),
         };
         let checked = checked.and_then(|()| check_without_partition(&permissions, &to));
         if let Err(denied) = checked {
@@ -44,14 +50,17 @@ impl ReadHandler<'_> {
             if get.is_none() {
                 return cx.reject(reply_to, RequestError::PermissionDenied);
             }
+            // The error of a get stands for a denied read, so a denied subject is a notice.
             cx.sink.notice(conn, Notice::PublishDenied(detached_address(&to)));
             return cx.reply(reply_to, Reply::Done);
         }
-        let is_own = |name: &String| **name == *cx.shared.tenant;
+
         let node = cx.shared.node.get();
-        if node.stream_limits.of_tenant(&cx.shared.tenant).disabled_tenants.iter().any(is_own) {
+        let limits = node.stream_limits.of_tenant(&cx.shared.tenant);
+        if limits.disabled_tenants.iter().any(|name: &String| **name == *cx.shared.tenant) {
             return cx.reject(reply_to, RequestError::Reserved);
         }
+
         let Some(get) = get else { return cx.reply(reply_to, Reply::Done) };
         match self.permission_handler().check_get(&permissions, &get) {
             Ok(()) => self.get_records(cx, reply_to, get),

@@ -37,6 +37,7 @@ impl BrokerHandle {
         let BrokerState { coordinators, timers, .. } = &mut *state;
         let schemas = coordinators.schema_keys(&event);
         coordinators.release_replies(cx, timers, &mut event);
+
         let is_stored = event.error.is_none();
         if let Some(name) = state.coordinators.on_written(event.index, is_stored)
             && is_stored
@@ -46,6 +47,9 @@ impl BrokerHandle {
             state.transaction_handler().append_changes(cx, conn, name.as_bytes(), &event.records);
         }
         drop(state);
+
+        // In a cluster, the hosts copy changed schemas. The replies wait for that only if the hosts
+        // have partitions of the tenant.
         if !schemas.is_empty() && cx.shared.shards.has_spread_streams() {
             self.copy_schemas(cx, schemas, std::mem::take(&mut event.replies));
         } else if !schemas.is_empty() && cx.shared.shards.shard_channels.is_cluster() {
@@ -73,6 +77,7 @@ impl TransactionHandler<'_> {
             ops.push(Op::CreateLog { log, mode: WriteMode::Async, first: 0 });
             logs.push(log.0);
         }
+
         let stream = Stream {
             name: Bytes::copy_from_slice(name),
             id: random_id(self.random),
@@ -96,27 +101,35 @@ impl TransactionHandler<'_> {
         name: &[u8],
         records: &[(Bytes, Option<Bytes>)],
     ) {
-        if let Some(conn) = conn.filter(|_| !self.catalog.has_name(name)) {
+        if let Some(conn) = conn
+            && !self.catalog.has_name(name)
+        {
             let mut ops = Vec::new();
             self.create_changelog(cx, name, &mut ops);
             cx.reply_after_catalog_change(ops, ReplyTo::silent(conn), Reply::Done);
         }
+
         let stream = self.catalog.stream(name).filter(|stream| stream.internal);
         let (Some(stream), Ok(subject)) = (stream, render::stream_name::parse(name)) else {
+            // No client has caused the changelog yet, or an ordinary stream has its name.
             return;
         };
+
         let log = LogId(stream.logs[0]);
         for chunk in records.chunks(BATCH_RECORDS_MAX) {
-            let tails =
-                (0..).zip(chunk).map(|(at, record)| (at, cx.now.unix_ms, key_value_tail(record)));
-            let encoded = batch::build(tails, false);
+            let tails = (0..)
+                .zip(chunk)
+                .map(|(offset, record)| (offset, cx.now.unix_ms, key_value_tail(record)));
+            let is_trusted = false;
+            let encoded = batch::build(tails, is_trusted);
             let bytes = encoded.len();
             let body = Body::Batch { bytes: encoded, subject: subject.clone(), producer: None };
             let append = Append { log, body, targets: Vec::new(), dedup_id: None, rules: None };
+
             let ops = vec![Op::Append(append)];
             let worker = cx.shared.worker_of(log);
             cx.shared.submit(ops, WriteMode::Async, worker, move |result| {
-                match result.ok().and_then(|done| done.appended.first().map(|at| at.last)) {
+                match result.ok().and_then(|committed| Some(committed.appended.first()?.last)) {
                     Some(last) => StreamEvent::ChangelogAppended { log, last, bytes }.into(),
                     None => EventKind::Noop,
                 }

@@ -17,7 +17,9 @@ impl StreamHandler<'_> {
     /// the others.
     pub(crate) fn start_expiry(&mut self, cx: &RequestContext<'_>, name: &Bytes) {
         let logs = self.catalog.stream(name).map(|stream| stream.logs.clone());
-        logs.into_iter().flatten().for_each(|log| self.start_pass(cx, name, LogId(log)));
+        for log in logs.unwrap_or_default() {
+            self.start_pass(cx, name, LogId(log));
+        }
     }
 
     pub(crate) fn on_expiry_timer(&mut self, cx: &RequestContext<'_>, log: LogId) {
@@ -26,11 +28,15 @@ impl StreamHandler<'_> {
         }
     }
 
+    /// Starts a pass over a log on a reader thread, if one is due.
     fn start_pass(&mut self, cx: &RequestContext<'_>, name: &Bytes, log: LogId) {
-        let stream = self.catalog.stream(name).filter(|stream| stream.logs.contains(&log.0));
-        let stream = stream.filter(|_| cx.shared.shards.is_local(log));
-        let pass = stream.and_then(|stream| self.expiry.start(cx, self.timers, stream, log));
-        let Some(mut pass) = pass else { return };
+        // The stream can have been deleted or replaced, and the partition can be on another shard.
+        let Some(stream) = self.catalog.stream(name) else { return };
+        if !stream.logs.contains(&log.0) || !cx.shared.shards.is_local(log) {
+            return;
+        }
+        let Some(mut pass) = self.expiry.start(cx, self.timers, stream, log) else { return };
+
         let unix_ms = cx.now.unix_ms;
         let protocols = cx.shared.protocols.0.clone();
         cx.load(PASS_BYTES, move |engine, cache| {
@@ -55,6 +61,7 @@ impl StreamHandler<'_> {
 }
 
 impl BrokerHandle {
+    /// Takes the next step of a measurement, and tells its waiter if it is complete.
     pub(crate) fn continue_measurement(
         &self,
         cx: &mut RequestContext<'_>,
@@ -80,15 +87,17 @@ impl BrokerHandle {
         for run in std::mem::take(&mut pass.scheduled) {
             if self.authorize_run(cx, &run) {
                 self.publish(cx, None, run.message);
-            } else if let Some(single) =
+            } else if let Some(schedule_offset) =
                 run.message.extras.stream_write.as_ref().and_then(|write| write.replaces)
             {
-                pass.delete(single);
+                // The denied message would have replaced the record of its schedule.
+                pass.delete(schedule_offset);
             }
         }
         for marker in std::mem::take(&mut pass.markers) {
             self.publish(cx, None, marker);
         }
+
         let log = pass.log;
         let mut ops = pass.removal_ops();
         if has_runs && ops.is_empty() {
@@ -97,7 +106,9 @@ impl BrokerHandle {
             ops.push(Op::Advance { log, end: 0, is_exact: false });
         }
         if ops.is_empty() {
-            return self.broker.lock().stream_handler().finish_expiry(cx, *pass, true);
+            let is_deleted = true;
+            self.broker.lock().stream_handler().finish_expiry(cx, *pass, is_deleted);
+            return;
         }
         cx.submit(ops, WriteMode::Async, cx.worker, move |result| {
             StreamEvent::ExpiryDeleted(pass, result.is_ok())

@@ -46,6 +46,8 @@ const READ_BYTES_MAX: usize = 16 << 20;
 const READ_SHARE: u64 = 3;
 /// The time for which a fetch without a maximum wait waits for the object store, in milliseconds.
 const STORE_WAIT_MS: u64 = 500;
+/// The longest time for which a fetch waits, in milliseconds.
+const WAIT_MS_MAX: u64 = 3_600_000;
 /// The number of download rounds after which a fetch without records waits on a reader thread. Each
 /// round repeats the read, so a search that exceeds the cache would never end.
 const DOWNLOAD_ROUNDS_MAX: u32 = 16;
@@ -79,9 +81,11 @@ impl Broker {
         access: Access<'_>,
     ) -> Option<PartitionReader> {
         let shared = &self.shared;
-        let (permissions, catalog) = (shared.authorizer.permissions(conn), &self.lock().catalog);
+        let permissions = shared.authorizer.permissions(conn);
+        let catalog = &self.lock().catalog;
         let permit = gate::authorize(catalog, &permissions, stream, access).ok()?;
         let source = resolve_partition(catalog, shared, permit, partition)?;
+
         let reader = PartitionReader::new(shared.engine.clone(), shared.batches.clone(), source);
         Some(match shared.shards.is_local(reader.log()) {
             true => reader,
@@ -108,8 +112,11 @@ impl BrokerHandle {
 }
 
 impl ReadHandler<'_> {
+    /// Handles a fetch. It replies at once if it has enough resident records, and is delayed
+    /// otherwise.
     pub(crate) fn read(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, read: Read) {
         let ReplyTo { conn, request_id } = reply_to;
+        // A fetch without a reply has no purpose.
         let Some(request_id) = request_id else { return };
         if read.items.len() > ITEMS_MAX {
             return cx.reject(reply_to, RequestError::Limit(Limit::PartitionsPerFetch));
@@ -124,11 +131,13 @@ impl ReadHandler<'_> {
                 renew_capture_lease(cx, subject);
             }
         }
+
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         let first = read_partitions(self.broker, &items, max_bytes);
         if !first.is_incomplete() && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
             return cx.reply(reply_to, read_reply(self.broker, first));
         }
+
         let mut guard = self.broker.lock();
         // Without memory to wait, the fetch returns what there is and the client asks again.
         if guard.admission().admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
@@ -139,13 +148,16 @@ impl ReadHandler<'_> {
             let broker = self.broker.clone();
             let bytes = reply_bytes(&items, max_bytes);
             return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
-                let reply = read_reply(&broker, load_partitions(&broker, &items, max_bytes, true));
+                let must_wait = true;
+                let result = load_partitions(&broker, &items, max_bytes, must_wait);
+                let reply = read_reply(&broker, result);
                 EventKind::Reply { reply_to, reply }
             });
         }
+
         let state = &mut *guard;
-        let wait_ms = if read.wait_ms == 0 { STORE_WAIT_MS } else { read.wait_ms.min(3_600_000) };
-        let at = cx.now.instant + Duration::from_millis(wait_ms);
+        let wait_ms = if read.wait_ms == 0 { STORE_WAIT_MS } else { read.wait_ms.min(WAIT_MS_MAX) };
+        let deadline = cx.now.instant + Duration::from_millis(wait_ms);
         let min_bytes = read.min_bytes.max(1);
         let id = state.fetches.delay(
             cx,
@@ -155,11 +167,12 @@ impl ReadHandler<'_> {
             items,
             min_bytes,
             max_bytes,
-            at,
+            deadline,
         );
         if read.wait_ms == 0 {
             state.fetches.expire(id);
         }
+
         // A commit between the first read and the registration has woken no fetch.
         let has_grown =
             |fetch: &DelayedFetch| log_ends(cx.engine(), &fetch.items) != first.log_ends;
@@ -167,6 +180,7 @@ impl ReadHandler<'_> {
             && (state.fetches.get(id).is_some_and(has_grown)
                 || state.fetches.end_attempt(id, first.bytes));
         drop(guard);
+
         if first.is_incomplete() {
             self.load_fetch(cx, id);
         } else if is_due {
@@ -190,6 +204,7 @@ impl ReadHandler<'_> {
         {
             self.send_step(cx, log);
         }
+
         self.poll_tail_readers(cx, tail_readers);
         for id in fetches {
             self.try_complete_fetch(cx, id);
@@ -200,6 +215,7 @@ impl ReadHandler<'_> {
         loop {
             let (items, max_bytes) = {
                 let mut state = self.broker.lock();
+                // The fetch has ended, or its running load will continue it.
                 let Some(fetch) = state.fetches.begin_attempt(id) else { return };
                 (fetch.items.clone(), fetch.max_bytes)
             };
@@ -207,7 +223,8 @@ impl ReadHandler<'_> {
             if result.is_incomplete() {
                 return self.load_fetch(cx, id);
             }
-            if !self.finish_fetch_attempt(cx, id, result) {
+            let must_retry = self.finish_fetch_attempt(cx, id, result);
+            if !must_retry {
                 return;
             }
         }
@@ -237,7 +254,11 @@ impl ReadHandler<'_> {
             }
             return is_due;
         }
-        let Some(fetch) = fetches.take(id, timers) else { return false };
+
+        let Some(fetch) = fetches.take(id, timers) else {
+            debug_assert!(false, "the fetch was just found under the same lock");
+            return false;
+        };
         // The reader's own worker may not yet know of a new origin or a changed grant.
         let is_allowed = is_allowed(cx, &state.catalog, &fetch);
         drop(state);
@@ -264,9 +285,11 @@ impl ReadHandler<'_> {
     fn load_fetch(&self, cx: &RequestContext<'_>, id: u64) {
         let bytes = {
             let mut state = self.broker.lock();
+            // The fetch can have ended while the lock was released.
             let Some(fetch) = state.fetches.set_loading(id, true) else { return };
             reply_bytes(&fetch.items, fetch.max_bytes)
         };
+
         let broker = self.broker.clone();
         cx.load(bytes, move |_, _| {
             // The client may have disconnected while the load was waiting.
@@ -401,6 +424,7 @@ pub(crate) fn resolve_partition(
         let log = LogId(*view.logs.get(partition as usize)?);
         return Some(PartitionSource::Filtered(log, view.filters.first()?.clone()));
     }
+
     Some(match find_stream(catalog, stream)? {
         StreamOrView::View(view) if partition == 0 => {
             PartitionSource::of_view(&shared.router, view)
@@ -408,8 +432,12 @@ pub(crate) fn resolve_partition(
         StreamOrView::View(_) => return None,
         StreamOrView::Stream(stream) => {
             let log = LogId(*stream.logs.get(partition as usize)?);
-            let older = stream.predecessor.filter(|_| partition == 0).zip(stream.single_subject());
-            match older.filter(|older| !predecessor_expired(&shared.loader, &stream, log, older)) {
+            // The first partition of a promoted stream continues the log of its predecessor.
+            let predecessor =
+                if partition == 0 { stream.predecessor.zip(stream.single_subject()) } else { None };
+            match predecessor
+                .filter(|older| !predecessor_expired(&shared.loader, &stream, log, older))
+            {
                 Some((older, subject)) => PartitionSource::Promoted {
                     log,
                     old: LogId(older.log),
@@ -449,27 +477,31 @@ fn load_partitions(
 ) -> FetchResult {
     let (mut result, downloads) =
         Downloads::collect(max_bytes.max(1), || read_partitions(broker, items, max_bytes));
-    let Some(at) = result.first_missing else { return result };
+    let Some(missing) = result.first_missing else { return result };
+
     if must_wait && result.bytes == 0 {
-        let mut awaited = read_partitions(broker, &items[at..=at], max_bytes);
-        result.outcomes[at..=at].swap_with_slice(&mut awaited.outcomes);
+        let mut awaited = read_partitions(broker, &items[missing..=missing], max_bytes);
+        result.outcomes[missing..=missing].swap_with_slice(&mut awaited.outcomes);
         result.bytes = awaited.bytes;
     }
     result.is_final |= must_wait;
     FetchResult { downloads: Some(downloads), ..result }
 }
 
+/// Reads the partitions of a fetch in order, which share `max_bytes`.
 fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> FetchResult {
     let mut result = FetchResult::default();
-    for (at, (item, source)) in items.iter().enumerate() {
+    for (index, (item, source)) in items.iter().enumerate() {
         // A worker leaves the remaining partitions to the load.
         let max_len = if result.is_incomplete() && !storage::may_block() {
             0
         } else if result.bytes == 0 {
+            // The first partition with records returns a batch even if the limits are zero.
             max_bytes.min(item.max_bytes).max(1)
         } else {
             max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
         };
+
         let (mut outcome, mut is_resident) = read_item(broker, item, source, max_len, &mut result);
         // The log can have become a relay log, whose newest records get other offsets.
         if source.as_ref().is_ok_and(|source| !broker.shared.shards.serves(source.log())) {
@@ -477,10 +509,11 @@ fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> Fet
             outcome.error = Some(RequestError::ShardUnavailable);
             is_resident = true;
         }
+
         if is_resident {
             result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
         } else {
-            result.first_missing.get_or_insert(at);
+            result.first_missing.get_or_insert(index);
         }
         result.bytes += outcome.batches.iter().map(Bytes::len).sum::<usize>();
         result.outcomes.push(outcome);
@@ -530,7 +563,6 @@ fn read_item(
     max_len: usize,
     result: &mut FetchResult,
 ) -> (ReadOutcome, bool) {
-    let first = result.bytes == 0;
     let engine = &*broker.shared.engine;
     let mut outcome = ReadOutcome {
         unstable: 0,
@@ -548,6 +580,7 @@ fn read_item(
             return (outcome, true);
         }
     };
+
     let log_end = source.max_read_offset(engine);
     result.log_ends = result.log_ends.wrapping_add(log_end);
     let (start, end) = match source.bounds(engine) {
@@ -557,6 +590,7 @@ fn read_item(
             return (outcome, error != ReadError::NotResident);
         }
     };
+
     // A reader whose offset is past the last record of a view is treated as being at its end.
     let high_watermark = match log_end > end {
         true => source.high_watermark(engine, end),
@@ -564,6 +598,7 @@ fn read_item(
     };
     let end = if high_watermark > end { end } else { end.max(item.offset.min(log_end)) };
     outcome.unstable = high_watermark.saturating_sub(end);
+
     // An error would make the client reset its position, by default past the new records.
     let is_skipped = item.offset < start && source.has_skipped(engine, item.offset, start);
     let in_gap = item.offset < start
@@ -577,36 +612,29 @@ fn read_item(
         outcome.error = Some(RequestError::OutOfRange);
         return (outcome, true);
     }
-    let end = readable_end(item, &outcome);
-    if from >= end || max_len == 0 {
+
+    let read_end = readable_end(item, &outcome);
+    if from >= read_end || max_len == 0 {
         if is_skipped && max_len > 0 {
+            // An empty control batch moves the reader past the skipped offsets.
             outcome.batches.push(batch::control_filler(start - 1..=start - 1));
         }
         return (outcome, true);
     }
+
     match read_batches(engine, item, source, from, max_len) {
         // All records from here to the end were deleted. An empty control batch moves the reader
         // on.
         Ok(batches) if batches.is_empty() => {
-            outcome.batches.push(batch::control_filler(from..=end - 1));
+            outcome.batches.push(batch::control_filler(from..=read_end - 1));
         }
         Ok(mut batches) => {
             if let Some(downloads) = Downloads::current() {
                 downloads.spend(batches.iter().map(Bytes::len).sum());
             }
-            let mut bytes = 0;
-            let mut count = 0;
-            for batch in &mut batches {
-                if (bytes > 0 || !first) && bytes + batch.len() > max_len {
-                    break;
-                }
-                if in_gap {
-                    *batch = trim_batch_start(batch.clone(), start);
-                }
-                bytes += batch.len();
-                count += 1;
-            }
-            batches.truncate(count);
+            let deleted_below = in_gap.then_some(start);
+            let starts_reply = result.bytes == 0;
+            fit_batches(&mut batches, max_len, starts_reply, deleted_below);
             outcome.batches = batches;
         }
         // The records expired after the start offset was read. The next fetch reports it if needed.
@@ -615,6 +643,31 @@ fn read_item(
         Err(error) => outcome.error = Some(read_error(&error)),
     }
     (outcome, true)
+}
+
+/// Keeps the batches that fit into `max_len` bytes, without their records below `deleted_below`.
+/// The first batch of a reply is kept whatever its size, so that the reader makes progress.
+#[inline]
+fn fit_batches(
+    batches: &mut Vec<Bytes>,
+    max_len: usize,
+    starts_reply: bool,
+    deleted_below: Option<u64>,
+) {
+    let mut bytes = 0;
+    let mut count = 0;
+    for batch in batches.iter_mut() {
+        let is_first_of_reply = starts_reply && bytes == 0;
+        if !is_first_of_reply && bytes + batch.len() > max_len {
+            break;
+        }
+        if let Some(start) = deleted_below {
+            *batch = trim_batch_start(batch.clone(), start);
+        }
+        bytes += batch.len();
+        count += 1;
+    }
+    batches.truncate(count);
 }
 
 /// Removes the records below `start` from a batch. A reader that asked for a lower offset would

@@ -49,6 +49,7 @@ impl StreamHandler<'_> {
             Ok(view) => view,
             Err(error) => return cx.reject(reply_to, error),
         };
+
         let details = || format!("filter: {}", declaration.filter);
         cx.record_change(reply_to.conn, "create view", &view.name, details);
         let mut changes = Vec::new();
@@ -57,12 +58,15 @@ impl StreamHandler<'_> {
         if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(&view)) {
             cx.shared.reauthorize(affected);
         }
+
         let requested = StreamRef::Name(view.name.clone());
         let status = Box::new(StreamOrView::Stream(view).status(&cx.shared.shards, requested));
         let reply = Reply::Declared(Declared::Stream(status));
         cx.reply_after_catalog_change(catalog_ops(changes), reply_to, reply);
     }
 
+    /// Validates a declaration and returns its view. The view has one partition for each log that
+    /// can store a matching subject.
     fn new_view(
         &mut self,
         cx: &RequestContext<'_>,
@@ -81,12 +85,14 @@ impl StreamHandler<'_> {
         } else if let Some(error) = cx.shared.resources.storage_error() {
             return Err(error);
         }
+
         let text = filter.to_mqtt().ok().filter(|text| !text.starts_with(b"$"));
         // Parsing the text again makes leading wildcards skip private subjects.
         let filter = text.and_then(|text| Filter::mqtt(&text).ok()).map(|filter| filter.detached());
         let filter = filter.ok_or(RequestError::InvalidRecord(
             "the filter of a view must be a topic filter that does not start with $",
         ))?;
+
         let mut logs: Vec<u64> = cx.shared.default_stream.logs.iter().map(|log| log.0).collect();
         let streams = self.catalog.streams_overlapping(&filter);
         logs.extend(
@@ -98,6 +104,7 @@ impl StreamHandler<'_> {
         if logs.len() > VIEW_PARTITIONS_MAX as usize {
             return Err(TOO_MANY_PARTITIONS);
         }
+
         let routes = index_memory(&filter);
         let view = Stream {
             name: Bytes::copy_from_slice(name),
@@ -172,6 +179,8 @@ impl BrokerHandle {
         for (index, FoundRecord { subject, record, .. }) in (0..).zip(&found.records) {
             let publish = Publish::new(Address::shared(subject.clone()), record.clone());
             self.authorize(cx, conn, &Request::Publish(publish))?;
+
+            // The default stream stores this subject, and has none of these rules.
             let Some(target) = cx.shared.router.target_stream(subject) else { continue };
             let size = record.value.as_ref().map_or(0, Bytes::len);
             if let Some(bytes) = target.max_message_bytes.filter(|limit| size > *limit) {
@@ -183,14 +192,10 @@ impl BrokerHandle {
             {
                 return Err(RequestError::MissingKeys(vec![index]));
             }
+
             if let Some(rules) = &target.record_rules {
-                check_producer_rules(
-                    cx,
-                    rules,
-                    ack_level,
-                    record.timestamp_ms,
-                    record.timestamp_ms,
-                )?;
+                let timestamp_ms = record.timestamp_ms;
+                check_producer_rules(cx, rules, ack_level, timestamp_ms, timestamp_ms)?;
                 cx.check_schema_steps()?;
                 self.apply_record_rules(cx, &target, &mut record.clone())?;
             }
@@ -211,8 +216,10 @@ pub(crate) fn addressed_records(
         // Producers split a batch that is too large.
         return Err(RequestError::TooLarge(bytes.len() / 2));
     }
+
     let mut found = FoundRecords::default();
     for mut view in batch::records(bytes).map_err(|_| RequestError::Corrupt)? {
+        // All subject headers are removed, and the last one counts.
         let named = view.headers.extract_if(.., |(name, _)| name == SUBJECT_HEADER).last();
         let subject = match named {
             Some((_, value)) => value.and_then(|text| Subject::from_canonical(text).ok()),
@@ -223,7 +230,9 @@ pub(crate) fn addressed_records(
             "a record for a view needs the header robust.subject with a subject that the view's \
              filter matches",
         ))?;
-        let (_, record) = storage::record::decode(&subject, &view, false);
+
+        let is_trusted = false;
+        let (_, record) = storage::record::decode(&subject, &view, is_trusted);
         found.records.push(FoundRecord { offset: view.offset, subject, record });
     }
     Ok(found)

@@ -86,6 +86,7 @@ fn access_of(selector: &RecordSelector) -> Access<'_> {
 }
 
 impl ReadHandler<'_> {
+    /// Describes one partition or a page of partitions. Contents and usage need a reader thread.
     pub(crate) fn inspect_streams(
         &self,
         cx: &mut RequestContext<'_>,
@@ -110,6 +111,7 @@ impl ReadHandler<'_> {
                 Ok(selection)
             }),
             StreamSelector::Page { overlapping, skip, limit } => {
+                // The subjects and the deleted offsets are listed only for a single partition.
                 if let StreamDetail::Contents { .. } = detail {
                     detail = StreamDetail::Contents { subjects: None, deleted: false };
                 }
@@ -130,62 +132,58 @@ impl ReadHandler<'_> {
             Ok(selection) => selection,
             Err(error) => return cx.reject(reply_to, error),
         };
-        let is_one = matches!(selector, StreamSelector::One(..));
+
+        let is_single = matches!(selector, StreamSelector::One(..));
         if detail == StreamDetail::Producers {
-            let logs = selection.logs.iter().flatten().filter(|_| is_one);
-            let producers = logs.flat_map(|log| producer_details(cx, *log)).collect();
+            let mut producers = Vec::new();
+            if is_single {
+                for log in selection.logs.iter().flatten() {
+                    producers.extend(producer_details(cx, *log));
+                }
+            }
             return cx.reply(reply_to, Reply::Producers(producers));
         }
+
         if matches!(detail, StreamDetail::Bounds | StreamDetail::Deleted(_)) {
             for (details, log) in selection.page.partitions.iter_mut().zip(selection.logs) {
-                if let Some(log) = log {
-                    // The bounds are read afterwards, so that they cover a trim in between.
-                    if is_one && let StreamDetail::Deleted(range) = &detail {
-                        details.contents.deleted =
-                            cx.engine().deleted(log, range.clone(), DELETED_RANGES_MAX);
-                        details.contents.excluded =
-                            cx.engine().excluded(log, range.clone(), DELETED_RANGES_MAX);
-                    }
+                // A partition on another shard already has its reported figures.
+                let Some(log) = log else { continue };
+                if is_single {
+                    fill_offsets(cx.engine(), log, &detail, &mut details.contents);
+                } else {
                     fill_bounds(cx.engine(), log, &mut details.contents);
-                    if is_one {
-                        // The epochs are read after the bounds, so that they cover all offsets below the end.
-                        fill_history(cx.engine(), log, &mut details.contents);
-                    }
                 }
             }
             return cx.reply(reply_to, Reply::StreamDetails(selection.page));
         }
+
         cx.load_reply(reply_to, PAGE_BYTES_MAX, move |engine, cache| {
             let Selection { mut page, logs, sized } = selection;
             let filled = storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
                 page.partitions.iter_mut().zip(logs).try_for_each(|(details, log)| {
                     let Some(log) = log else { return Ok(()) };
                     let filled = fill_contents(engine, cache, log, &detail, &mut details.contents);
-                    if is_one {
+                    if is_single {
                         fill_history(engine, log, &mut details.contents);
                     }
-                    filled.or_else(
-                        |error| if error == ReadError::NoLog { Ok(()) } else { Err(error) },
-                    )
+                    // The stream can have been deleted since the selection.
+                    if matches!(filled, Err(ReadError::NoLog)) { Ok(()) } else { filled }
                 })
             });
             if let Err(error) = filled {
                 return Reply::Error(read_error(&error));
             }
+
             for (log, durability) in sized {
                 let mut contents = PartitionContents::default();
                 fill_bounds(engine, log, &mut contents);
-                match durability {
-                    Durability::Memory => page.usage.memory_bytes += contents.bytes,
-                    Durability::Async | Durability::Durable => {
-                        page.usage.disk_bytes += contents.bytes
-                    }
-                }
+                add_used_bytes(&mut page, durability, contents.bytes);
             }
             Reply::StreamDetails(page)
         });
     }
 
+    /// Replies with the selected records of a partition. Only a lookup is tried on the worker.
     pub(crate) fn get_records(
         &self,
         cx: &mut RequestContext<'_>,
@@ -204,15 +202,17 @@ impl ReadHandler<'_> {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
         };
+
         let max_bytes = usize::try_from(get.max_bytes).unwrap_or(usize::MAX);
         let max_bytes = max_bytes.min(reply_bytes_max(cx.budget()));
         let query = RecordQuery { log, selector: get.selector, batch: get.batch, max_bytes };
+
         // The reads of services are not traffic of the tenant.
         let is_traffic = cx.shared.peers.address(reply_to.conn).is_some();
-        let shared = is_traffic.then(|| Arc::downgrade(cx.shared));
+        let counted_in = is_traffic.then(|| Arc::downgrade(cx.shared));
         let to_reply = move |outcome: Result<Result<FoundRecords, _>, ReadError>| match outcome {
             Ok(Ok(found)) => {
-                if let Some(shared) = shared.and_then(|shared| shared.upgrade()) {
+                if let Some(shared) = counted_in.and_then(|shared| shared.upgrade()) {
                     shared.counters.add_found(&found.records);
                 }
                 Reply::Records(found)
@@ -220,6 +220,7 @@ impl ReadHandler<'_> {
             Ok(Err(error)) => Reply::Error(error),
             Err(error) => Reply::Error(read_error(&error)),
         };
+
         // Other searches can visit many records or subjects, which must not delay the worker.
         let is_lookup = match &query.selector {
             RecordSelector::Offset(_) => true,
@@ -234,12 +235,39 @@ impl ReadHandler<'_> {
     }
 }
 
+/// Adds the bounds and the history of a log, and its deleted offsets if `detail` asks for them.
+fn fill_offsets(
+    engine: &dyn Engine,
+    log: LogId,
+    detail: &StreamDetail,
+    contents: &mut PartitionContents,
+) {
+    // The bounds are read afterwards, so that they cover a trim in between.
+    if let StreamDetail::Deleted(range) = detail {
+        contents.deleted = engine.deleted(log, range.clone(), DELETED_RANGES_MAX);
+        contents.excluded = engine.excluded(log, range.clone(), DELETED_RANGES_MAX);
+    }
+    fill_bounds(engine, log, contents);
+
+    // The epochs are read after the bounds, so that they cover all offsets below the end.
+    fill_history(engine, log, contents);
+}
+
+fn add_used_bytes(page: &mut StreamPage, durability: Durability, bytes: u64) {
+    match durability {
+        Durability::Memory => page.usage.memory_bytes += bytes,
+        Durability::Async | Durability::Durable => page.usage.disk_bytes += bytes,
+    }
+}
+
 /// Adds the epochs, the losses and the gaps of a log, which copiers need.
 fn fill_history(engine: &dyn Engine, log: LogId, contents: &mut PartitionContents) {
-    (contents.epochs, contents.skipped) = (engine.epochs(log), engine.skipped_offsets(log));
+    contents.epochs = engine.epochs(log);
+    contents.skipped = engine.skipped_offsets(log);
     // A lost range can span the offsets that an earlier start has skipped.
     contents.lost = storage::ranges::subtract(&engine.repair_losses(log), &contents.skipped);
-    (contents.gap_mark, contents.purged_end) = (engine.gap_mark(log), engine.purged_end(log));
+    contents.gap_mark = engine.gap_mark(log);
+    contents.purged_end = engine.purged_end(log);
 }
 
 /// Returns the figures of a partition on another shard, as that shard has last reported them.
@@ -259,6 +287,34 @@ struct Selection {
     logs: Vec<Option<LogId>>,
     /// The logs whose sizes are summed.
     sized: Vec<(LogId, Durability)>,
+}
+
+impl Selection {
+    /// Adds a partition to the usage. The size of a local one is read later.
+    fn count_usage(
+        &mut self,
+        cx: &RequestContext<'_>,
+        consumers: &SharedConsumers,
+        stream: &Stream,
+        log: LogId,
+    ) {
+        let usage = &mut self.page.usage;
+        usage.consumers += consumer_count(consumers, log);
+        let reserved = match stream.durability {
+            Durability::Memory => &mut usage.reserved_memory_bytes,
+            Durability::Async | Durability::Durable => &mut usage.reserved_disk_bytes,
+        };
+        *reserved = reserved.saturating_add(stream.retention.max_bytes.unwrap_or(0));
+
+        if cx.is_local(log) {
+            self.sized.push((log, stream.durability));
+        } else if cx.requester.is_some_and(|conn| cx.shared.is_in_process(conn)) {
+            // For other clients, the router adds the usage of each shard.
+            let reported = reported_contents(cx, log);
+            usage.consumers += reported.consumers;
+            add_used_bytes(&mut self.page, stream.durability, reported.bytes);
+        }
+    }
 }
 
 fn lookup_partition<'a>(
@@ -286,6 +342,8 @@ fn select_partition(
     Ok(Selection { page, logs: vec![Some(log)], sized: Vec::new() })
 }
 
+/// Selects a page of the partitions that the client can describe. The total and the usage cover all
+/// of these partitions.
 fn select_page(
     catalog: &Catalog,
     consumers: &SharedConsumers,
@@ -308,13 +366,16 @@ fn select_page(
     if has_usage {
         selection.page.usage.account = super::api::api_account(cx);
     }
+
     for stream in streams {
         if stream.internal || !cx.can_access_stream(catalog, Action::Describe, &stream.name) {
             continue;
         }
         for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
             let page = &mut selection.page;
-            if page.total >= skip && page.partitions.len() < limit && bytes < bytes_max {
+            let is_on_page =
+                page.total >= skip && page.partitions.len() < limit && bytes < bytes_max;
+            if is_on_page {
                 bytes += stream.options.metadata.len();
                 bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
                 let mut details = stream_details(cx, consumers, stream, partition, log);
@@ -325,24 +386,9 @@ fn select_page(
                 selection.logs.push(cx.is_local(log).then_some(log));
             }
             page.total += 1;
+
             if has_usage {
-                page.usage.consumers += consumer_count(consumers, log);
-                let reserved = match stream.durability {
-                    Durability::Memory => &mut page.usage.reserved_memory_bytes,
-                    Durability::Async | Durability::Durable => &mut page.usage.reserved_disk_bytes,
-                };
-                *reserved = reserved.saturating_add(stream.retention.max_bytes.unwrap_or(0));
-                if cx.is_local(log) {
-                    selection.sized.push((log, stream.durability));
-                } else if cx.requester.is_some_and(|conn| cx.shared.is_in_process(conn)) {
-                    // For other clients, the router adds the usage of each shard.
-                    let PartitionContents { bytes, consumers, .. } = reported_contents(cx, log);
-                    page.usage.consumers += consumers;
-                    match stream.durability == Durability::Memory {
-                        true => page.usage.memory_bytes += bytes,
-                        false => page.usage.disk_bytes += bytes,
-                    }
-                }
+                selection.count_usage(cx, consumers, stream, log);
             }
         }
     }

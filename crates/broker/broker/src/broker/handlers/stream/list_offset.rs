@@ -34,6 +34,7 @@ impl ReadHandler<'_> {
             Ok(source) => source,
             Err(error) => return cx.reject(reply_to, error),
         };
+
         let search = OffsetSearch::new(source, position);
         self.step_offset_lookup(cx, OffsetLookup { reply_to, search });
     }

@@ -43,40 +43,52 @@ impl StreamHandler<'_> {
         let limit = cx.shared.node.get().topic_defaults.max_listed_subjects;
         if limit == 0 {
             self.catalog.set_listed_views(Vec::new());
+            return false;
         }
-        let all = Filter::mqtt(&Bytes::from_static(b"#")).ok();
-        let Some(all) = all.filter(|_| limit > 0 && !cx.loader().is_full()) else { return false };
+        if cx.loader().is_full() {
+            return false;
+        }
+        let Ok(any_subject) = Filter::mqtt(&Bytes::from_static(b"#")) else {
+            debug_assert!(false, "# is a valid filter");
+            return false;
+        };
+
         let streams = self.catalog.streams().filter(|stream| stream.single_subject().is_none());
-        let captured =
-            streams.filter(|stream| stream.captures_some(&all)).flat_map(|stream| &stream.logs);
+        let captured = streams
+            .filter(|stream| stream.captures_some(&any_subject))
+            .flat_map(|stream| &stream.logs);
         let logs = cx.shared.default_stream.logs.iter().copied();
         let logs = logs.chain(captured.map(|log| LogId(*log))).take(LOGS_MAX);
-        let (logs, remote): (Vec<LogId>, Vec<LogId>) = logs.partition(|log| cx.is_local(*log));
+        let (local, remote): (Vec<LogId>, Vec<LogId>) = logs.partition(|log| cx.is_local(*log));
+
         let shards = cx.shared.shards.clone();
         let events = cx.shared.events.clone();
         let worker = cx.worker;
         cx.load(limit * SUBJECT_BYTES, move |engine, _| {
-            let mut found = stored_subjects(engine, &logs, &all, limit);
+            let mut found = stored_subjects(engine, &local, &any_subject, limit);
             if !HAS_SHARDS || remote.is_empty() || found.len() >= limit {
                 return StreamEvent::SubjectsListed(reply_to, found).into();
             }
+
             let mut by_shard: BTreeMap<ShardId, Vec<u64>> = BTreeMap::new();
             for log in remote {
                 by_shard.entry(shards.shard_of(log)).or_default().push(log.0);
             }
-            let query = |logs| Query::Subjects { logs, filter: all.clone(), after: None, limit };
+            let query =
+                |logs| Query::Subjects { logs, filter: any_subject.clone(), after: None, limit };
             let queries = by_shard.into_iter().map(|(shard, logs)| (shard, query(logs))).collect();
             shards.query_all(queries, move |answers| {
                 // A shard that does not answer has no subjects, like a log that cannot be read.
                 for answer in answers {
-                    if let Ok(Answer::Subjects(all)) = answer {
-                        found
-                            .extend(all.into_iter().map(|(log, subject, _)| (LogId(log), subject)));
+                    if let Ok(Answer::Subjects(subjects)) = answer {
+                        for (log, subject, _) in subjects {
+                            found.push((LogId(log), subject));
+                        }
                     }
                 }
                 found.truncate(limit);
-                events
-                    .post(worker, BrokerEvent(StreamEvent::SubjectsListed(reply_to, found).into()));
+                let event = StreamEvent::SubjectsListed(reply_to, found);
+                events.post(worker, BrokerEvent(event.into()));
             });
             EventKind::Noop
         });
@@ -96,11 +108,15 @@ impl StreamHandler<'_> {
         if !shards.has_spread_streams() || !shards.is_home() {
             return false;
         }
+
         let locate = |stream: &StreamRef| {
             let StreamRef::Name(name) = stream else { return None };
             let is_wanted = !self.catalog.has_name(name)
                 && cx.can_access_stream(self.catalog, Action::Describe, name);
-            let subject = is_wanted.then(|| render::stream_name::parse(name).ok())??.detached();
+            if !is_wanted {
+                return None;
+            }
+            let subject = render::stream_name::parse(name).ok()?.detached();
             let log = cx.shared.router.target_stream(&subject)?.log(&subject, None, None);
             (!subject.is_private() && !cx.is_local(log)).then_some((subject, log))
         };
@@ -108,21 +124,29 @@ impl StreamHandler<'_> {
         if wanted.is_empty() {
             return false;
         }
+
         let query = |(subject, log): &(Subject, LogId)| {
             let logs = vec![log.0];
             let filter = Filter::literal(subject);
             (shards.shard_of(*log), Query::Subjects { logs, filter, after: None, limit: 1 })
         };
         let queries = wanted.iter().take(LOOKUPS_MAX).map(query).collect();
+
         let events = cx.shared.events.clone();
         let worker = cx.worker;
         let streams = streams.to_vec();
         shards.query_all(queries, move |answers| {
             // A subject counts as stored unless its shard has said otherwise, as with a cold index.
-            let is_empty =
-                |at| matches!(answers.get(at), Some(Ok(Answer::Subjects(subjects))) if subjects.is_empty());
-            let stored = wanted.into_iter().enumerate().filter(|(at, _)| !is_empty(*at));
-            let with_records = stored.map(|(_, (subject, _))| subject).collect();
+            let is_empty = |index: usize| match answers.get(index) {
+                Some(Ok(Answer::Subjects(subjects))) => subjects.is_empty(),
+                Some(_) | None => false,
+            };
+            let with_records = wanted
+                .into_iter()
+                .enumerate()
+                .filter(|(index, _)| !is_empty(*index))
+                .map(|(_, (subject, _))| subject)
+                .collect();
             let found = Box::new(FoundSubjects { streams, create, with_records });
             events.post(worker, BrokerEvent(StreamEvent::SubjectsFound(reply_to, found).into()));
         });
@@ -140,6 +164,7 @@ impl StreamHandler<'_> {
         if !cx.shared.peers.contains(reply_to.conn) {
             return;
         }
+
         cx.requester = Some(reply_to.conn);
         cx.permissions = Some(cx.shared.authorizer.permissions(reply_to.conn));
         self.describe_found(cx, reply_to, Some(streams), create, &with_records);
@@ -155,8 +180,10 @@ impl StreamHandler<'_> {
         subjects: Vec<(LogId, Subject)>,
     ) {
         let seed = self.catalog.stream(DEFAULT_STREAM).map_or([0; 16], |stream| stream.id);
+        // The new views replace those of the last listing, whose memory is therefore available.
         let listed = self.catalog.listed_views().map(|view| view_memory(&view.name, &view.subject));
         let mut room = available(cx.budget(), Priority::Bulk).saturating_add(listed.sum());
+
         let views = subjects.into_iter().filter_map(|(log, subject)| {
             let target = cx.shared.router.target_stream(&subject);
             let target = target.as_ref().unwrap_or(&cx.shared.default_stream);
@@ -176,15 +203,15 @@ impl StreamHandler<'_> {
         self.admission().account_memory(cx);
 
         let permissions = cx.shared.authorizer.permissions(reply_to.conn);
-        let mut all = all_streams(self.catalog, &cx.shared.shards);
-        let matched = || matched_bytes(self.catalog, all.iter().map(|stream| &stream.name));
+        let mut streams = all_streams(self.catalog, &cx.shared.shards);
+        let matched = || matched_bytes(self.catalog, streams.iter().map(|stream| &stream.name));
         if let Err(error) = check_matching_cost(&cx.shared.tenant, &permissions, matched) {
             return cx.reject(reply_to, error);
         }
-        all.retain(|stream| {
+        streams.retain(|stream| {
             can_access_stream(self.catalog, &permissions, Action::Describe, &stream.name)
         });
-        cx.reply(reply_to, Reply::Streams(all));
+        cx.reply(reply_to, Reply::Streams(streams));
     }
 }
 

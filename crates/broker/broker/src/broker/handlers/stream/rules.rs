@@ -24,10 +24,12 @@ impl StreamHandler<'_> {
     ) {
         let mut record = |key: fn(&[u8]) -> RouteKey, is_present: bool| {
             self.creators.remove(key(name), ops);
-            if let Some(conn) = cx.requester.filter(|_| is_present) {
-                self.creators.record(&cx.shared.authorizer, conn, key(name), true, ops);
+            if is_present && let Some(conn) = cx.requester {
+                let is_durable = true;
+                self.creators.record(&cx.shared.authorizer, conn, key(name), is_durable, ops);
             }
         };
+
         if old.republish != new.republish {
             record(RouteKey::republish, new.republish.is_some());
         }
@@ -46,6 +48,7 @@ pub(crate) fn without_denied_rules(
     let has_rule =
         |stream: &&Stream| stream.options.republish.is_some() || stream.options.transform.is_some();
     let streams: Vec<_> = catalog.streams().filter(has_rule).cloned().collect();
+
     let mut changed = Vec::new();
     for stream in streams {
         let mut options = StreamOptions::clone(&stream.options);
@@ -54,6 +57,7 @@ pub(crate) fn without_denied_rules(
         let transform = RouteKey::transform(&stream.name);
         options.republish.take_if(|rule| is_denied(republish, rule.transform.destination()));
         options.transform.take_if(|rule| is_denied(transform, rule.destination()));
+
         if options != *stream.options {
             changed.push(Stream { options: options.into(), ..stream });
         }
@@ -61,6 +65,8 @@ pub(crate) fn without_denied_rules(
     changed
 }
 
+/// Returns `true`, and reports the denial, if the creator of a rule is denied reading the stream or
+/// publishing to the rule's destination.
 fn is_rule_denied(
     creators: &Creators,
     cx: &RequestContext<'_>,
@@ -76,6 +82,7 @@ fn is_rule_denied(
             .and_then(|()| stream.filters.iter().try_for_each(check_source))
             .and_then(|()| denies::check_filter(&permissions, Action::Publish, destination));
     let Err(denied_action) = checked else { return false };
+
     tracing::warn!(
         stream = ?stream.name,
         %destination,

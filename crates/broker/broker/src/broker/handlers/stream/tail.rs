@@ -35,6 +35,7 @@ impl StreamHandler<'_> {
     /// Makes the tail readers of subjects that a new stream captures repeat their requests, which
     /// then resolve to that stream.
     pub(crate) fn redirect_tail_readers(&mut self, cx: &mut RequestContext<'_>, stream: &[u8]) {
+        // The stream can have been deleted during the write that created it.
         let Some(stream) = self.catalog.stream(stream) else { return };
         let shared = cx.shared;
         for log in &shared.default_stream.logs {
@@ -81,11 +82,14 @@ impl ReadHandler<'_> {
     /// given offsets.
     pub(crate) fn tail(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, tail: Tail) {
         let ReplyTo { conn, request_id } = reply_to;
+        // A tail request without a reply has no purpose.
         let Some(request_id) = request_id else { return };
         let Tail { number, mut stream, filter, mut from, known_partitions } = tail;
         let key = (conn, number);
+
         let permit = {
             let mut state = self.broker.lock();
+            // The request replaces a waiting reader with the same number.
             state.tail_readers.end(cx, key, Reply::Done);
             if let StartPosition::Offsets(positions) = &mut from {
                 expand_promoted_positions(&state.catalog, &stream, positions);
@@ -93,13 +97,15 @@ impl ReadHandler<'_> {
             cx.permit(&state.catalog, &stream, Access::Replay(&filter))
         };
         let Ok(permit) = permit else { return cx.reject(reply_to, RequestError::PermissionDenied) };
+
         let StartPosition::Offsets(positions) = from else {
             let count = partition_count(&self.broker.lock().catalog, &stream);
             let log_readers: Vec<Option<PartitionReader>> =
-                (0..count).map(|number| self.broker.local_reader(permit, number)).collect();
+                (0..count).map(|partition| self.broker.local_reader(permit, partition)).collect();
             if let Some(reply) = start_reply(number, &log_readers, &filter, &from) {
                 return cx.reply(reply_to, reply);
             }
+            // The start position depends on records that are not resident.
             let filter = filter.detached();
             return cx.load_for(reply_to, 0, move |_, _| {
                 let reply = start_reply(number, &log_readers, &filter, &from);
@@ -107,6 +113,7 @@ impl ReadHandler<'_> {
                 EventKind::Reply { reply_to, reply }
             });
         };
+
         let log_reader = |position: PartitionOffset| {
             Some((self.broker.local_reader(permit, position.partition)?, position))
         };
@@ -122,6 +129,20 @@ impl ReadHandler<'_> {
             partitions,
             known_partitions,
         };
+        self.register_tail_reader(cx, reply_to, number, reader);
+    }
+
+    /// Lets a reader wait for messages. If its stream has gained partitions, it gets their offsets
+    /// at once instead.
+    fn register_tail_reader(
+        &self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        number: u32,
+        reader: TailReader,
+    ) {
+        let conn = reply_to.conn;
+        let key = (conn, number);
         let mut state = self.broker.lock();
         if let Some(next_offsets) =
             reader.with_added_partitions(partition_count(&state.catalog, &reader.stream))
@@ -129,11 +150,13 @@ impl ReadHandler<'_> {
             let batch = TailBatch { number, messages: Vec::new(), next_offsets };
             return cx.reply(reply_to, Reply::TailBatch(batch));
         }
+
         // A reader ends with each reply, so the connection's other readers are counted here.
         let bytes = reader.memory() + state.tail_readers.memory_of(conn, COUNTED_READERS);
         if let Err(error) = state.admission().admit(cx, Lifetime::Connection, bytes) {
             return cx.reject(reply_to, error);
         }
+
         // Create the connection's state, so that flow control is recorded for it.
         state.connections.register(conn);
         state.tail_readers.insert(key, reader);
@@ -174,13 +197,19 @@ impl ReadHandler<'_> {
                 Some(_) | None => return 0,
             }
         };
+
         let permissions = cx.shared.authorizer.permissions(conn);
         let result = reader.read(cx.counters(), &permissions);
-        if !matches!(result, Err(ReadError::NotResident)) || cx.loader().is_full() {
-            let bytes = result.iter().flatten().map(TailBatch::memory).sum();
+        let should_load = matches!(result, Err(ReadError::NotResident)) && !cx.loader().is_full();
+        if !should_load {
+            let bytes = match &result {
+                Ok(Some(batch)) => batch.memory(),
+                Ok(None) | Err(_) => 0,
+            };
             self.finish_tail_read(cx, key, &reader, result);
             return bytes;
         }
+
         if self.broker.lock().tail_readers.begin_load(key) {
             let shared = cx.shared.clone();
             cx.load(REPLY_BYTES, move |_, _| {
@@ -204,6 +233,7 @@ impl ReadHandler<'_> {
         }
     }
 
+    /// Ends a reader with the messages or the error of its read. Without either, it keeps waiting.
     fn finish_tail_read(
         &self,
         cx: &mut RequestContext<'_>,
@@ -211,13 +241,18 @@ impl ReadHandler<'_> {
         reader: &Arc<TailReader>,
         result: Result<Option<TailBatch>, ReadError>,
     ) {
+        let (conn, number) = key;
+        // There are no new records.
         let Some(read) = result.transpose() else { return };
+
         let state = &mut *self.broker.lock();
         let readers = &mut state.tail_readers;
-        let Some(still) = readers.get(key) else { return };
-        if !Arc::ptr_eq(still, reader) {
+        // The reader can have ended during the read.
+        let Some(current) = readers.get(key) else { return };
+        if !Arc::ptr_eq(current, reader) {
             return; // Another worker has replied, and the client has sent a new request.
         }
+
         match read {
             Ok(TailBatch { messages, next_offsets: positions, .. }) if messages.is_empty() => {
                 // Only non-matching records were read. Save the new offsets and poll again.
@@ -226,17 +261,18 @@ impl ReadHandler<'_> {
             }
             Ok(batch) => {
                 // The reader's own worker may not yet know of a new origin or a changed grant.
-                let permissions = cx.shared.authorizer.permissions(key.0);
+                let permissions = cx.shared.authorizer.permissions(conn);
                 let access = Access::Replay(&reader.filter);
                 if let Err(denied) =
                     gate::authorize(&state.catalog, &permissions, &reader.stream, access)
                 {
-                    cx.deny(key.0, denied.0);
+                    cx.deny(conn, denied.0);
                     readers.end(cx, key, Reply::Error(RequestError::PermissionDenied));
                     return;
                 }
+
                 state.queues.count_stream_read(cx, key, batch.messages.len());
-                let reply = Reply::TailBatch(TailBatch { number: key.1, ..batch });
+                let reply = Reply::TailBatch(TailBatch { number, ..batch });
                 readers.end(cx, key, reply);
             }
             Err(error) => {
@@ -259,7 +295,7 @@ impl BrokerHandle {
                 &reader.stream,
                 Access::Replay(&reader.filter),
             ) {
-                cx.deny(key.0, denied_action);
+                cx.deny(conn, denied_action);
                 let denied = Reply::Error(RequestError::PermissionDenied);
                 self.broker.lock().tail_readers.end(cx, key, denied);
             }
@@ -275,10 +311,12 @@ fn start_reply(
     filter: &Filter,
     from: &StartPosition,
 ) -> Option<Reply> {
-    let one = match from {
-        _ if log_readers.iter().all(Option::is_none) => {
-            return Some(Reply::Error(RequestError::NotFound));
-        }
+    if log_readers.iter().all(Option::is_none) {
+        return Some(Reply::Error(RequestError::NotFound));
+    }
+
+    let only_partition = match from {
+        // An offset without a partition is ambiguous.
         StartPosition::Offset(None, _) if log_readers.len() > 1 => {
             return Some(Reply::Error(RequestError::InvalidNumber));
         }
@@ -289,11 +327,15 @@ fn start_reply(
         | StartPosition::Time(_)
         | StartPosition::Offsets(_) => None,
     };
-    let chosen = (0..).zip(log_readers).filter(|(at, _)| one.is_none_or(|one| one == *at));
-    let chosen = chosen.filter_map(|(at, reader)| Some((at, reader.as_ref()?)));
+
+    let chosen = (0..)
+        .zip(log_readers)
+        .filter(|(partition, _)| only_partition.is_none_or(|only| only == *partition))
+        .filter_map(|(partition, reader)| Some((partition, reader.as_ref()?)));
     let positions = chosen.map(|(partition, log_reader)| {
         Ok(PartitionOffset { partition, offset: start_offset(log_reader, filter, from)? })
     });
+
     Some(match positions.collect::<Result<Vec<_>, ReadError>>() {
         Err(ReadError::NotResident) => return None,
         Err(error) => Reply::Error(read_error(&error)),

@@ -24,9 +24,9 @@ pub(crate) async fn find(services: &Services, keys: Vec<ConnectionKey>) -> Vec<C
     let mut found = Vec::new();
     let mut scan = ConnectionScan::from(services, 0, 0);
     while !wanted.is_empty()
-        && let Some(seen) = scan.next().await
+        && let Some(snapshots) = scan.next().await
     {
-        for (one, client) in seen.iter().zip(client_infos(services, &seen)) {
+        for (one, client) in snapshots.iter().zip(client_infos(services, &snapshots)) {
             let connection = view(services, one, client);
             if wanted.remove(&key_of(&connection)) {
                 let channels = channels(services, one, &connection.tenant);
@@ -41,7 +41,11 @@ pub(crate) async fn find(services: &Services, keys: Vec<ConnectionKey>) -> Vec<C
 pub(crate) async fn find_by_id(services: &Services, ids: &[String]) -> Vec<Connection> {
     let own = ids.iter().filter_map(|id| read_id_on(id));
     let own = own.filter(|(shard, _)| *shard == services.tenants.shard()).map(|(_, conn)| conn);
-    super::find(services, own.collect()).await.into_iter().map(|(_, it)| it).collect()
+    super::find(services, own.collect())
+        .await
+        .into_iter()
+        .map(|(_, connection)| connection)
+        .collect()
 }
 
 /// Adds the connections that other shards know by the ids `others`. Then it gives each connection the id
@@ -56,14 +60,20 @@ pub(in crate::api) async fn complete(
         by_shard.entry(*shard).or_default().push(id_on(*shard, *conn));
     }
     for (shard, ids) in by_shard {
-        let found = send(cx, shard, &AdminRequest::ConnectionsById(ids)).await.unwrap_or_default();
-        open.extend(found.into_iter().filter_map(|one| Some((read_id_on(&one.id)?, one))));
+        let answer = send(cx, shard, &AdminRequest::ConnectionsById(ids)).await.unwrap_or_default();
+        for connection in answer {
+            if let Some(id) = read_id_on(&connection.id) {
+                open.insert(id, connection);
+            }
+        }
     }
+
     let renamed = open.iter_mut().filter(|((shard, _), _)| *shard != ShardId::META);
     let renamed: Vec<_> = renamed.map(|(_, connection)| connection).collect();
     if renamed.is_empty() {
         return;
     }
+
     let keys = renamed.iter().map(|connection| key_of(connection)).collect();
     let listed = ask(cx, ShardId::META, keys).await.unwrap_or_default();
     let ids: HashMap<_, _> = listed.into_iter().map(|one| (key_of(&one), one.id)).collect();
@@ -109,14 +119,17 @@ pub(super) async fn add_consumers(
             by_home.entry(broker.home()).or_default().push(connection);
         }
     }
+
     for (home, connections) in by_home {
         let keys = connections.iter().map(|connection| key_of(connection)).collect();
         // A home without a leader has no consumers, and must not hide the other connections.
-        let found = ask(cx, home, keys).await.unwrap_or_default();
-        let mut found: HashMap<_, _> =
-            found.into_iter().map(|one| (key_of(&one), one.channels)).collect();
+        let at_home = ask(cx, home, keys).await.unwrap_or_default();
+        let mut channels_by_key: HashMap<_, _> = at_home
+            .into_iter()
+            .map(|connection| (key_of(&connection), connection.channels))
+            .collect();
         for connection in connections {
-            if let Some(channels) = found.remove(&key_of(connection)).flatten() {
+            if let Some(channels) = channels_by_key.remove(&key_of(connection)).flatten() {
                 connection.channels = Some(channels);
             }
         }
@@ -131,8 +144,8 @@ pub(in crate::api) async fn id_at(
     conn: ConnId,
 ) -> ApiResult<Option<String>> {
     let services = cx.services()?;
-    let (seen, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
-    let Some(one) = seen.first().filter(|one| one.conn == conn) else { return Ok(None) };
+    let (snapshots, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
+    let Some(one) = snapshots.first().filter(|one| one.conn == conn) else { return Ok(None) };
     let key = key_of(&view(services, one, Default::default()));
     Ok(ask(cx, home, vec![key]).await?.pop().map(|found| found.id))
 }

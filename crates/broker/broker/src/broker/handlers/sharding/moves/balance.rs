@@ -35,15 +35,17 @@ impl BrokerState {
             || self.catalog.streams().any(|stream| stream.shards.contains(&shard))
     }
 
+    /// Starts the next moves if a shard is retiring, or if the set of shards with room has changed.
     pub(super) fn balance_partitions(&mut self, cx: &RequestContext<'_>) {
         let shards = &cx.shared.shards;
         let topology = cx.shared.node.get().topology.get().unwrap_or_default();
-        let others =
+        let other_shards =
             || topology.shards.iter().map(|shard| shard.id).filter(|id| *id != shards.home());
-        let mut targets: BTreeMap<_, _> = others()
+        let mut targets: BTreeMap<_, _> = other_shards()
             .map(|id| (id, topology.room_bytes.get(&id).copied().unwrap_or(u64::MAX)))
             .collect();
         targets.retain(|id, room| *room > 0 && Some(*id) != topology.retiring);
+
         let is_due = match topology.retiring {
             Some(shard) => self.uses_shard(shard),
             None => {
@@ -51,24 +53,27 @@ impl BrokerState {
                     && !targets.keys().eq(&self.moves.balancer.balanced_for)
             }
         };
-        // The sizes of the partitions are known only while their shards report.
-        if !is_due || !self.moves.runs.is_empty() || others().any(|id| shards.channel(id).is_none())
-        {
+        if !is_due || !self.moves.runs.is_empty() {
             return;
         }
+        // The sizes of the partitions are known only while their shards report.
+        if other_shards().any(|id| shards.channel(id).is_none()) {
+            return;
+        }
+
+        // The traffic of a partition is the growth of its end offset since the sample was taken.
         let bounds = |log: LogId| cx.partition_bounds(log).unwrap_or_default();
-        let (since, ends) = self.moves.balancer.sample.get_or_insert_with(|| {
+        let (sampled_at, sampled_ends) = self.moves.balancer.sample.get_or_insert_with(|| {
             let logs =
                 self.catalog.streams().flat_map(|stream| &stream.logs).map(|log| LogId(*log));
-            (
-                self.ticks,
-                logs.filter(|log| shards.knows(*log)).map(|log| (log, bounds(log).end)).collect(),
-            )
+            let ends = logs.filter(|log| shards.knows(*log)).map(|log| (log, bounds(log).end));
+            (self.ticks, ends.collect())
         });
-        let seconds = self.ticks - *since;
+        let seconds = self.ticks - *sampled_at;
         if seconds < SAMPLE_SWEEPS {
             return;
         }
+
         let mut partitions = Vec::new();
         for stream in self.catalog.streams() {
             let is_manual = stream.moves.all().iter().any(|moved| moved.is_manual);
@@ -76,8 +81,8 @@ impl BrokerState {
             for log in stream.logs.iter().map(|log| LogId(*log)) {
                 let shard = shards.shard_of(log);
                 let bounds = bounds(log);
-                let weight =
-                    weight(&bounds, ends.get(&log).copied().unwrap_or(bounds.end), seconds);
+                let sampled_end = sampled_ends.get(&log).copied().unwrap_or(bounds.end);
+                let weight = weight(&bounds, sampled_end, seconds);
                 partitions.push(PartitionLoad {
                     stream: stream.id,
                     log,
@@ -88,11 +93,14 @@ impl BrokerState {
                 });
             }
         }
+
         let retiring = topology.retiring.filter(|shard| *shard != shards.home());
         let mut layout = Layout { partitions, targets, retiring };
         for moved in std::iter::from_fn(|| layout.next_move()).take(RUNNING_MAX) {
             self.start_move(cx, moved.stream, moved.log, moved.shard, None);
         }
+
+        // No move was left to start, so the partitions are balanced for these shards.
         if self.moves.runs.is_empty() {
             self.moves.balancer =
                 Balancer { balanced_for: layout.targets.into_keys().collect(), sample: None };

@@ -51,6 +51,8 @@ fn refusal(
 }
 
 impl BrokerState {
+    /// Starts the move of a partition for a client. A request without a target, or with the
+    /// partition's present shard, cancels its move.
     pub(crate) fn move_partition(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -63,16 +65,20 @@ impl BrokerState {
         let from = cx.shared.shards.shard_of(log);
         let to = request.to.filter(|to| *to != from);
         if to == stream.moves.current(log.0).map(|moving| moving.to) {
+            // The requested move already runs, or there is none to cancel.
             cx.reply(reply_to, Reply::Done);
             return Ok(());
         }
+
         if to.is_some() && self.moves.runs.contains_key(&log) {
             return Err(RequestError::InvalidRecord(
                 "the partition is moving already; wait, or cancel that move",
             ));
-        } else if let Some(reason) = to.and_then(|to| refusal(cx, stream, log, to)) {
+        }
+        if let Some(reason) = to.and_then(|to| refusal(cx, stream, log, to)) {
             return Err(RequestError::InvalidRecord(reason));
         }
+
         let details =
             || format!("partition {}: shard {from} -> {}", request.partition, to.unwrap_or(from));
         cx.record_change(reply_to.conn, "alter stream", &stream.name, details);
@@ -91,16 +97,18 @@ impl BrokerState {
             let bounds = cx.partition_bounds(log).unwrap_or_default();
             Some(MoveStatus {
                 stream: stream.name.clone(),
-                partition: stream.logs.iter().position(|own| *own == log.0)? as u32,
+                partition: stream.logs.iter().position(|id| *id == log.0)? as u32,
                 from,
                 to: stream.moves.current(log.0).map_or(from, |moving| moving.to),
                 remaining: bounds.end.saturating_sub(run.copied().max(bounds.first)),
                 problem: run.stall().or(run.problem.as_deref()).map(str::to_owned),
             })
         };
-        let mut all: Vec<_> = self.moves.runs.iter().filter_map(status).collect();
-        all.retain(|status| cx.can_access_stream(&self.catalog, Action::Describe, &status.stream));
-        cx.reply(reply_to, Reply::Moves(all));
+
+        let mut moves: Vec<_> = self.moves.runs.iter().filter_map(status).collect();
+        moves
+            .retain(|status| cx.can_access_stream(&self.catalog, Action::Describe, &status.stream));
+        cx.reply(reply_to, Reply::Moves(moves));
     }
 
     /// Starts a move for a client, or else for the balancer.
@@ -142,10 +150,16 @@ impl BrokerState {
         ops: Vec<Op>,
         reply_to: ReplyTo,
     ) {
+        // There is nothing to change without a run and its stream.
         let Some(mut stream) = self.stream_of_run(log).cloned() else { return };
-        let Some(partition) = stream.logs.iter().position(|own| *own == log.0) else { return };
+        let Some(partition) = stream.logs.iter().position(|id| *id == log.0) else {
+            debug_assert!(false, "the log of a run is a partition of its stream");
+            return;
+        };
         let shards = &cx.shared.shards;
+        // A stream that is entirely at the home has no list of shards yet.
         stream.shards.resize(stream.logs.len(), shards.home());
+
         let tenant = &*cx.shared.tenant;
         let name = stream.name.escape_ascii();
         let from = stream.shards[partition];
@@ -157,13 +171,19 @@ impl BrokerState {
                 tracing::info!(tenant, stream = %name, partition, "cancelled the move of a partition")
             }
         }
+
         let mut completed = stream.moves.completed(log.0);
         match moving.map(|moving| (moving.phase, moving.to)) {
-            Some((MovePhase::Done, to)) => (stream.shards[partition], completed) = (to, None),
+            Some((MovePhase::Done, to)) => {
+                stream.shards[partition] = to;
+                // This move takes the place of the last completed one.
+                completed = None;
+            }
             Some((MovePhase::Sealed, _)) => shards.seals.set(log, Some(Seal::Paused)),
             Some((MovePhase::Copying, _)) | None => {}
         }
         stream.moves.set(log.0, completed.into_iter().chain(moving));
+
         shards.add_stream(&stream);
         self.relay_handler().on_spread_stream_stored(cx, &stream);
         self.catalog.insert(StreamRow::Stream(stream));
@@ -178,11 +198,16 @@ impl BrokerState {
         further_ops: Vec<Op>,
         reply_to: ReplyTo,
     ) {
-        let Some(stream) = self.stream_of_run(log) else { return };
+        let Some(stream) = self.stream_of_run(log) else {
+            debug_assert!(false, "a move is saved only while its stream exists");
+            return;
+        };
+
         let views =
             self.catalog.views().filter(|view| view.log == log.0).cloned().map(StreamRow::View);
         let named = self.catalog.filter_views().filter(|view| view.logs.contains(&log.0));
         let views = views.chain(named.cloned().map(StreamRow::FilterView));
+
         let mut ops = vec![Op::UseReserve];
         ops.extend(catalog_ops(
             views.map(|view| (view.key(), Some(view.encode()))).chain([stream.row()]),
@@ -215,6 +240,7 @@ impl BrokerState {
 
         let log = ticket.log;
         let shards = &cx.shared.shards;
+        // The seal ends now that a row without it is stored.
         if let Some(stream) = self.stream_of_run(log).cloned()
             && shards.seals.is_paused(log)
             && !shards.is_sealed(&stream, log)
@@ -231,6 +257,7 @@ impl BrokerState {
 
     /// Begins the next step of a move, unless it must wait.
     pub(super) fn advance_move(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        // The move can have ended since the event was posted.
         let Some(run) = self.moves.runs.get(&log) else { return };
         match &run.activity {
             MoveActivity::Stepping { .. } | MoveActivity::Saving { .. } => return,
@@ -250,6 +277,7 @@ impl BrokerState {
         debug_assert_eq!(run.stage.is_sealed(), moving.phase == MovePhase::Sealed);
 
         let must_wait = if run.stage.is_sealed() {
+            // The original can be frozen only when it has no withheld records.
             self.transactions.logs.contains_key(&log)
         } else {
             self.moves.steps_in_flight() >= RUNNING_MAX
@@ -272,6 +300,7 @@ impl BrokerState {
         self.send_move_step(cx, moving, shards.shard_of(log), step);
     }
 
+    /// Executes a step on `shard`. Its result leads to [`Self::on_step_finished`].
     fn send_move_step(
         &mut self,
         cx: &RequestContext<'_>,
@@ -281,17 +310,22 @@ impl BrokerState {
     ) {
         let log = LogId(moving.log);
         let shards = &cx.shared.shards;
-        let Some(run) = self.moves.runs.get_mut(&log) else { return };
+        let Some(run) = self.moves.runs.get_mut(&log) else {
+            debug_assert!(false, "only a running move has steps");
+            return;
+        };
         let is_down = |shard: &ShardId| *shard != shards.own() && shards.channel(*shard).is_none();
         if let Some(down) = [shard, moving.to].into_iter().find(is_down) {
             run.problem = Some(format!("shard {down} does not answer"));
             return;
         }
+
         let id = MoveId { stream: run.stream, log: moving.log, copy: moving.copy };
         let caller = StepCaller::Own(self.moves.begin_step(log));
         if shard == shards.own() {
             return self.run_step(cx, caller, id, step);
         }
+
         let events = cx.shared.events.clone();
         let worker = cx.worker_of(log);
         shards.query(shard, Query::Move(id, step), move |answer| {
@@ -303,6 +337,7 @@ impl BrokerState {
         });
     }
 
+    /// Continues a move with the result of its step.
     pub(super) fn on_step_finished(
         &mut self,
         cx: &RequestContext<'_>,
@@ -311,7 +346,10 @@ impl BrokerState {
     ) {
         let log = ticket.log;
         let moving = self.current_move(ticket.log);
-        let Some((run, moving)) = self.moves.end_step(ticket).zip(moving) else { return };
+        // During the step, the move can have been changed or cancelled, or its stream deleted.
+        let Some(run) = self.moves.end_step(ticket) else { return };
+        let Some(moving) = moving else { return };
+
         match result {
             // The next sweep tries again.
             Err(error) => run.on_step_failed(error.to_string()),
@@ -320,6 +358,8 @@ impl BrokerState {
                 self.advance_move(cx, log);
             }
             Ok(StepResult::NotAdopted) => {
+                // The target cannot take over the objects, so their records are read and sent
+                // instead.
                 run.needs_records = true;
                 self.advance_move(cx, log);
             }
@@ -362,9 +402,10 @@ impl BrokerState {
                 vec![(log.0, LogReport::new(cx.engine().bounds(log).unwrap_or_default(), 0))];
             cx.shared.shards.reports().apply(moving.to, &Report { logs, ..Report::default() });
         }
+
         let done = PartitionMove { phase: MovePhase::Done, ..moving };
         self.set_move(cx, log, Some(done), ops, ReplyTo::NOBODY);
-        if let Some(relay) = self.relays.ends.get_mut(&log).filter(|_| was_local) {
+        if was_local && let Some(relay) = self.relays.ends.get_mut(&log) {
             relay.position = end;
             relay.received = end;
         }
@@ -374,7 +415,9 @@ impl BrokerState {
     pub(super) fn sweep_runs(&mut self, cx: &RequestContext<'_>) {
         let topology = cx.shared.node.get().topology.get().unwrap_or_default();
         for log in self.moves.runs.keys().copied().collect::<Vec<_>>() {
-            if let Some((moving, run)) = self.current_move(log).zip(self.moves.runs.get_mut(&log)) {
+            if let Some(moving) = self.current_move(log)
+                && let Some(run) = self.moves.runs.get_mut(&log)
+            {
                 run.sweep();
                 if topology.retiring == Some(moving.to)
                     || topology.room_bytes.get(&moving.to) == Some(&0)

@@ -37,9 +37,11 @@ impl BrokerHandle {
         {
             cx.availability.set(self.availability_in_transaction(cx, append));
         }
-        cx.availability
-            .get()
-            .is_some_and(|all| all != Availability::Open || self.parked.contains_key(&conn))
+
+        // A request for an open partition must not overtake the parked ones of its connection.
+        cx.availability.get().is_some_and(|availability| {
+            availability != Availability::Open || self.parked.contains_key(&conn)
+        })
     }
 
     /// An original at the home is frozen only between transactions, so the open ones must continue.
@@ -61,6 +63,7 @@ impl BrokerHandle {
         })
     }
 
+    /// Keeps a request and suspends its connection, or fails a request that cannot wait.
     #[cold]
     pub(crate) fn park(
         &mut self,
@@ -69,15 +72,18 @@ impl BrokerHandle {
         request: Request,
     ) {
         let conn = reply_to.conn;
+        // On a host, the mark of a direct publisher covers one write, so it is parked with it.
         let is_authorized = !cx.shared.shards.is_home()
             && is_routed_write(&request)
             && self.direct_publishers.remove(&conn);
+
         let count = self.parked.get(&conn).map_or(0, Vec::len);
         if count >= PARKED_MAX
             || (count == 0 && cx.availability.get() == Some(Availability::Unavailable))
         {
             return fail(cx, reply_to, &request);
         }
+
         self.parked.entry(conn).or_default().push(ParkedRequest::Request {
             reply_to,
             request,
@@ -92,7 +98,9 @@ impl BrokerHandle {
             for parked in requests {
                 match parked {
                     ParkedRequest::Request { reply_to, request, is_authorized } => {
-                        self.direct_publishers.extend(is_authorized.then_some(conn));
+                        if is_authorized {
+                            self.direct_publishers.insert(conn);
+                        }
                         self.request(cx.now, conn, reply_to.request_id, request, cx.sink);
                     }
                     ParkedRequest::AwaitPublishes(reply_to, stage) => {
@@ -103,6 +111,7 @@ impl BrokerHandle {
                     }
                 }
             }
+
             if !self.parked.contains_key(&conn) && !self.unsubscribing.contains_key(&conn) {
                 cx.sink.suspend_requests(conn, self.suspended.contains(&conn));
             }

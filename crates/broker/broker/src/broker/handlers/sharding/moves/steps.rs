@@ -32,6 +32,7 @@ fn finish(cx: &RequestContext<'_>, caller: StepCaller, result: Result<StepResult
     cx.post(cx.worker, MoveEvent::Finished(caller, Box::new(result)));
 }
 
+/// Submits the write of a step. `stored` is the result of a store step, and `None` for a freeze.
 fn write(
     cx: &RequestContext<'_>,
     caller: StepCaller,
@@ -64,9 +65,10 @@ impl BrokerState {
         let Some(Ok(StreamRow::Stream(stored))) = stored else { return Err(NOT_READY) };
         let is_sealed =
             moving.phase == MovePhase::Sealed && stored.moves.current(id.log) == Some(moving);
-        is_sealed.then_some(()).ok_or(NOT_READY)
+        if is_sealed { Ok(()) } else { Err(NOT_READY) }
     }
 
+    /// Starts a step. Its result follows as `MoveEvent::Finished`.
     pub(crate) fn run_step(
         &mut self,
         cx: &RequestContext<'_>,
@@ -79,6 +81,7 @@ impl BrokerState {
                 self.read_original(cx, caller, id, from, until, shares_objects)
             }
             MoveStep::Store { from, part } => self.store_part(cx, caller, id, from, *part),
+            // The event passes through all workers, beginning with the first.
             MoveStep::Freeze => return cx.post(0, MoveEvent::Freeze(Box::new((caller, id)))),
         };
         if let Err(error) = started {
@@ -86,6 +89,7 @@ impl BrokerState {
         }
     }
 
+    /// Reads the next part on a reader thread. `until` is the end of an original that is frozen.
     fn read_original(
         &self,
         cx: &RequestContext<'_>,
@@ -104,10 +108,13 @@ impl BrokerState {
         if cx.loader().is_full() || (until.is_some() && !is_frozen) {
             return Err(NOT_READY);
         }
+
         cx.load(PART_BYTES, move |engine, _| {
-            let part = read_part(engine, log, from, until, shares_objects)
-                .map_err(|error| read_error(&error));
-            MoveEvent::Finished(caller, Box::new(part.map(|part| StepResult::Read(Box::new(part)))))
+            let result = match read_part(engine, log, from, until, shares_objects) {
+                Ok(part) => Ok(StepResult::Read(Box::new(part))),
+                Err(error) => Err(read_error(&error)),
+            };
+            MoveEvent::Finished(caller, Box::new(result))
         });
         Ok(())
     }
@@ -118,16 +125,17 @@ impl BrokerState {
         let shards = &cx.shared.shards;
         // A relay log never gets a marker, so a transaction that is open in it would block it.
         let can_freeze = !self.transactions.logs.contains_key(&log);
-        let sealed = self
-            .find_move(id)
-            .ok()
-            .filter(|(_, moving)| can_freeze && moving.phase == MovePhase::Sealed);
-        let Some(stored) = sealed.map(|(stream, _)| stream.moves.stored_log(id.log)) else {
-            return finish(cx, caller, Err(NOT_READY));
+        let stored = match self.find_move(id) {
+            Ok((stream, moving)) if can_freeze && moving.phase == MovePhase::Sealed => {
+                stream.moves.stored_log(id.log)
+            }
+            Ok(_) | Err(_) => return finish(cx, caller, Err(NOT_READY)),
         };
+
         self.consumers.unload(cx, &mut self.timers, log);
         self.tail_readers.reply_with_positions(cx, log, |_| true);
         shards.seals.set(log, Some(Seal::Frozen));
+
         // Neither an empty write nor one that puts a row can overtake earlier ones.
         let ops = match shards.is_home() {
             true => Vec::new(),
@@ -136,6 +144,8 @@ impl BrokerState {
         write(cx, caller, id, ops, None);
     }
 
+    /// Adds a part to the copy, which must end at `from`. The last part also has the partition's
+    /// rows.
     fn store_part(
         &mut self,
         cx: &RequestContext<'_>,
@@ -147,6 +157,7 @@ impl BrokerState {
         let (stream, _) = self.find_move(id)?;
         let log = LogId(id.log);
         let copy = LogId(id.copy);
+
         // The remains of an earlier move must be dropped first, because their rows have the same keys.
         let earlier =
             cx.engine().get(table::MOVES, &id.log.to_be_bytes()).and_then(|row| watched(&row));
@@ -154,14 +165,17 @@ impl BrokerState {
         {
             return Err(NOT_READY);
         }
+
         let end = end_of(cx.engine(), id.copy).unwrap_or(0);
         if end != from {
+            // The home learns the actual end of the copy, and continues from there.
             finish(cx, caller, Ok(StepResult::Stored { end, is_complete: false }));
             return Ok(());
         }
         if part.records.evicted.as_ref().is_some_and(|evicted| !evicted.is_adopted) {
             return adopt_objects(cx, caller, copy, part);
         }
+
         let PartitionPart { records, floor, rows, .. } = part;
         let end = records.offsets.end;
         let is_complete = records.is_last();
@@ -175,6 +189,7 @@ impl BrokerState {
             max_per_subject: None,
             ..log_policy(stream)
         };
+
         let mut ops = vec![
             watch_op(id.stream, id.log, id.copy),
             Op::CreateLog {
@@ -187,18 +202,19 @@ impl BrokerState {
             Op::Import { log: copy, part: Box::new(records) },
         ];
         ops.extend(catalog_ops(self.catalog.reserve_log_id(id.copy)));
+
         if is_complete {
             self.remove_partition_rows(cx, log, &mut ops);
-            for (table, key, value) in rows {
-                ops.push(row_op(
-                    MOVED_TABLES.get(table).copied().ok_or(RequestError::Corrupt)?,
-                    &key,
-                    Some(&value),
-                ));
+            for (table_index, key, value) in rows {
+                let table = MOVED_TABLES.get(table_index).copied().ok_or(RequestError::Corrupt)?;
+                ops.push(row_op(table, &key, Some(&value)));
             }
             self.consumers.renumber(&mut ops).ok_or(RequestError::Corrupt)?;
-            ops.extend(is_from_home.then(|| position_op(log, end)));
+            if is_from_home {
+                ops.push(position_op(log, end));
+            }
         }
+
         self.moves.storing.insert(log);
         write(cx, caller, id, ops, Some(StepResult::Stored { end, is_complete }));
         Ok(())
@@ -213,15 +229,18 @@ impl BrokerState {
         let result = match (error, stored) {
             (Some(error), _) => Err(error),
             (None, Some(stored @ StepResult::Stored { is_complete: false, .. })) => Ok(stored),
-            (None, stored) => {
-                let frozen = || end_of(cx.engine(), id.log).map(StepResult::Frozen);
-                self.check_stored_seal(cx, id).and(stored.or_else(frozen).ok_or(NOT_READY))
-            }
+            // The last part and the freeze count only if the seal is stored on this shard.
+            (None, Some(stored)) => self.check_stored_seal(cx, id).map(|()| stored),
+            (None, None) => self.check_stored_seal(cx, id).and_then(|()| {
+                end_of(cx.engine(), id.log).map(StepResult::Frozen).ok_or(NOT_READY)
+            }),
         };
         finish(cx, caller, result);
     }
 }
 
+/// Lets the copy take over the objects of a part, on a reader thread. On success the part returns
+/// to the home as if it had just been read, and is then stored.
 fn adopt_objects(
     cx: &RequestContext<'_>,
     caller: StepCaller,
@@ -231,6 +250,7 @@ fn adopt_objects(
     if cx.loader().is_full() {
         return Err(NOT_READY);
     }
+
     cx.load(PART_BYTES, move |engine, _| {
         let result = match engine.adopt(copy, &mut part.records) {
             Ok(true) => Ok(StepResult::Read(Box::new(part))),
@@ -257,6 +277,7 @@ fn read_part(
     let end = until.unwrap_or(bounds.end + bounds.unstable);
     let floor = || stored_floors(engine).get(&log).copied();
     let first = bounds.first.min(floor().unwrap_or(end));
+
     let request = PartRequest {
         offsets: from.max(first)..end,
         max_bytes: PART_BYTES,

@@ -25,6 +25,15 @@ use crate::sharding::relay::rows::position_op;
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::RelayMessage;
 
+/// The reason why a request waits until the home has the records of partitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DrainPurpose {
+    /// Their stream is about to be deleted. A shard that is down is not waited for.
+    Deletion,
+    /// Queues must get the records in any case.
+    Queues,
+}
+
 impl RelayHandler<'_> {
     /// Starts the relays that a new subscription or binding needs. The connection's confirmations
     /// wait until they have started.
@@ -38,6 +47,7 @@ impl RelayHandler<'_> {
         if self.relays.streams.is_empty() {
             return;
         }
+
         let streams = cx.shared.router.read().spread.overlapping(exchange, filter);
         let mut starting = Vec::new();
         for stream in streams {
@@ -54,7 +64,10 @@ impl RelayHandler<'_> {
         let demand = cx.shared.router.read().spread.of(stream);
         let mut starting = Vec::new();
         for &log in self.relays.streams.get(&stream).into_iter().flatten() {
-            let Some(end) = self.relays.ends.get_mut(&log) else { continue };
+            let Some(end) = self.relays.ends.get_mut(&log) else {
+                debug_assert!(false, "each relayed log of a stream has a relay end");
+                continue;
+            };
             let is_raised = end.raise_demand(demand);
             if let StartState::Starting { .. } = end.start {
                 request_start(cx, log, end);
@@ -76,6 +89,7 @@ impl RelayHandler<'_> {
                     || drain.is_some_and(|number| end.is_draining(number))
             })
         };
+
         let mut failed = 0;
         for (reply_to, event) in self.confirmations.take_due(cx.now.instant, is_awaited) {
             if let Some(event) = event {
@@ -85,6 +99,7 @@ impl RelayHandler<'_> {
                 failed += 1;
             }
         }
+
         if failed > 0 {
             tracing::warn!(
                 count = failed,
@@ -106,6 +121,7 @@ impl RelayHandler<'_> {
         let mut stopped = Vec::new();
         for &log in logs {
             let end = self.relays.ends.get_mut(&log).filter(|end| end.peer == channel.peer);
+            // The partition can have been deleted, or have moved to another shard.
             let Some(end) = end else { continue };
             if let StartState::Starting { sent_on, .. } = end.start
                 && sent_on == Some(channel)
@@ -113,8 +129,10 @@ impl RelayHandler<'_> {
                 // The request may have preceded the new partition. Its repetition must skip nothing.
                 end.start = StartState::Starting { skips_backlog: false, sent_on: None };
             }
+
             end.sends_on = Some(channel);
-            report_progress(cx, log, end, true);
+            let is_flowing = true;
+            report_progress(cx, log, end, is_flowing);
             schedule_send(cx, log);
             match end.start {
                 StartState::Stopped => stopped.push(log.0),
@@ -122,6 +140,7 @@ impl RelayHandler<'_> {
             }
             request_drain(cx, log, end);
         }
+
         if !stopped.is_empty() {
             cx.shared.shards.send(channel, RelayMessage::Stop { logs: stopped });
         }
@@ -142,8 +161,9 @@ impl RelayHandler<'_> {
     /// and neither is space on a full disk, which the deletion may free.
     pub(crate) fn drain_relays(&mut self, cx: &RequestContext<'_>, conn: ConnId, logs: &[u64]) {
         let has_space = cx.shared.resources.storage_error().is_none();
-        let logs = logs.iter().filter(|_| has_space).map(|log| LogId(*log));
-        self.drain(cx, conn, logs, false);
+        if has_space {
+            self.drain(cx, conn, logs.iter().map(|log| LogId(*log)), DrainPurpose::Deletion);
+        }
     }
 
     /// Makes a connection's next request wait until queues have the records of these streams.
@@ -155,31 +175,38 @@ impl RelayHandler<'_> {
     ) {
         let logs = streams.iter().filter_map(|stream| self.relays.streams.get(stream));
         let logs: Vec<LogId> = logs.flatten().copied().collect();
-        self.drain(cx, conn, logs.into_iter(), true);
+        self.drain(cx, conn, logs.into_iter(), DrainPurpose::Queues);
     }
 
+    /// Makes a connection's next request wait until the home has the present records of these logs.
     pub(super) fn drain(
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
         logs: impl Iterator<Item = LogId>,
-        is_for_queues: bool,
+        purpose: DrainPurpose,
     ) {
+        let is_for_queues = purpose == DrainPurpose::Queues;
         let mut awaited = Vec::new();
         for log in logs {
-            let is_needed = |end: &&mut RelayEnd| {
-                end.demand > Demand::None && (is_for_queues || end.sends_on.is_some())
-            };
-            let Some(end) = self.relays.ends.get_mut(&log).filter(is_needed) else { continue };
+            // A partition at the home has no relay.
+            let Some(end) = self.relays.ends.get_mut(&log) else { continue };
+            let is_needed = end.demand > Demand::None && (is_for_queues || end.sends_on.is_some());
+            if !is_needed {
+                continue;
+            }
+
             awaited.push(AwaitedRelay {
                 log,
                 drain: Some(end.begin_drain(is_for_queues)),
                 forwarded: 0,
             });
+            // A drain behind a running one is requested by `on_drained`.
             if end.next_drain.is_none() {
                 request_drain(cx, log, end);
             }
         }
+
         if !awaited.is_empty() {
             self.confirmations.wait_for(cx.now.instant, conn, awaited);
         }
@@ -193,13 +220,16 @@ impl RelayHandler<'_> {
         number: u64,
         awaits_withheld: bool,
     ) {
-        if let Some((end, bounds)) = self.relays.ends.get_mut(&log).zip(cx.engine().bounds(log)) {
+        if let Some(end) = self.relays.ends.get_mut(&log)
+            && let Some(bounds) = cx.engine().bounds(log)
+        {
             let withheld = if awaits_withheld { bounds.unstable } else { 0 };
             end.drain_end = Some((number, bounds.end + withheld));
             schedule_send(cx, log);
         }
     }
 
+    /// At home, ends the drain with this number, and requests the next one.
     pub(super) fn on_drained(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -208,9 +238,10 @@ impl RelayHandler<'_> {
         withheld_end: u64,
     ) {
         if let Some(end) = self.relays.ends.get_mut(&log)
-            && end.drain.take_if(|drain| drain.number == number).is_some()
+            && end.drain.is_some_and(|drain| drain.number == number)
         {
-            (end.withheld_end, end.drain) = (withheld_end, end.next_drain.take());
+            end.withheld_end = withheld_end;
+            end.drain = end.next_drain.take();
             request_drain(cx, log, end);
             self.confirm_started(cx);
         }
@@ -225,6 +256,7 @@ impl RelayHandler<'_> {
         position: u64,
         skips_backlog: bool,
     ) {
+        // The partition is gone, or has not arrived yet and will report when it is ready.
         let Some(end) = self.relays.ends.get_mut(&log) else { return };
         let stable_end = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
         let skipped = if skips_backlog || !end.is_kept { stable_end } else { 0 };
@@ -232,6 +264,7 @@ impl RelayHandler<'_> {
             count_missed(cx, log, stable_end.saturating_sub(from.max(position)));
         }
         end.position = end.position.max(position).max(skipped);
+
         // A deposed leader must not confirm the start, so there is a write in any case.
         end.is_kept = true;
         end.sends_on = None;
@@ -242,6 +275,7 @@ impl RelayHandler<'_> {
     /// On partitions, stops keeping and sending records.
     pub(super) fn stop_sending(&mut self, cx: &RequestContext<'_>, logs: &[u64]) {
         for log in logs.iter().map(|log| LogId(*log)) {
+            // The partition is gone, or has not arrived yet.
             let Some(end) = self.relays.ends.get_mut(&log) else { continue };
             // A new leader of the home has no live subscribers until their connections are restored.
             if end.is_kept
@@ -264,9 +298,12 @@ impl RelayHandler<'_> {
         starts: Option<TenantChannel>,
         is_stored: bool,
     ) {
+        // The partition can have been deleted or moved during the write.
         let Some(end) = self.relays.ends.get_mut(&log) else { return };
+        // A start is obsolete if the relay has been stopped or the channel replaced since.
         let starts = starts
             .filter(|channel| end.is_kept && cx.shared.shards.channel(channel.peer) == starts);
+
         if !is_stored {
             end.stored_floor = None;
             end.unconfirmed_start = starts.or(end.unconfirmed_start);
@@ -349,18 +386,22 @@ fn request_start(cx: &RequestContext<'_>, log: LogId, end: &mut RelayEnd) {
     let Some(channel) = end.sends_on else { return };
     let mut skips = false;
     if let StartState::Starting { skips_backlog, sent_on } = &mut end.start {
-        if sent_on.replace(channel) == Some(channel) {
+        if *sent_on == Some(channel) {
             return;
         }
+        *sent_on = Some(channel);
         skips = *skips_backlog;
     }
+
     let start = RelayMessage::Start { log: log.0, position: end.received, skips_backlog: skips };
     cx.shared.shards.send(channel, start);
 }
 
 /// Asks the partition of a relay log to report when it has sent its records, if a drain waits.
 fn request_drain(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd) {
-    if let Some((channel, drain)) = end.sends_on.zip(end.drain) {
+    if let Some(channel) = end.sends_on
+        && let Some(drain) = end.drain
+    {
         // An unbound queue can be given the withheld records later only if they have one subject.
         let awaits_withheld = drain.is_for_queues && end.subject.is_none();
         let request = RelayMessage::Drain { log: log.0, number: drain.number, awaits_withheld };

@@ -28,6 +28,13 @@ use crate::sharding::shards::relay_message::{RelayMessage, RelayStep};
 const KEPT_AGE_MS: u64 = 60_000;
 const KEPT_BYTES: u64 = 64 << 20;
 
+/// A transaction that can be open in a partition on another shard.
+pub(crate) struct RemoteTransaction {
+    pub(super) log: LogId,
+    pub(super) producer_id: i64,
+    pub(super) epoch: i16,
+}
+
 impl RelayHandler<'_> {
     /// Creates or updates the ends of a spread stream's relays.
     pub(crate) fn on_spread_stream_stored(&mut self, cx: &RequestContext<'_>, stream: &Stream) {
@@ -35,7 +42,9 @@ impl RelayHandler<'_> {
         let logs = self.configure_relays(cx, stream);
         if shards.is_home() {
             self.raise_demand(cx, stream.logs[0]);
-        } else if let Some(channel) = shards.channel(shards.home()).filter(|_| !logs.is_empty()) {
+        } else if let Some(channel) = shards.channel(shards.home())
+            && !logs.is_empty()
+        {
             shards.send(
                 channel,
                 RelayMessage::Ready { logs: logs.iter().map(|log| log.0).collect() },
@@ -45,32 +54,41 @@ impl RelayHandler<'_> {
 
     /// Updates the ends that a stream has in this shard, and returns the logs of the new ones.
     fn configure_relays(&mut self, cx: &RequestContext<'_>, stream: &Stream) -> Vec<LogId> {
-        let own = cx.shared.shards.own();
+        let own_shard = cx.shared.shards.own();
         let home = cx.shared.shards.home();
-        let partitions = stream.logs.iter().zip(&stream.shards);
-        let relayed =
-            partitions.filter(|(_, shard)| **shard != home && [home, **shard].contains(&own));
-        let relayed: Vec<_> = relayed.map(|(log, shard)| (LogId(*log), *shard)).collect();
+        let is_home = own_shard == home;
+
+        // The home has an end for each partition on another shard, and a host for each of its own.
+        let relayed: Vec<_> = stream
+            .logs
+            .iter()
+            .zip(&stream.shards)
+            .map(|(log, shard)| (LogId(*log), *shard))
+            .filter(|(_, shard)| *shard != home && (is_home || *shard == own_shard))
+            .collect();
         let mut logs: Vec<_> = relayed.iter().map(|(log, _)| *log).collect();
+
         let mut demand = Demand::None;
-        if own == home && !logs.is_empty() {
+        if is_home && !logs.is_empty() {
             let id = stream.logs[0];
             let subjects = subjects_of(stream);
             demand = cx.shared.router.update(|router| router.count_demand(id, subjects));
             self.relays.streams.insert(id, logs.clone());
         }
+
         logs.retain(|log| !self.relays.ends.contains_key(log));
         for (log, shard) in relayed {
-            let new = || RelayEnd::new(if own == home { shard } else { home }, demand);
-            let end = self.relays.ends.entry(log).or_insert_with(new);
-            if own == home && end.peer != shard {
+            let peer = if is_home { shard } else { home };
+            let end = self.relays.ends.entry(log).or_insert_with(|| RelayEnd::new(peer, demand));
+            if is_home && end.peer != shard {
                 // The partition has moved. Its new shard reports when it is ready.
                 end.peer = shard;
                 end.sends_on = None;
                 end.sending = None;
                 end.parked = None;
             }
-            (end.rules, end.subject) = (append_rules(stream), stream.single_subject());
+            end.rules = append_rules(stream);
+            end.subject = stream.single_subject();
         }
         logs
     }
@@ -102,11 +120,12 @@ impl RelayHandler<'_> {
         &mut self,
         cx: &RequestContext<'_>,
         orphans: &mut Vec<Op>,
-    ) -> Result<Vec<(LogId, i64, i16)>, OpenError> {
+    ) -> Result<Vec<RemoteTransaction>, OpenError> {
         let spread = self.catalog.streams().filter(|stream| !stream.shards.is_empty());
         for stream in spread.cloned().collect::<Vec<_>>() {
             self.configure_relays(cx, &stream);
         }
+
         let ends = &mut self.relays.ends;
         let mut transactions = Vec::new();
         each_row(cx.engine(), table::RELAY, |key, value| {
@@ -115,12 +134,16 @@ impl RelayHandler<'_> {
                 // The rows of a partition arrive before the partition does.
                 (None, _) if cx.shared.shards.seals.is_paused(log) => {}
                 (None, _) => orphans.push(rows::remove(key)),
-                (Some(_), RelayRow::Transaction(id, epoch)) => transactions.push((log, id, epoch)),
+                (Some(_), RelayRow::Transaction(producer_id, epoch)) => {
+                    transactions.push(RemoteTransaction { log, producer_id, epoch });
+                }
                 (Some(end), row) => end.restore(row),
             }
             true
         })?;
+
         for (log, floor) in rows::stored_floors(cx.engine()) {
+            // The copy of a moving partition has a floor, but no end yet.
             let Some(end) = ends.get_mut(&log) else { continue };
             end.position = floor;
             end.stored_floor = Some(KeptRecords::From(floor));
@@ -130,11 +153,12 @@ impl RelayHandler<'_> {
 
     /// Continues the relay of a partition that has moved to this shard.
     pub(crate) fn restore_relay(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        // Only a partition that its stream places on this shard has an end.
         let Some(end) = self.relays.ends.get_mut(&log) else { return };
         let stored = rows_of_log(cx.engine(), table::RELAY, log);
-        stored
-            .filter_map(|(key, value)| rows::decode(&key, &value))
-            .for_each(|(_, row)| end.restore(row));
+        for (_, row) in stored.filter_map(|(key, value)| rows::decode(&key, &value)) {
+            end.restore(row);
+        }
         end.position = rows::stored_floors(cx.engine()).get(&log).copied().unwrap_or(0);
     }
 
@@ -144,20 +168,30 @@ impl RelayHandler<'_> {
         if !HAS_SHARDS {
             return;
         }
+
         for stream in self.relays.streams.keys().copied().collect::<Vec<_>>() {
             self.sweep_demand(cx, stream);
         }
         self.confirm_started(cx);
         self.relays.origins.sweep();
+
         let is_home = cx.shared.shards.is_home();
         let mut backlog = 0;
         let mut stalled = 0;
         for (&log, end) in &mut self.relays.ends {
+            // The write that creates the log may not have committed yet.
             let Some(bounds) = cx.engine().bounds(log) else { continue };
-            end.sending.take_if(|(_, sending)| *sending == Sending::Failed);
+
+            // A failed step and the failed write of a start are tried again.
+            if matches!(end.sending, Some((_, Sending::Failed))) {
+                end.sending = None;
+            }
             let starts = end.unconfirmed_start.take();
-            end.stored_floor = end.stored_floor.filter(|_| starts.is_none());
+            if starts.is_some() {
+                end.stored_floor = None;
+            }
             store_floor(cx, log, end, starts);
+
             let unsent = bounds.end.saturating_sub(end.position);
             backlog += unsent;
             match end.idle_channel() {
@@ -168,14 +202,18 @@ impl RelayHandler<'_> {
                 }
                 Some(_) | None => {}
             }
+
             let mut is_stalled = end.check_stall(unsent > 0);
             if is_home {
                 post_replies(cx, cx.shared.forwarding.sweep(log));
                 is_stalled |= limit_backlog(cx, log, end, bounds);
                 trim(cx, log, end, bounds);
             }
-            stalled += usize::from(is_stalled);
+            if is_stalled {
+                stalled += 1;
+            }
         }
+
         let counters = cx.counters();
         let gauge = match is_home {
             true => &counters.relay_backlog_to_partitions,
@@ -202,8 +240,12 @@ impl RelayHandler<'_> {
 
 /// On a partition whose stream is being deleted, logs the records that its home will not get.
 fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &RelayEnd) {
-    let bounds = cx.engine().bounds(log).filter(|_| !cx.shared.shards.is_home());
-    let Some(bounds) = bounds else { return };
+    // A log that was never created has no records to lose.
+    let Some(bounds) = cx.engine().bounds(log) else { return };
+    if cx.shared.shards.is_home() {
+        return;
+    }
+
     let first = if end.is_kept { end.position.min(bounds.end) } else { bounds.end };
     let offsets = first..bounds.end + bounds.unstable;
     let cause = match bounds.unstable {
@@ -243,13 +285,16 @@ fn subjects_of(stream: &Stream) -> Vec<StreamSubjects> {
 fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) -> bool {
     let forwarding = &cx.shared.forwarding;
     let unsent = bounds.end.saturating_sub(end.position).min(bounds.records);
-    let bytes = unsent.saturating_mul(bounds.bytes.div_ceil(bounds.records.max(1)));
+    let average_record_bytes = bounds.bytes.div_ceil(bounds.records.max(1));
+    let bytes = unsent.saturating_mul(average_record_bytes);
     let is_over = bytes >= forwarding.backlog_bytes_max.load(Ordering::Relaxed);
+
     let rejection = match end.is_peer_full {
         true => Some(PARTITION_FULL),
         false => is_over.then_some(RequestError::ResourceExhausted),
     };
-    if forwarding.set_rejection(log, rejection) && is_over {
+    let has_changed = forwarding.set_rejection(log, rejection);
+    if has_changed && is_over {
         tracing::warn!(
             tenant = &*cx.shared.tenant,
             shard = end.peer.0,
@@ -266,9 +311,10 @@ fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bo
 fn trim(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) {
     let mut first = end.position;
     if end.demand == Demand::Stored && first > bounds.first {
-        let kept = KEPT_BYTES / bounds.bytes.div_ceil(bounds.records.max(1)).max(1);
-        let old = cx.loader().older_than(log, KEPT_AGE_MS);
-        first = first.min(old.max(bounds.end.saturating_sub(kept)));
+        let average_record_bytes = bounds.bytes.div_ceil(bounds.records.max(1)).max(1);
+        let first_by_size = bounds.end.saturating_sub(KEPT_BYTES / average_record_bytes);
+        let first_by_age = cx.loader().older_than(log, KEPT_AGE_MS);
+        first = first.min(first_by_age.max(first_by_size));
     }
     if first > bounds.first {
         cx.submit_detached(vec![Op::Trim { log, first }], WriteMode::Async);

@@ -5,6 +5,7 @@ use broker_api::{PartitionRef, PublishStage, Reply, RequestError};
 use catalog::Catalog;
 use storage::{LogId, WriteMode};
 
+use super::demand::DrainPurpose;
 use crate::broker::handle::BrokerHandle;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
@@ -31,6 +32,7 @@ impl BrokerHandle {
         if matches!(stage, PublishStage::Delivered(_)) {
             return self.on_publishes_stored(cx, reply_to, &stage);
         }
+
         self.submit_batch(cx.sink);
         // The empty write completes after all earlier ones.
         cx.submit(Vec::new(), WriteMode::Durable, cx.worker, move |result| match result {
@@ -39,6 +41,7 @@ impl BrokerHandle {
         });
     }
 
+    /// Replies when the stored publishes of a connection have reached `stage`.
     pub(super) fn on_publishes_stored(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -51,6 +54,7 @@ impl BrokerHandle {
             let successor = Successor::Stage(reply_to, Box::new(stage.clone()));
             return self.order.add_successor(conn, successor);
         }
+
         let state = &mut *self.broker.lock();
         match stage {
             PublishStage::Stored | PublishStage::Forwarded(_) if state.blocked.contains(conn) => {
@@ -59,8 +63,8 @@ impl BrokerHandle {
             PublishStage::Stored => {}
             PublishStage::Forwarded(partition) => {
                 if let Some(log) = log_of(&state.catalog, partition)
-                    && let Some((end, bounds)) =
-                        state.relays.ends.get(&log).zip(cx.engine().bounds(log))
+                    && let Some(end) = state.relays.ends.get(&log)
+                    && let Some(bounds) = cx.engine().bounds(log)
                     && end.position < bounds.end
                 {
                     if !end.is_flowing() {
@@ -71,11 +75,14 @@ impl BrokerHandle {
                 }
             }
             PublishStage::Delivered(partitions) => {
-                let logs: Vec<_> =
-                    partitions.iter().filter_map(|one| log_of(&state.catalog, one)).collect();
-                state.relay_handler().drain(cx, conn, logs.into_iter(), true);
+                let logs: Vec<_> = partitions
+                    .iter()
+                    .filter_map(|partition| log_of(&state.catalog, partition))
+                    .collect();
+                state.relay_handler().drain(cx, conn, logs.into_iter(), DrainPurpose::Queues);
             }
         }
+
         state.confirmation_handler().reply_after_relays(cx, reply_to, Reply::Done);
     }
 }

@@ -32,12 +32,14 @@ impl RelayHandler<'_> {
         let log = LogId(step.log);
         let Some(end) = self.relays.ends.get_mut(&log).filter(|end| end.peer == channel.peer)
         else {
-            cx.shared.shards.send(channel, RelayMessage::Ack(refusal(log, false)));
+            cx.shared.shards.send(channel, RelayMessage::Ack(refusal(log)));
             return;
         };
-        if std::mem::replace(&mut end.is_receiving, true) {
+
+        if end.is_receiving {
             end.parked = Some((channel, step));
         } else {
+            end.is_receiving = true;
             cx.post(cx.shared.worker_of(log), RelayEvent::Receive(channel, Box::new(step)));
         }
     }
@@ -45,6 +47,7 @@ impl RelayHandler<'_> {
     /// Acknowledges a step whose records have been stored and delivered.
     pub(crate) fn finish_step(&mut self, cx: &RequestContext<'_>, (channel, ack): PendingAck) {
         cx.shared.shards.send(channel, RelayMessage::Ack(ack));
+        // The partition can have been deleted or moved during the step.
         let Some(end) = self.relays.ends.get_mut(&LogId(ack.log)) else { return };
         end.is_receiving = false;
         if let Some((channel, step)) = end.parked.take() {
@@ -68,32 +71,36 @@ impl BrokerHandle {
                 (end.received, Demand::None, None)
             }
             Some(end) => (end.received, end.demand, end.rules.clone()),
+            // The partition has been deleted or moved since the step arrived.
             None => return,
         };
+
         let mut pending = Box::new(PendingStep::new(log, channel, received.max(step.next)));
         let entries = step.entries;
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), WriteMode::Durable);
-        if !cx.shared.shards.is_home() {
+        if cx.shared.shards.is_home() {
+            let planned =
+                self.plan_relayed(cx, entries, received, demand, &mut pending, &mut write);
+            if planned.is_none() {
+                // The home is short of memory, or too many broadcasts are waiting.
+                self.broker.lock().relay_handler().finish_step(cx, (channel, refusal(log)));
+                return;
+            }
+        } else {
             write.ops = plan_forwarded(cx.engine(), entries, received, rules, &mut pending);
-        } else if self
-            .plan_relayed(cx, entries, received, demand, &mut pending, &mut write)
-            .is_none()
-        {
-            return self
-                .broker
-                .lock()
-                .relay_handler()
-                .finish_step(cx, (channel, refusal(log, false)));
         }
+
         let PendingStep { position, count, .. } = *pending;
         write.effect = WriteEffect::Relay(pending);
         if write.ops.is_empty() {
             return self.on_written(cx, write.without_storing());
         }
+
         // The first operation fails if the stream has been deleted.
         write.ops.insert(0, Op::Advance { log, end: 0, is_exact: false });
         write.ops.extend([mark_op(log, position, count), position_op(log, position)]);
         let mut state = self.broker.lock();
+        // Another worker can have removed the relay while the lock was released.
         let Some(end) = state.relays.ends.get_mut(&log) else { return };
         end.is_writing = true;
         write.submit(cx.shared, cx.worker);
@@ -110,13 +117,19 @@ impl BrokerHandle {
         let PendingStep { log, channel, position, count, bytes } = *step;
         let last = result.as_ref().ok().copied().flatten();
         let is_home = cx.shared.shards.is_home();
+
         if let Some(end) = self.broker.lock().relays.ends.get_mut(&log) {
             end.is_writing = false;
             end.is_in_doubt |= matches!(result, Err(SubmitError::InDoubt));
-            end.received = if result.is_ok() { position } else { end.received };
-            let mark = |last: u64| Mark { offsets: last + 1 - count..last + 1, position };
-            end.marks.extend(last.map(mark));
+            if result.is_ok() {
+                end.received = position;
+            }
+            if let Some(last) = last {
+                debug_assert!(count <= last + 1, "each record of a step has an offset");
+                end.marks.push_back(Mark { offsets: last + 1 - count..last + 1, position });
+            }
         }
+
         let ack = match result {
             Ok(_) => {
                 let counters = cx.counters();
@@ -126,13 +139,18 @@ impl BrokerHandle {
                 };
                 let count = usize::try_from(count).unwrap_or(usize::MAX);
                 add(relayed, count);
-                add(&counters.stored, last.map_or(0, |_| count));
+                if last.is_some() {
+                    add(&counters.stored, count);
+                }
                 let is_full = !is_home && is_at_limit(cx.engine(), log);
                 RelayAck { log: log.0, position, is_refused: false, is_full }
             }
-            Err(error) => refusal(log, matches!(error, SubmitError::Limit(_))),
+            Err(error) => {
+                RelayAck { is_full: matches!(error, SubmitError::Limit(_)), ..refusal(log) }
+            }
         };
-        if let Some(last) = last.filter(|_| !is_home) {
+
+        if !is_home && let Some(last) = last {
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, bytes);
         }
@@ -143,8 +161,8 @@ impl BrokerHandle {
     }
 }
 
-fn refusal(log: LogId, is_full: bool) -> RelayAck {
-    RelayAck { log: log.0, position: 0, is_refused: true, is_full }
+fn refusal(log: LogId) -> RelayAck {
+    RelayAck { log: log.0, position: 0, is_refused: true, is_full: false }
 }
 
 /// Returns the appends to a partition of the records from the offset `from` on.
@@ -161,13 +179,16 @@ fn plan_forwarded(
     let rules =
         rules.map(|rules| Box::new(AppendRules { compress: rules.compress, ..<_>::default() }));
     let policy = engine.retention(step.log).unwrap_or_default();
+
     let mut bodies = Vec::new();
     for entry in entries {
         match entry {
             RelayEntry::Records(subject, records) => {
                 let subject = subject.detached();
-                for (_, timestamp_ms, tail) in records.into_iter().filter(|(at, ..)| *at >= from) {
-                    (step.count, step.bytes) = (step.count + 1, step.bytes + tail.len());
+                let new_records = records.into_iter().filter(|(offset, ..)| *offset >= from);
+                for (_, timestamp_ms, tail) in new_records {
+                    step.count += 1;
+                    step.bytes += tail.len();
                     let record = StoredRecord { subject: subject.clone(), timestamp_ms, tail };
                     if let Some(Body::Records(list)) = bodies.last_mut() {
                         list.push(record);
@@ -180,6 +201,7 @@ fn plan_forwarded(
                 }
             }
             RelayEntry::Batch(subject, bytes) => {
+                // The batch has no readable record from that offset on.
                 let Some(part) = part_of(&bytes, from, usize::MAX) else { continue };
                 step.count += u64::from(part.count);
                 step.bytes += part.batch.len();
@@ -188,6 +210,7 @@ fn plan_forwarded(
             }
         }
     }
+
     let log = step.log;
     let append =
         |body| Append { log, body, targets: Vec::new(), dedup_id: None, rules: rules.clone() };

@@ -36,6 +36,7 @@ impl ReadHandler<'_> {
         }
     }
 
+    /// Applies the other end's answer to a step, and sends the next step.
     pub(super) fn on_step_acknowledged(
         &self,
         cx: &mut RequestContext<'_>,
@@ -45,21 +46,27 @@ impl ReadHandler<'_> {
         let log = LogId(ack.log);
         {
             let relays = &mut self.broker.lock().relays;
+            // The partition can have been deleted or moved since the step was sent.
             let Some(end) = relays.ends.get_mut(&log) else { return };
             let was_full = end.is_peer_full;
             if !end.on_ack(channel, ack) {
                 return;
             }
+
             if ack.is_full != was_full {
                 cx.shared.forwarding.set_rejection(log, ack.is_full.then_some(PARTITION_FULL));
             }
-            report_progress(cx, log, end, end.sending.is_none());
+            let is_flowing = end.sending.is_none();
+            report_progress(cx, log, end, is_flowing);
         }
+
         self.send_step(cx, log);
     }
 }
 
 impl RelayHandler<'_> {
+    /// Returns the read of a log's next step, or `None` if there is nothing to send or it must
+    /// wait.
     fn begin_step(
         &mut self,
         cx: &RequestContext<'_>,
@@ -69,12 +76,15 @@ impl RelayHandler<'_> {
         let channel = end.idle_channel()?;
         let bounds = cx.engine().bounds(log)?;
         let read = end.next_read(log, bounds.end);
+
+        // A drain is complete when the position has reached its offset.
         if let Some((number, _)) = end.drain_end.take_if(|(_, offset)| *offset <= end.position) {
             let log_end = bounds.end + bounds.unstable;
             let withheld_end = if end.position < log_end { log_end } else { 0 };
             let drained = RelayMessage::Drained { log: log.0, number, withheld_end };
             cx.shared.shards.send(channel, drained);
         }
+
         let read = read?;
         if cx.shared.shards.is_congested(channel) {
             self.relays.congested.insert(log);
@@ -93,11 +103,14 @@ impl RelayHandler<'_> {
         step: Option<RelayStep>,
     ) {
         let is_reading = |end: &&mut RelayEnd| end.sending == Some((channel, Sending::Reading));
+        // The relay can have been removed, or its channel closed, during the read.
         let Some(end) = self.relays.ends.get_mut(&log).filter(is_reading) else { return };
+
         end.sending = None;
         match step {
             None => end.sending = Some((channel, Sending::Failed)),
             Some(step) if step.entries.is_empty() => {
+                // The other end needs none of the records that were read.
                 end.position = end.position.max(step.next);
                 schedule_send(cx, log);
             }
@@ -133,7 +146,9 @@ pub(super) fn report_progress(
     is_flowing: bool,
 ) {
     if cx.shared.shards.is_home() {
-        for (_, reply_to, published) in cx.shared.forwarding.update(log, end.position, is_flowing) {
+        for HeldReply { reply_to, published, .. } in
+            cx.shared.forwarding.update(log, end.position, is_flowing)
+        {
             cx.reply(reply_to, Reply::Published(published));
         }
     }
@@ -141,7 +156,7 @@ pub(super) fn report_progress(
 
 /// Lets the workers of the publishers send these replies.
 pub(super) fn post_replies(cx: &RequestContext<'_>, replies: Vec<HeldReply>) {
-    for (_, reply_to, published) in replies {
+    for HeldReply { reply_to, published, .. } in replies {
         let reply = Reply::Published(published);
         cx.post(reply_to.conn.worker, EventKind::Reply { reply_to, reply });
     }

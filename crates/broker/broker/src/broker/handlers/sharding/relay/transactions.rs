@@ -10,6 +10,7 @@ use model::subject::Subject;
 use storage::batch::BatchHeader;
 use storage::{Append, BatchKind, Body, Committed, LogId, Op, Producer, WriteMode};
 
+use super::lifecycle::RemoteTransaction;
 use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
@@ -23,6 +24,9 @@ use crate::sharding::relay::rows::transaction_op;
 use crate::sharding::relay::transactions::{NextAction, RemoteAppend};
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::RelayMessage;
+
+/// The size with which a marker wakes readers. It can make any number of bytes readable.
+const MARKER_READABLE_BYTES: usize = 1 << 30;
 
 impl TransactionHandler<'_> {
     /// Returns the error for a transactional batch to a relay log that cannot be sent now.
@@ -73,24 +77,29 @@ impl TransactionHandler<'_> {
         }
     }
 
+    /// Sends an append to the shard of its partition. A failure follows as `RelayEvent::NotSent`.
     fn send_append(&mut self, cx: &RequestContext<'_>, append: RemoteAppend) {
         let log = append.log;
         let shards = &cx.shared.shards;
-        let peer = self.relays.ends.get(&log).map(|end| end.peer).ok_or(RequestError::NotFound);
-        // The old shard of a partition must not be asked, because it would report a deleted stream.
-        let open = |peer| shards.channel(peer).filter(|_| !shards.seals.is_paused(log));
-        let channel = peer.and_then(|peer| open(peer).ok_or(RequestError::ShardUnavailable));
+        let channel = match self.relays.ends.get(&log) {
+            None => Err(RequestError::NotFound),
+            // The old shard of a partition must not be asked, because it would report a deleted
+            // stream.
+            Some(_) if shards.seals.is_paused(log) => Err(RequestError::ShardUnavailable),
+            Some(end) => shards.channel(end.peer).ok_or(RequestError::ShardUnavailable),
+        };
         let channel = match channel {
             Ok(channel) => channel,
             Err(error) => return cx.post(cx.worker, RelayEvent::NotSent(Box::new(append), error)),
         };
+
         let subject = append.subject.clone();
         let batch = append.batch.clone();
         let is_commit = append.producer.kind == BatchKind::Commit;
         let id = self.relays.transactions.begin_send(channel, append);
-        if !shards.send(channel, RelayMessage::Append { id, log: log.0, subject, batch, is_commit })
-            && let Some(append) = self.relays.transactions.take_sent(id)
-        {
+        let message = RelayMessage::Append { id, log: log.0, subject, batch, is_commit };
+        let is_sent = shards.send(channel, message);
+        if !is_sent && let Some(append) = self.relays.transactions.take_sent(id) {
             let error = RequestError::ShardUnavailable;
             cx.post(cx.worker, RelayEvent::NotSent(Box::new(append), error));
         }
@@ -128,9 +137,13 @@ impl TransactionHandler<'_> {
         let log = append.log;
         let id = append.producer.id;
         if !append.producer.kind.is_marker() {
-            add(&cx.counters().publishes_rejected, usize::from(matches!(reply, Reply::Error(_))));
+            if matches!(reply, Reply::Error(_)) {
+                add(&cx.counters().publishes_rejected, 1);
+            }
             return cx.reply(append.reply_to, reply);
         }
+
+        // A partition that has been deleted needs no marker.
         let is_done = matches!(reply, Reply::Appended(_) | Reply::Error(RequestError::NotFound));
         if is_done && self.relays.transactions.close(log, id) {
             // If a crash keeps the row, the marker is repeated as a duplicate.
@@ -139,24 +152,21 @@ impl TransactionHandler<'_> {
         self.on_marker_written(cx, id, is_done.then_some(log));
     }
 
-    /// Reports the transactions that can be open on other shards to the coordinators. Each has its
-    /// log, and the id and the epoch of its producer.
-    pub(crate) fn restore_remote_transactions(&mut self, open: &[(LogId, i64, i16)]) {
-        for stream in
-            self.catalog.streams().filter(|stream| !open.is_empty() && !stream.shards.is_empty())
-        {
+    /// Reports the transactions that can be open on other shards to the coordinators.
+    pub(crate) fn restore_remote_transactions(&mut self, open: &[RemoteTransaction]) {
+        if open.is_empty() {
+            return;
+        }
+
+        for stream in self.catalog.streams().filter(|stream| !stream.shards.is_empty()) {
             for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
                 // The rows are sorted by their logs.
-                let own = &open[open.partition_point(|(row_log, ..)| *row_log < log)..];
-                for &(_, producer_id, epoch) in
-                    own.iter().take_while(|(row_log, ..)| *row_log == log)
-                {
+                let first = open.partition_point(|row| row.log < log);
+                let rows = open[first..].iter().take_while(|row| row.log == log);
+                for &RemoteTransaction { producer_id, epoch, .. } in rows {
                     let subject = subject_of_stream(&stream.name, Some(stream)).unwrap_or_default();
-                    self.transactions
-                        .producers
-                        .entry(producer_id)
-                        .or_default()
-                        .insert(log, subject);
+                    let logs = self.transactions.producers.entry(producer_id).or_default();
+                    logs.insert(log, subject);
                     self.relays.transactions.restore(log, producer_id);
                     let part =
                         TransactionPart { producer_id, epoch, stream: &stream.name, partition };
@@ -189,18 +199,23 @@ pub(super) fn append_for_home(
         (true, true) => BatchKind::Commit,
         (true, false) => BatchKind::Abort,
     };
-    if let Some(error) = cx.shared.resources.storage_error().filter(|_| !kind.is_marker()) {
+    // A transaction must be able to end while the disk is full.
+    if let Some(error) = cx.shared.resources.storage_error()
+        && !kind.is_marker()
+    {
         return reject(error);
     }
+
     let mut pending = Box::new(HostedAppend {
         channel,
         id,
         log,
-        bytes: if kind.is_marker() { 1 << 30 } else { bytes.len() },
+        bytes: if kind.is_marker() { MARKER_READABLE_BYTES } else { bytes.len() },
         count: if kind.is_marker() { 0 } else { header.count as usize },
         append_time_ms: header.log_append_time().then_some(header.max_timestamp_ms),
         result: Ok(Committed::default()),
     });
+
     let producer = Some(Producer {
         id: header.producer_id,
         epoch: header.producer_epoch,
@@ -209,7 +224,7 @@ pub(super) fn append_for_home(
         kind,
     });
     let body = Body::Batch { bytes, subject: subject.detached(), producer };
-    let rules = end.rules.clone().filter(|_| !kind.is_marker());
+    let rules = if kind.is_marker() { None } else { end.rules.clone() };
     let append = Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules });
     cx.submit(vec![append], WriteMode::Durable, cx.shared.worker_of(log), move |result| {
         pending.result = result;
@@ -227,6 +242,7 @@ impl BrokerHandle {
         let log_start = cx.engine().bounds(done.log).map_or(0, |bounds| bounds.first);
         let reply = Box::new(done.reply(log_start));
         cx.shared.shards.send(done.channel, RelayMessage::Appended { id: done.id, reply });
+
         let appended = done.result.as_ref().ok().and_then(|committed| committed.appended.first());
         if let Some(stored) = appended.filter(|appended| !appended.duplicate) {
             add(&cx.counters().stored, done.count);

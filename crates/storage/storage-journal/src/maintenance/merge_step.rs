@@ -1,0 +1,233 @@
+//! Selects the data files to merge, and replaces them in the index with the merged files.
+
+use std::time::{Duration, Instant};
+
+use hashbrown::HashSet;
+use storage::{Health, LogId};
+
+use super::merge::{self, FileInfo};
+use super::throttle::CopyThrottle;
+use super::{Maintenance, MaintenanceError, SyncBarrier, flush};
+use crate::files::data_file::{DataFileKind, WrittenFile};
+use crate::manifest::DataFileMeta;
+use crate::patch::PatchTarget;
+use crate::read_state::Counters;
+
+/// With an object tier, a file above this fraction of the disk is not merged for size.
+const TIERED_FILE_SHARE: u64 = 512;
+/// A data file is rewritten when the percentage of live records falls below this value.
+const NEEDED_PERCENT_MIN: u64 = 50;
+
+impl Maintenance {
+    /// Returns the data files that are both in the manifest and in the index.
+    fn live_files(&self) -> Vec<FileInfo> {
+        let listed = self.manifest.iter().flat_map(|manifest| &manifest.content().data_files);
+        let live = listed.filter(|(id, _)| !self.dead.contains(*id));
+        live.map(|(id, meta)| FileInfo { id: *id, kind: meta.kind, bytes: meta.bytes }).collect()
+    }
+
+    /// Returns a data file whose records are mostly dead.
+    pub(super) fn sparse_file(&mut self) -> Option<FileInfo> {
+        let data_files = self.live_files();
+        // A full disk cannot wait for consumers to empty a file.
+        let is_full = self.status.health_state.health() == Health::Full;
+        let interval = if is_full { Duration::ZERO } else { self.options.retry };
+
+        self.touched.extend(self.draining.files());
+        while let Some(id) = self.touched.iter().next().copied() {
+            self.touched.remove(&id);
+            let Some(data_file) = data_files.iter().find(|data_file| data_file.id == id) else {
+                // The file is dead, or the manifest does not list it yet.
+                continue;
+            };
+
+            match merge::needed_records(&self.read_state, data_file) {
+                Ok((needed, total)) => {
+                    let stored = self.live_records_after_merge.get(&id).copied().unwrap_or(total);
+                    let is_sparse = needed * 100 < stored * NEEDED_PERCENT_MIN;
+                    if is_sparse && !self.draining.postpones(id, needed, interval, Instant::now()) {
+                        return Some(*data_file);
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(?error, %id, "failed to read data file for merge planning");
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns data files of similar size that should be merged.
+    pub(super) fn similar_files(&mut self) -> Option<Vec<FileInfo>> {
+        let full = self.pool.reserve.is_released();
+        if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
+            return None;
+        }
+
+        let mut data_files = self.live_files();
+        let damaged = self.read_state.damage_list().data_files();
+        data_files
+            .retain(|file| !self.unmergeable.contains(&file.id) && !damaged.contains(&file.id));
+        self.optional = true;
+        if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
+            // Eviction removes whole extents, so they must stay small relative to the disk.
+            data_files.retain(|data_file| data_file.bytes <= space.total / TIERED_FILE_SHARE);
+        }
+
+        let similar = merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files))?;
+        // The copy must not take the space that publishers need meanwhile.
+        let bytes: u64 = similar.iter().map(|data_file| data_file.bytes).sum();
+        let fits = self.vfs.space().is_none_or(|space| bytes <= space.available / 2);
+        fits.then_some(similar)
+    }
+
+    /// Returns dedicated files of one log that should be merged.
+    fn dedicated_tier(&mut self, data_files: &[FileInfo]) -> Option<Vec<FileInfo>> {
+        let mut files = Vec::new();
+        for data_file in data_files.iter().filter(|data_file| merge::is_small_dedicated(data_file))
+        {
+            let known = self.logs.get(&data_file.id).copied();
+            let log = known.or_else(|| merge::log_of(&self.read_state, data_file));
+            if let (Some(log), DataFileKind::Dedicated { base }) = (log, data_file.kind) {
+                self.logs.insert(data_file.id, log);
+                files.push(merge::DedicatedFile { log, base, info: *data_file });
+            }
+        }
+        merge::dedicated_tier(files)
+    }
+
+    /// Copies the live records of data files to new ones. The logs in `erased` get files of their own.
+    pub(super) fn merge(
+        &mut self,
+        data_files: &[FileInfo],
+        erased: &HashSet<LogId>,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
+        let Some(first) = data_files.first() else { return Ok(()) };
+        let mut damaged = merge::Damaged::new(PatchTarget::DataFile(first.id));
+        self.check_fetched(damaged.target)?;
+        while !self.try_merge(data_files, erased, &mut damaged, sync_barrier)? {}
+        Ok(())
+    }
+
+    /// Attempts a merge once. Returns `false` and changes nothing if it finds further
+    /// damaged records that objects hold. The next attempt splits the new extents around them.
+    fn try_merge(
+        &mut self,
+        data_files: &[FileInfo],
+        erased: &HashSet<LogId>,
+        damaged: &mut merge::Damaged,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        damaged.lost.clear();
+        let sources = merge::sources(&self.read_state, data_files);
+        let replaced: Vec<_> = sources
+            .iter()
+            .flat_map(|source| source.extents.iter().map(|extent| (source.log, *extent)))
+            .collect();
+        let parts = merge::assign_files(sources, erased, damaged, self.options.dedicated_min_bytes);
+        if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
+            // Visible records between the extents keep them apart, so the merge would gain little.
+            self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
+            return Ok(true);
+        }
+
+        let known_uploaded = damaged.uploaded.clone();
+        let written = self.write_merged(parts, damaged)?;
+        if damaged.uploaded != known_uploaded {
+            self.discard(&written);
+            return Ok(false);
+        }
+        // A replica fails here until it has fetched the damaged records. A single node loses them.
+        self.request_records(damaged.target, &damaged.lost)
+            .inspect_err(|_| self.discard(&written))?;
+        if let Err(error) = self.vfs.fsync_dir("") {
+            self.discard(&written);
+            return Err(error.into());
+        }
+
+        flush::discard(&self.read_state, &damaged.lost);
+        self.replace(&replaced, damaged, &written);
+        for WrittenFile { id, kind, bytes, .. } in written {
+            let data_file = FileInfo { id, kind, bytes };
+            if let Ok((needed, _)) = merge::needed_records(&self.read_state, &data_file) {
+                self.live_records_after_merge.insert(id, needed);
+            }
+        }
+
+        for data_file in data_files {
+            self.live_records_after_merge.remove(&data_file.id);
+            self.unmergeable.remove(&data_file.id);
+            if !self.read_state.state().uses_file(data_file.id.0) {
+                self.dead.insert(data_file.id);
+            }
+        }
+
+        self.save(None, sync_barrier)?;
+        Counters::add(&self.read_state.counters.merges, 1);
+        Ok(true)
+    }
+
+    /// Writes one data file for each part that has live records.
+    fn write_merged(
+        &mut self,
+        parts: Vec<(DataFileKind, Vec<merge::MergeSource>)>,
+        damaged: &mut merge::Damaged,
+    ) -> Result<Vec<WrittenFile>, MaintenanceError> {
+        let mut written = Vec::new();
+        let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
+        let mut pace = |bytes| limiter.take(bytes);
+
+        for (kind, sources) in parts {
+            let id = self.next_id()?;
+            match merge::write(&self.vfs, &self.read_state, id, kind, &sources, damaged, &mut pace)
+            {
+                Ok(Some(data_file)) => {
+                    self.page_cache.add(self.vfs.as_ref(), &data_file);
+                    written.push(data_file);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    self.discard(&written);
+                    return Err(error.into());
+                }
+            }
+        }
+        Ok(written)
+    }
+
+    /// Replaces the source extents in the index with the extents of the merged files.
+    fn replace(
+        &mut self,
+        replaced: &[(LogId, storage::state::Extent)],
+        damaged: &merge::Damaged,
+        written: &[WrittenFile],
+    ) {
+        let mut state = self.read_state.state_mut();
+        for data_file in written {
+            self.read_state.data_files.add(data_file.id, data_file.kind);
+            self.unlisted.insert(data_file.id, DataFileMeta::from(data_file));
+            Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
+        }
+
+        for (log, extent) in replaced {
+            // The damaged parts that objects hold stay in the index as evicted extents. One without
+            // live records could free a deleted log before its other extents have been added.
+            let mut evicted: Vec<_> = damaged.evicted(*log, *extent).collect();
+            evicted.retain(|part| state.live_in(*log, part.base, part.last) > 0);
+            state.remove_extent(*log, extent);
+            for part in evicted {
+                state.add_extent(*log, part);
+            }
+        }
+
+        for data_file in written {
+            for meta in &data_file.extents {
+                state.add_extent(meta.log, flush::extent_of(data_file.id, meta));
+            }
+            if !state.uses_file(data_file.id.0) {
+                self.dead.insert(data_file.id);
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The searches in a log that need no data file: those in its WAL batches and its subject table.
+
+use std::ops::Range;
+
+use model::filter::Filter;
+
+use super::NEAR_RECORDS;
+use crate::engine::Offset;
+use crate::state::Location;
+use crate::state::log::{DeletedOffsets, LocatedBatch, Log};
+use crate::state::subjects::{Column, REMOVED_SLOT, Slot};
+
+/// The number of subjects for which a scan remembers whether they match.
+const RECENT_SLOTS: usize = 32;
+
+/// The subject table's answer for the last matching record.
+pub(super) enum LastKnown {
+    Is(Option<Offset>),
+    /// The record at this offset was deleted, so a backward scan is needed.
+    Below(Offset),
+}
+
+impl<P: Location> Log<P> {
+    fn matches(&self, filter: &Filter, slot: u32) -> bool {
+        self.subjects.get(slot).is_some_and(|slot| filter.matches_canonical(slot.name))
+    }
+
+    /// Iterates over the visible offsets in WAL batches that match a filter.
+    pub(super) fn matching_in_wal<'a>(
+        &'a self,
+        filter: &'a Filter,
+        range: &Range<Offset>,
+    ) -> impl Iterator<Item = Offset> + use<'a, P> {
+        let hidden = self.hidden_from_search();
+        let from = range.start.max(self.row.first);
+        let end = range.end.min(hidden.stable_limit.unwrap_or(Offset::MAX));
+
+        // This is `None` for a wildcard, and `Some(None)` for a subject that the log lacks.
+        let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
+        let batches = self.index.from(from).take_while(move |batch| batch.base < end);
+        // Searching a column for one slot is much faster than visiting its records.
+        let batches = batches.filter(move |batch| match literal {
+            Some(Some(slot)) => batch.column.contains(slot),
+            Some(None) => false,
+            None => true,
+        });
+        let records = batches.flat_map(move |batch| {
+            (from.max(batch.base)..end.min(batch.last + 1))
+                .map(move |offset| (offset, batch.column.of(batch.index(offset))))
+        });
+
+        // Subjects repeat, so the results for the most recent slots are kept.
+        let mut recent = [(REMOVED_SLOT, false); RECENT_SLOTS];
+        let mut matches = move |slot: u32| {
+            if let Some(literal) = literal {
+                return literal == Some(slot);
+            }
+            let (cached_slot, is_match) = &mut recent[slot as usize % RECENT_SLOTS];
+            if *cached_slot != slot {
+                *cached_slot = slot;
+                *is_match = self.matches(filter, slot);
+            }
+            *is_match
+        };
+
+        records.filter_map(move |(offset, slot)| {
+            (matches(slot) && !hidden.is_deleted(offset)).then_some(offset)
+        })
+    }
+
+    /// Returns the last visible matching offset below `before` in the WAL batches.
+    pub(super) fn last_in_wal(
+        &self,
+        filter: &Filter,
+        before: Offset,
+        hidden: &DeletedOffsets,
+    ) -> Option<Offset> {
+        for batch in self.index.below(before).rev() {
+            if batch.last < hidden.first {
+                break;
+            }
+
+            let offsets = (batch.base..=batch.last.min(before - 1)).rev();
+            let mut shown = offsets.filter(|offset| !hidden.hides(*offset));
+            let hit = match &*batch.column {
+                Column::One(slot) if self.matches(filter, *slot) => shown.next(),
+                Column::One(_) => None,
+                Column::Each(_) => {
+                    shown.find(|offset| self.matches(filter, batch.column.of(batch.index(*offset))))
+                }
+            };
+            if hit.is_some() {
+                return hit;
+            }
+        }
+        None
+    }
+
+    /// Looks for the last match among the most recently written subjects, and then among all.
+    pub(super) fn last_known(&self, filter: &Filter) -> LastKnown {
+        let is_match = |(_, slot): &(u32, Slot<'_>)| filter.matches_canonical(slot.name);
+        let recent =
+            self.subjects.ending_in(0..Offset::MAX).rev().take(NEAR_RECORDS).find(is_match);
+        let last = recent.and_then(|(_, slot)| slot.last).or_else(|| {
+            self.subjects.matching(filter, None).filter_map(|(_, slot)| slot.last).max()
+        });
+        match last {
+            Some(last) if self.hidden_from_search().hides(last) => LastKnown::Below(last),
+            Some(_) | None => LastKnown::Is(last),
+        }
+    }
+
+    pub(super) fn at_or_after(&self, from: Offset, timestamp_ms: i64) -> Option<LocatedBatch<P>> {
+        let mut batches = self.index.from(from.max(self.row.first));
+        let batch =
+            batches.find(|batch| batch.max_timestamp_ms >= timestamp_ms && !batch.hidden)?;
+        Some(LocatedBatch::new(&batch, self.subjects.subjects(&batch.column)))
+    }
+}
