@@ -143,8 +143,9 @@ impl Sessions {
     pub(crate) fn restore_cursors(&mut self, engine: &dyn Engine, orphan_ops: &mut Vec<Op>) {
         let mut from: Vec<u8> = Vec::new();
         let mut orphans: Vec<(Bytes, LogId)> = Vec::new();
+        let mut limit = SCAN_PAGE_ROWS;
         loop {
-            let page = engine.cursors(&from, SCAN_PAGE_ROWS);
+            let page = engine.cursors(&from, limit);
             let Some((last_name, ..)) = page.last() else { break };
             for (name, log, state) in &page {
                 // A cursor whose name is not a session id belongs to another kind of consumer.
@@ -160,18 +161,19 @@ impl Sessions {
                 }
             }
 
-            // A page can end in the middle of one name's cursors, so the next page starts at that
-            // name. If the page has no other name, the next one starts after it to make progress.
-            let only_one_name = page.iter().all(|(name, ..)| name == last_name);
-            from = last_name.to_vec();
-            if only_one_name {
-                from.push(0);
-            }
-            if page.len() < SCAN_PAGE_ROWS {
+            if page.len() < limit {
                 break;
             }
+
+            // A page can end in the middle of one name's cursors, so the next page starts at that
+            // name. If the page has no other name, the next one must be larger to make progress.
+            if page.iter().all(|(name, ..)| name == last_name) {
+                limit *= 2;
+            }
+            from = last_name.to_vec();
         }
 
+        orphans.sort_unstable();
         orphans.dedup();
         let orphans = orphans.into_iter();
         orphan_ops.extend(orphans.map(|(name, log)| Op::Cursor { name, log, state: None }));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::harness::{TestBroker, conn, message, payload, subscription};
 use crate::publish::name;
-use crate::retention::declare;
+use crate::retention::{declaration, declare};
 use broker_api::{
     AttachSession, DeliveryTag, DetachSession, Expiry, Handover, Notice, PutSessionState, Reply,
     Request, Retention, SessionRequest, Settle, Settlement, StreamRef, StreamRequest, Subscribe,
@@ -534,6 +534,26 @@ fn connected_session_receives_unstored_messages() {
     let got = broker.take_deliveries(conn(1));
     assert_eq!((got.len(), got[0].tag), (1, None));
     let _: &Record = &got[0].message.record;
+}
+
+#[test]
+fn session_with_more_than_a_page_of_cursors_keeps_its_messages_across_a_restart() {
+    let mut broker = TestBroker::new();
+    broker.attach(conn(1), "s", true, 10);
+    broker.subscribe(conn(1), 1, "t/#", true);
+    broker.disconnect(conn(1));
+    for n in 0..10 {
+        let mut wide = declaration(&format!("s{n}"), &format!("t/{n}/#"), Retention::default());
+        wide.partitions = 1_000;
+        broker.request(conn(9), StreamRequest::Declare(Box::new(wide)));
+    }
+    declare(&mut broker, "last", "t/last/#", Retention::default());
+    broker.publish(conn(2), "t/last/x", "kept", AtLeastOnce);
+    assert!(broker.engine.cursors(b"", usize::MAX).len() > 10_000);
+
+    let mut broker = broker.restarted();
+    broker.attach(conn(1), "s", false, 10);
+    assert_eq!(ack_all(&mut broker, 1), ["kept"]);
 }
 
 #[test]
