@@ -173,6 +173,9 @@ pub struct ConsumerConfig {
     pub headers_only: bool,
     /// `true` if the consumer and its state survive a restart.
     pub is_stored: bool,
+    /// `true` for a JetStream consumer without a durable name. Even if it is stored, the records that
+    /// it has read still wait for a durable reader under interest retention.
+    pub is_ephemeral: bool,
     /// `true` if the clients take the partition for the whole stream. If the stream has several, the
     /// consumer keeps its state and delivers nothing ([`PullEnd::PartitionsAdded`]), until a put clears
     /// this setting. [`PutMode::Create`] can clear it too.

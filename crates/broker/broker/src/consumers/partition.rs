@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use broker_api::{AckPolicy, ConsumerConfig, ConsumerStart, Consumption};
+use broker_api::{ConsumerConfig, Consumption};
 use catalog::Stream;
 use hashbrown::HashMap;
 use model::subject::Subject;
@@ -203,13 +203,8 @@ impl PartitionConsumers {
 }
 
 /// Returns `true` if the records that a consumer has passed no longer wait for their first reader.
-///
-/// JetStream's ephemeral consumers are stored too, but they expire. Clients use them to watch a
-/// stream, which must not delete records that nobody has acknowledged.
 fn is_durable_reader(config: &ConsumerConfig) -> bool {
-    let acknowledges_every_record =
-        config.start == ConsumerStart::First && config.ack_policy != AckPolicy::None;
-    config.is_stored && (config.inactive_ms.is_none() || acknowledges_every_record)
+    config.is_stored && !config.is_ephemeral
 }
 
 /// Sorts ranges, and merges those that overlap or touch.

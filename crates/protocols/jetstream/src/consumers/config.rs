@@ -684,6 +684,7 @@ impl Config {
             sample_percent: self.sample_percent()?,
             headers_only: self.headers_only,
             is_stored: !self.mem_storage && !self.direct,
+            is_ephemeral: self.durable_name.is_empty(),
             // Only such a stream has a name without a partition.
             needs_single_partition: stream.partitions == 1,
             inactive_ms: nanos_to_ms(self.inactive_threshold),

@@ -88,7 +88,7 @@ fn keeping_unread() -> Jobs {
     Jobs::on(TestBroker::new(), retention, Consumption::Interest)
 }
 
-/// Returns the configuration of an ephemeral JetStream consumer, which is stored but expires.
+/// Returns the configuration of a durable consumer with an inactivity threshold.
 fn expiring() -> ConsumerConfig {
     ConsumerConfig { inactive_ms: Some(5_000), ..config() }
 }
@@ -141,13 +141,13 @@ fn interest_stream_keeps_unread_records_for_their_first_stored_consumer() {
 }
 
 #[test]
-fn expiring_consumer_does_not_release_the_records_that_it_skips() {
+fn ephemeral_consumer_does_not_release_the_records_that_it_skips() {
     use ConsumerStart::{Last, LastPerSubject, New, Offset};
 
     for start in [New, Last, LastPerSubject, Offset(2)] {
         let mut jobs = keeping_unread();
         jobs.publish_many(3);
-        jobs.put("c", ConsumerConfig { start, ..expiring() }).unwrap();
+        jobs.put("c", ConsumerConfig { start, is_ephemeral: true, ..expiring() }).unwrap();
         jobs.fetch("c", 3);
         assert_eq!(stored(&mut jobs), [0, 1, 2], "{start:?}");
         assert_eq!(stored(&mut jobs.restarted()), [0, 1, 2], "{start:?}");
@@ -155,19 +155,20 @@ fn expiring_consumer_does_not_release_the_records_that_it_skips() {
 }
 
 #[test]
-fn expiring_consumer_without_acknowledgements_does_not_release_records() {
+fn ephemeral_consumer_does_not_release_the_records_that_it_acknowledges() {
     let mut jobs = keeping_unread();
     jobs.publish_many(2);
-    jobs.put("c", ConsumerConfig { ack_policy: AckPolicy::None, ..expiring() }).unwrap();
+    jobs.put("c", ConsumerConfig { is_ephemeral: true, ..expiring() }).unwrap();
     assert_eq!(jobs.pull("c", 2), [0, 1]);
+    jobs.ack("c", [0, 1]);
     assert_eq!(stored(&mut jobs), [0, 1]);
 }
 
 #[test]
-fn expiring_consumer_releases_the_records_that_it_acknowledges() {
+fn expiring_durable_consumer_releases_the_records_that_it_acknowledges() {
     let mut jobs = keeping_unread();
+    jobs.put("c", ConsumerConfig { start: ConsumerStart::New, ..expiring() }).unwrap();
     jobs.publish_many(2);
-    jobs.put("c", expiring()).unwrap();
     jobs.pull("c", 2);
     jobs.ack("c", [0]);
     assert_eq!(stored(&mut jobs), [1]);
