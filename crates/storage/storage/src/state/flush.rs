@@ -137,7 +137,7 @@ impl<P: Location> State<P> {
     /// Estimates the number of visible or pinned records in `base..=last`.
     pub fn needed_in(&self, id: LogId, base: Offset, last: Offset) -> u64 {
         let Some(log) = self.logs.get(id) else { return 0 };
-        let visible = if log.row.dropped {
+        let visible = if log.row.dropped || last < log.row.first {
             0
         } else {
             log.live_in(&(base.max(log.row.first)..last.saturating_add(1)))

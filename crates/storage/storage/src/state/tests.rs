@@ -28,6 +28,15 @@ fn extent_bytes_are_released_when_all_records_are_deleted() {
 }
 
 #[test]
+fn trimmed_part_of_an_extent_is_not_needed() {
+    let (mut state, extent) = two_logs();
+    state.add_extent(LogId(1), extent);
+    state.apply(&Mutation::Log(LogRow { first: 3, next: 10, ..LogRow::none(LogId(1)) }));
+    assert_eq!(state.needed_in(LogId(1), 0, 1), 0);
+    assert_eq!(state.needed_in(LogId(1), 0, 3), 1);
+}
+
+#[test]
 fn deleted_set_is_trimmed_with_the_log_start() {
     let (mut state, extent) = two_logs();
     let deleted = |state: &mut State<Bytes>| {
