@@ -91,6 +91,18 @@ def test_user_list_is_paginated(admin):
     assert [user["name"] for user in admin.get("users?match=page*&limit=3")["items"]] == ["page0", "page1", "page2"]
 
 
+def test_token_with_roles_manages_only_itself(secured, admin):
+    create_user(admin, "tom")
+    tom = Api(secured, "tom", "passphrase")
+    full = tom.request("POST", "tokens", {"name": "full"})[1]
+    narrow = tom.request("POST", "tokens", {"name": "narrow", "roles": []})[1]
+    restricted = Api(secured, token=narrow["token"])
+    assert restricted.request("DELETE", f"tokens/{full['id']}")[0] == 403
+    assert [token["name"] for token in restricted.all("tokens")] == ["narrow"]
+    assert restricted.request("DELETE", f"tokens/{narrow['id']}")[0] == 204
+    assert tom.request("DELETE", f"tokens/{full['id']}")[0] == 204
+
+
 def test_token_is_limited_by_roles_and_expiry(secured, admin):
     admin.request("PUT", "roles/look", {"grants": ["allow describe admin **"]})
     admin.request("PUT", "roles/change", {"grants": ["allow alter admin **"]})

@@ -253,6 +253,8 @@ fn apply_set_flag(
     };
     let (section, name) = key.trim().rsplit_once('.').unwrap_or(("", key.trim()));
     let Some(target) = find(sections, section, name) else {
+        // The key can be a misspelling of one that takes a secret.
+        let origin = ValueSource::Flag(format!("--set {key}=***"));
         return Err(ConfigError { origin, message: unknown(sections, section, name) });
     };
 

@@ -76,10 +76,13 @@ impl FromStr for IpNet {
         };
 
         if bits > address_bits(address) {
-            Err(BanError::Address)
-        } else {
-            Ok(Self::of(address, bits))
+            return Err(BanError::Address);
         }
+
+        // An IPv4-mapped network becomes an IPv4 network, whose prefix lacks the first 96 bits.
+        // A shorter prefix already counts the bits of the IPv4 address.
+        let mapping_bits = address_bits(address) - address_bits(address.to_canonical());
+        Ok(Self::of(address, bits.checked_sub(mapping_bits).unwrap_or(bits)))
     }
 }
 
@@ -350,5 +353,14 @@ mod tests {
         assert!(bans.has_user("ada", 0) && !bans.has_user("pump", 0));
         assert!(bans.has_client(b"pump", 0) && !bans.has_client(b"ada", 0));
         assert!(bans.remove(&BanTarget::User("ada".to_owned())) && !bans.has_user("ada", 0));
+    }
+
+    #[test]
+    fn ipv4_mapped_network_keeps_its_size() {
+        for (mapped, plain) in
+            [("::ffff:10.0.0.0/104", "10.0.0.0/8"), ("::ffff:10.1.2.3", "10.1.2.3")]
+        {
+            assert_eq!(mapped.parse::<IpNet>().expect(mapped).to_string(), plain);
+        }
     }
 }

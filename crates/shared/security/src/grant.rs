@@ -247,7 +247,7 @@ pub enum GrantError {
     /// The resource kind is unknown.
     #[error(
         "unknown resource kind {0:?}; expected subject, stream, queue, exchange, group, \
-         session, mailbox, schema, agent or admin"
+         session, mailbox, schema, transactional_id, agent or admin"
     )]
     Kind(String),
     /// The action does not apply to the resource kind.

@@ -450,6 +450,13 @@ impl ApiContext {
         !is_local && !identity.is_anonymous()
     }
 
+    /// Returns `true` if the caller can list and delete this token of its user without a grant. A
+    /// login that can have fewer permissions than its user owns only the token that it has used.
+    pub(super) fn owns_token(&self, digest: &[u8]) -> bool {
+        let is_restricted = self.identity.scope.is_some() || self.has_external_grants();
+        !is_restricted || self.identity.credential_digest.as_deref() == Some(digest)
+    }
+
     /// Returns `true` if the caller can read this admin area. A denial is not audited.
     pub(super) fn can_describe(&self, area: &str) -> bool {
         self.admin_client().has_permission(Action::Describe, area)

@@ -237,7 +237,7 @@ fn invalid_flag_or_variable_error_is_one_line() {
     };
     assert_eq!(
         set("mqtt.lissen=5"),
-        "--set mqtt.lissen=5: unknown key \"lissen\" in [mqtt]; did you mean \"listen\"?"
+        "--set mqtt.lissen=***: unknown key \"lissen\" in [mqtt]; did you mean \"listen\"?"
     );
     assert_eq!(
         set("node.workers=many"),

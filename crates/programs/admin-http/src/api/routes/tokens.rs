@@ -47,10 +47,14 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Token>>
         Box::new(policy.user(cx.user()).into_iter())
     };
 
+    let is_visible = |credential: &&Credential| {
+        sees_all || matches!(credential, Credential::Token { sha256, .. } if cx.owns_token(sha256))
+    };
     let mut items = Vec::new();
     for user in users {
+        let visible = user.credentials.iter().filter(is_visible);
         let mut tokens: Vec<Token> =
-            user.credentials.iter().filter_map(|credential| view(&user.name, credential)).collect();
+            visible.filter_map(|credential| view(&user.name, credential)).collect();
         tokens.sort_unstable_by(|one, other| one.id.cmp(&other.id));
         for token in tokens {
             let is_after_cursor = user.name != first_user || key(&token) > paginator.after;
@@ -128,8 +132,8 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     };
 
     let (name, digest) = match policy.user(cx.user()).and_then(find) {
-        Some(own) => own,
-        None => {
+        Some((name, digest)) if cx.owns_token(&digest) => (name, digest),
+        Some(_) | None => {
             cx.require_alter("users")?;
             cx.visible_policy()
                 .users_after("")

@@ -127,7 +127,12 @@ fn is_secret(name: &str) -> bool {
 fn without_secrets(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
+            // The `key` of a setting is its name. The server hides the values that are secret.
+            let is_setting = fields.contains_key("pending_value");
             for (name, field) in fields.iter_mut() {
+                if is_setting && name == "key" {
+                    continue;
+                }
                 *field = if is_secret(name) && !field.is_null() {
                     json!("(redacted)")
                 } else {
@@ -150,8 +155,9 @@ fn log_without_secrets(log: &str) -> String {
     let mut text = String::with_capacity(log.len());
     for line in log.lines() {
         let lower = line.to_ascii_lowercase();
-        let name_ends = SECRETS.iter().filter_map(|part| {
-            let name_end = lower.find(part)? + part.len();
+        let names = SECRETS.iter().flat_map(|part| lower.match_indices(*part));
+        let name_ends = names.filter_map(|(start, part)| {
+            let name_end = start + part.len();
             let has_value =
                 lower[name_end..].trim_start_matches(['"', ' ']).starts_with(['=', ':']);
             has_value.then_some(name_end)
@@ -178,5 +184,16 @@ mod tests {
         let log = "up\nuser=a password=b more\n{\"token\": \"t\"}\nthe key of a map\n";
         let expected = "up\nuser=a password (redacted)\n{\"token (redacted)\nthe key of a map\n";
         assert_eq!(log_without_secrets(log), expected);
+    }
+
+    #[test]
+    fn secret_is_redacted_after_an_earlier_mention() {
+        assert_eq!(log_without_secrets("bad token, token=t"), "bad token, token (redacted)\n");
+    }
+
+    #[test]
+    fn setting_keeps_its_name() {
+        let setting = json!({ "key": "node.workers", "value": "2", "pending_value": null });
+        assert_eq!(without_secrets(setting.clone()), setting);
     }
 }
