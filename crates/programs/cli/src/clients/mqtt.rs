@@ -111,6 +111,11 @@ impl Client {
                 }
             }
             Packet::PubRel(release) => self.write(&Packet::PubComp(ack(release.packet_id)), out),
+            Packet::PubAck(Ack { code, .. }) | Packet::PubRec(Ack { code, .. })
+                if (code as u8) >= FIRST_FAILURE_CODE =>
+            {
+                return Err(ClientError::peer(format!("the server rejected a message: {code:?}")));
+            }
             Packet::PubRec(received) => self.write(&Packet::PubRel(ack(received.packet_id)), out),
             Packet::PubAck(_) | Packet::PubComp(_) => {
                 self.acked += 1;
@@ -200,6 +205,22 @@ impl BenchClient for Client {
         if needs_ping && self.sent_before_ping.is_none() && self.sent > self.acked {
             self.sent_before_ping = Some(self.sent);
             self.write(&Packet::PingReq, out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_publish_is_an_error() {
+        let role = Role::Publisher { topic: "a".to_owned(), acknowledged: true };
+        let denied = || Ack::new(NonZeroU16::MIN, ReasonCode::NotAuthorized);
+        for (qos, packet) in [(1, Packet::PubAck(denied())), (2, Packet::PubRec(denied()))] {
+            let mut client = Client::new(Version::V5, qos, "c".to_owned(), None, &role);
+            let result = client.packet(packet, &mut BytesMut::new(), &mut |_| {});
+            assert!(matches!(result, Err(ClientError::Peer(_))), "QoS {qos}");
         }
     }
 }

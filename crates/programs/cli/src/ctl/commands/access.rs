@@ -354,6 +354,7 @@ fn parse_grant(text: &str) -> ParsedGrant<'_> {
         ("all", "exchange" | "agent") => "publish,consume,create,delete,alter,describe",
         ("all", "group") => "consume,delete,describe",
         ("all", "transactional_id") => "publish,describe",
+        ("all", "schema") => "delete,alter,describe",
         ("all", "session") => "consume",
         ("all", "admin") => "describe,alter",
         _ => actions,
@@ -426,5 +427,16 @@ impl CanIArgs {
             ErrorClass::CheckFailed,
             format!("permission denied: {principal} cannot {action} {kind} {name}"),
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_expands_to_the_actions_of_a_schema() {
+        let listed = parse_grant("allow delete,alter,describe schema a");
+        assert_eq!(parse_grant("allow all schema a").actions, listed.actions);
     }
 }
