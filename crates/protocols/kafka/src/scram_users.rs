@@ -1,7 +1,7 @@
 //! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). Clients send the salted
 //! password, never the plaintext.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use broker_api::Call;
 use kafka_codec::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
@@ -47,9 +47,10 @@ pub(crate) async fn describe(
         return response;
     }
 
+    let duplicates = duplicates_in(&names);
     for name in &names {
         let known = policy.user(name).map(|user| describe_user(user));
-        let is_duplicate = names.iter().filter(|other| *other == name).nth(1).is_some();
+        let is_duplicate = duplicates.contains(name);
         let fail = |code: ErrorCode, reason: &str| DescribeUserScramCredentialsResult {
             user: name.clone(),
             error_code: code.into(),
@@ -65,6 +66,12 @@ pub(crate) async fn describe(
         });
     }
     response
+}
+
+/// Returns the names that occur more than once.
+fn duplicates_in(names: &[Text]) -> BTreeSet<&Text> {
+    let mut seen = BTreeSet::new();
+    names.iter().filter(|name| !seen.insert(*name)).collect()
 }
 
 fn describe_user(user: &User) -> DescribeUserScramCredentialsResult {
@@ -185,4 +192,15 @@ fn build_response(outcomes: Outcomes) -> AlterUserScramCredentialsResponse {
         }
     });
     AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_names_are_duplicates() {
+        let names = ["ada", "eve", "ada"].map(Text::from);
+        assert_eq!(duplicates_in(&names), BTreeSet::from([&names[0]]));
+    }
 }
