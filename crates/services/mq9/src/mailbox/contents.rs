@@ -176,7 +176,10 @@ pub(super) struct Garbage {
 
 impl Garbage {
     pub(super) fn is_empty(&self) -> bool {
-        self.mail.is_empty() && self.state.is_empty() && self.leases.is_empty()
+        self.mail.is_empty()
+            && self.state.is_empty()
+            && self.leases.is_empty()
+            && self.counters.is_empty()
     }
 
     pub(super) fn add_group(&mut self, group: &Group) {
@@ -716,5 +719,11 @@ mod tests {
     #[test]
     fn mailbox_with_one_message_is_small() {
         assert!(mailbox(&[Priority::Normal]).usage().memory < 450);
+    }
+
+    #[test]
+    fn counter_that_is_not_stored_yet_keeps_the_collection_due() {
+        let garbage = Garbage { counters: BTreeSet::from(["inbox".into()]), ..Garbage::default() };
+        assert!(!garbage.is_empty());
     }
 }
