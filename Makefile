@@ -61,10 +61,16 @@ FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
 
-help: ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 20
+# The description of a target begins with one of these groups.
+HELP_GROUPS := everyday builds checks clients compatibility resilience benchmarks documentation releases
 
-run: quick-build ## make the quick build and start the server (RUN_ARGS="start --config my.toml")
+help: ## documentation: list the targets
+	@for group in $(HELP_GROUPS); do \
+		printf '\n%s:\n' "$$group"; \
+		sed -nE "s/^([a-z-]+):[^#]*## $$group: /  \1\t/p" $(MAKEFILE_LIST) | expand -t 22; \
+	done
+
+run: quick-build ## everyday: make the quick build and start the server (RUN_ARGS="start --config my.toml")
 	@scripts/install-clients.sh try
 	@printf '%s\n' '' 'Starting the server; Ctrl-C stops it. The web console is at http://localhost:8088.' \
 		'Try these in another terminal:' '' \
@@ -75,40 +81,40 @@ run: quick-build ## make the quick build and start the server (RUN_ARGS="start -
 		'' 'docs/start.md continues from there.' ''
 	@exec bin/robust-server $(RUN_ARGS)
 
-cluster: quick-build ## make the quick build and start three nodes with three data shards on 127.0.0.1 to 127.0.0.3, in data/cluster
+cluster: quick-build ## everyday: make the quick build and start three nodes with three data shards on 127.0.0.1 to 127.0.0.3, in data/cluster
 	@exec scripts/cluster.sh
 
-quick-build: toolchain console ## build the programs into ./bin, and optimize only the message path
+quick-build: toolchain console ## builds: build the programs into ./bin, and optimize only the message path
 	@test -x $(CARGO_TARGET_DIR)/debug/robust-server || \
 		echo 'The first build compiles about 500 crates, in 7 to 14 minutes on two cores. Later builds compile only what changed.'
 	cargo build --config .cargo/quick.toml $(BUILD_PROGRAMS)
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/debug/,$(PROGRAMS))
 
-build: toolchain console ## build fully optimized programs into ./bin, for production and benchmarks
+build: toolchain console ## everyday: build fully optimized programs into ./bin, for production and benchmarks
 	$(WITH_RELEASE_FLAGS) cargo build --release $(BUILD_PROGRAMS)
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/release/,$(PROGRAMS))
 	@echo "built $(addprefix bin/,$(PROGRAMS))"
 
-local-embeddings: ## add the local model for the semantic discovery of agents to this and all later builds
+local-embeddings: ## builds: add the local model for the semantic discovery of agents to this and all later builds
 	@install -D -m 644 /dev/null $(LOCAL_EMBEDDINGS)
 	@$(MAKE) --no-print-directory quick-build
 	@printf '%s\n' 'Turn the model on with agents.embeddings = "local", or start the server with:' '' \
 		'  ROBUST_SERVER_AGENTS_EMBEDDINGS=local make run' '' \
 		'Later builds keep the model until you delete $(LOCAL_EMBEDDINGS).'
 
-console: ## build the web console into console/dist, if its sources changed
+console: ## builds: build the web console into console/dist, if its sources changed
 	@scripts/console.sh build
 
-test: ## a contributor's run: formatting, Rust tests, all five protocols, agents, edge sync, a connector, a crash and a cluster
+test: ## everyday: a contributor's run: formatting, Rust tests, all five protocols, agents, edge sync, a connector, a crash and a cluster
 	@scripts/timed-steps.sh $(TEST_STEPS)
 
-test-ci: ## `make test`, the linters, the browser and all other clients (installs Java, Go and servers)
+test-ci: ## checks: `make test`, the linters, the browser and all other clients (installs Java, Go and servers)
 	@scripts/timed-steps.sh $(TEST_STEPS) $(CI_STEPS)
 
-test-full: ## `make test-ci` and the slow groups: release build, documentation, fuzzing, packages
+test-full: ## checks: `make test-ci` and the slow groups: release build, documentation, fuzzing, packages
 	@scripts/timed-steps.sh $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
 
-fmt: toolchain python-clients ## format the Rust, Python and TypeScript sources
+fmt: toolchain python-clients ## everyday: format the Rust, Python and TypeScript sources
 	cargo fmt --all
 	$(CACHE)/venv/bin/ruff format -q
 	scripts/console.sh run format
@@ -117,7 +123,7 @@ fmt: toolchain python-clients ## format the Rust, Python and TypeScript sources
 test-build: toolchain console
 	cargo test -q --workspace --locked --no-run
 
-static-checks: toolchain python-clients ## formatting, layers and wording
+static-checks: toolchain python-clients ## checks: formatting, layers and wording
 	cargo fmt --all --check
 	cargo xtask ci-static
 	scripts/wording.py
@@ -125,7 +131,7 @@ static-checks: toolchain python-clients ## formatting, layers and wording
 	$(CACHE)/venv/bin/ruff format -q --check
 	$(CACHE)/venv/bin/ruff check -q
 
-lint: toolchain clients ## clippy, and the Python, TypeScript and shell linters
+lint: toolchain clients ## checks: clippy, and the Python, TypeScript and shell linters
 	cargo metadata -q --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
 	cargo clippy -q --workspace --all-targets --locked -- -D warnings
 	$(CACHE)/venv/bin/mypy --strict --no-error-summary --cache-dir $(CACHE)/mypy sdk/python/src docs/examples/agent-sdk
@@ -133,18 +139,18 @@ lint: toolchain clients ## clippy, and the Python, TypeScript and shell linters
 	npm run --silent --prefix sdk/typescript lint
 	shellcheck -x .ci/run examples/*/run examples/support/run.sh scripts/*.sh tests/interop/*.sh packaging/deb/post*
 
-lint-full: toolchain ## clippy for the edge feature set, and rustdoc
+lint-full: toolchain ## checks: clippy for the edge feature set, and rustdoc
 	cargo clippy -q -p server --no-default-features --features edge --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc -q --workspace --no-deps --locked
 
-unit: toolchain ## the tests of all crates
+unit: toolchain ## checks: the tests of all crates
 	scripts/rust-tests.py
 	cargo test -q --workspace --locked --no-fail-fast --doc
 
-interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
+interop: test-build clients ## clients: test the server with real clients (PYTEST_ARGS="-k mqtt")
 	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" $(PYTEST_ARGS)
 
-interop-core: test-build python-clients ## the main tests of protocols and services, with Python clients only
+interop-core: test-build python-clients ## clients: the main tests of protocols and services, with Python clients only
 	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CORE_TESTS)) $(CORE_CASES:%=tests/interop/%) \
 		$(PARALLEL) -m "$(EVERYDAY) and not other_programs" $(PYTEST_ARGS)
 
@@ -152,58 +158,58 @@ interop-rest: test-build clients
 	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" \
 		-k "$(CORE_TESTS:%=not test_%.py and) test_ or other_programs" $(CORE_CASES:%=--deselect %)
 
-interop-one-worker: test-build clients ## the main protocol tests on a server with one I/O worker instead of four
+interop-one-worker: test-build clients ## clients: the main protocol tests on a server with one I/O worker instead of four
 	INTEROP_WORKERS=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(ONE_WORKER_TESTS)) \
 		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
 
-interop-auth: test-build clients ## the protocol tests with authenticated clients
+interop-auth: test-build clients ## clients: the protocol tests with authenticated clients
 	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(PROTOCOL_TESTS)) \
 		$(PARALLEL) -m "not performance" $(PYTEST_ARGS)
 
-interop-jvm: test-build clients ## Kafka's tools, Streams, Connect, MirrorMaker and Flink, connectors to Kafka, and RocketMQ's Java clients
+interop-jvm: test-build clients ## clients: Kafka's tools, Streams, Connect, MirrorMaker and Flink, connectors to Kafka, and RocketMQ's Java clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m jvm $(PYTEST_ARGS)
 
-interop-databases: test-build clients ## the sinks for ClickHouse, InfluxDB and S3, and the telemetry example
+interop-databases: test-build clients ## clients: the sinks for ClickHouse, InfluxDB and S3, and the telemetry example
 	@scripts/install-peers.sh databases seaweedfs
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m databases $(PYTEST_ARGS)
 
-interop-cluster: test-build clients ## the protocol tests on three nodes, with clients on different nodes and DATA_SHARDS (1) data shards
+interop-cluster: test-build clients ## clients: the protocol tests on three nodes, with clients on different nodes and DATA_SHARDS (1) data shards
 	INTEROP_CLUSTER=1 INTEROP_DATA_SHARDS=$(DATA_SHARDS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CLUSTER_TESTS)) \
 		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
 
-interop-shards: ## the same with three data shards, and more tests of streams
+interop-shards: ## clients: the same with three data shards, and more tests of streams
 	$(MAKE) interop-cluster DATA_SHARDS=3 CLUSTER_TESTS="$(SHARD_TESTS)"
 
-interop-release: build clients ## the tests that measure time or memory, one at a time
+interop-release: build clients ## clients: the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
 
-nats-differential: test-build clients ## compare stream limits with nats-server, for NATS_SEEDS (50) seeds from NATS_FIRST_SEED (0)
+nats-differential: test-build clients ## compatibility: compare stream limits with nats-server, for NATS_SEEDS (50) seeds from NATS_FIRST_SEED (0)
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m differential $(PYTEST_ARGS)
 
-natsgo: build ## run the test suites of nats.go and the nats CLI (PYTEST_ARGS="-k jetstream", or "--nodes 3" for clusters)
+natsgo: build ## compatibility: run the test suites of nats.go and the nats CLI (PYTEST_ARGS="-k jetstream", or "--nodes 3" for clusters)
 	@scripts/install-clients.sh natsgo
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/natsgo -n $(PYTEST_WORKERS) $(PYTEST_ARGS)
 
-kgo: build ## run the test suite of franz-go (PYTEST_ARGS="-k Share")
+kgo: build ## compatibility: run the test suite of franz-go (PYTEST_ARGS="-k Share")
 	@scripts/install-clients.sh kgo
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/kgo -n $(PYTEST_WORKERS) $(PYTEST_ARGS)
 
-kafka-java: test-build clients ## run the integration tests of Kafka's Java clients (PYTEST_ARGS="-k Share")
+kafka-java: test-build clients ## compatibility: run the integration tests of Kafka's Java clients (PYTEST_ARGS="-k Share")
 	@scripts/install-peers.sh kafka-tests
 	$(WITH_TEST_BUILD) $(PYTEST) tests/kafka-java $(PYTEST_ARGS)
 
-serializers: test-build clients ## exchange records between Confluent's Python, Go and JavaScript serializers
+serializers: test-build clients ## compatibility: exchange records between Confluent's Python, Go and JavaScript serializers
 	@scripts/install-peers.sh serializers
 	$(WITH_TEST_BUILD) $(PYTEST) tests/serializers $(PYTEST_ARGS)
 
-rabbitmq: test-build clients ## compare with RabbitMQ, and run the suites of its Go clients and a Spring AMQP application
+rabbitmq: test-build clients ## compatibility: compare with RabbitMQ, and run the suites of its Go clients and a Spring AMQP application
 	@scripts/install-peers.sh rabbitmq amqp091-go spring-amqp amqp10-go-suite artemis
 	$(WITH_TEST_BUILD) $(PYTEST) tests/rabbitmq $(PYTEST_ARGS)
 
-console-test: test-build clients ## test the console in Chromium (PLAYWRIGHT_ARGS="-g login")
+console-test: test-build clients ## checks: test the console in Chromium (PLAYWRIGHT_ARGS="-g login")
 	$(WITH_TEST_BUILD) scripts/console.sh browser test -- $(PLAYWRIGHT_ARGS)
 
-screenshots: test-build clients ## save every page of the console, with sample data, in console/screenshots
+screenshots: test-build clients ## documentation: save every page of the console, with sample data, in console/screenshots
 	$(WITH_TEST_BUILD) scripts/console.sh browser screenshots -- $(PLAYWRIGHT_ARGS)
 
 crash-core: test-build python-clients
@@ -212,14 +218,14 @@ crash-core: test-build python-clients
 crash-rest: test-build clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --ignore tests/crash/test_crash.py --rounds 5 --fork-steps 2
 
-crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
+crash-test: build clients ## resilience: kill -9 under load, KILL_ROUNDS (20) times per workload
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash
 
-power-test: build clients ## POWER_ROUNDS (25) power failures of ext4 on one node, and as many on a cluster (needs root)
+power-test: build clients ## resilience: POWER_ROUNDS (25) power failures of ext4 on one node, and as many on a cluster (needs root)
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	POWER_ROUNDS=$(POWER_ROUNDS) $(WITH_RELEASE_BUILD) unshare --mount $(PYTEST) -s tests/power $(PYTEST_ARGS)
 
-rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR links an installed library)
+rocksdb: toolchain console clients ## resilience: test the RocksDB engine (ROCKSDB_LIB_DIR links an installed library)
 	scripts/install-packers.sh clang
 	cargo clippy $(ROCKSDB_BUILD) --all-targets -- -D warnings
 	$(WITH_ROCKSDB) cargo test $(ROCKSDB_BUILD) --test conformance
@@ -233,38 +239,38 @@ cluster-core: test-build python-clients
 cluster-rest: test-build clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster $(CORE_CLUSTER_FILES:%=--ignore %) $(PARALLEL_CLUSTERS) -m "$(EVERYDAY_CLUSTER)"
 
-upgrade-test: test-build clients ## open the data directories of the releases, or else those of this build
+upgrade-test: test-build clients ## resilience: open the data directories of the releases, or else those of this build
 	$(WITH_TEST_BUILD) $(PYTEST) tests/upgrade $(PYTEST_ARGS)
 
-cluster-test: build clients ## all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
+cluster-test: build clients ## resilience: all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster $(PARALLEL_CLUSTERS) -m "not performance" $(PYTEST_ARGS)
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster -m performance
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/cluster/faults.py --faults $(FAULTS)
 
-soak: build clients ## look for leaks and lost messages on SOAK_NODES (1, 3, or 5 with moves) nodes for SOAK_MINUTES (60)
+soak: build clients ## resilience: look for leaks and lost messages on SOAK_NODES (1, 3, or 5 with moves) nodes for SOAK_MINUTES (60)
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(PYTEST) -q tests/soak
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/soak/soak.py --nodes $(SOAK_NODES) --minutes $(SOAK_MINUTES)
 
-simulate: toolchain ## simulate a cluster under faults for each of the SEEDS (0..1000)
+simulate: toolchain ## resilience: simulate a cluster under faults for each of the SEEDS (0..1000)
 	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- $(SEEDS)
 	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --standby
 	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --services
 
-embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
+embeddings: toolchain console clients ## checks: semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings
 	$(WITH_TEST_BUILD) $(PYTEST) -s tests/embeddings
 
-site: build ## build the documentation into target/book and run its commands
+site: build ## documentation: build the documentation into target/book and run its commands
 	@scripts/install-clients.sh docs
 	$(CACHE)/book/bin/mdbook build docs
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/site $(PYTEST_ARGS)
 
-pictures: build clients ## regenerate the diagrams and screenshots in docs/images
+pictures: build clients ## documentation: regenerate the diagrams and screenshots in docs/images
 	$(WITH_RELEASE_BUILD) scripts/pictures.sh
 
-packages: build clients ## licenses, SBOM, Debian package, image, Helm chart, install script and workflows (needs root)
+packages: build clients ## releases: licenses, SBOM, Debian package, image, Helm chart, install script and workflows (needs root)
 	scripts/release.sh --check
 	scripts/install-packers.sh deny helm actionlint
 	$(CACHE)/bin/actionlint
@@ -273,35 +279,35 @@ packages: build clients ## licenses, SBOM, Debian package, image, Helm chart, in
 	scripts/test-deb.sh
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py tests/packages/test_image.py
 
-kubernetes: build clients ## install, grow, roll, shrink, back up and restore the chart on Kubernetes (needs root)
+kubernetes: build clients ## releases: install, grow, roll, shrink, back up and restore the chart on Kubernetes (needs root)
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(WITH_RELEASE_BUILD) scripts/kubernetes.sh $(PYTEST) -s tests/kubernetes $(PYTEST_ARGS)
 
-edge: build clients ## build, measure and test the edge binary (MACHINE=aarch64)
+edge: build clients ## releases: build, measure and test the edge binary (MACHINE=aarch64)
 	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(WITH_RELEASE_BUILD) $(PYTEST) -s tests/packages/test_edge.py
 
-fuzz: toolchain ## run every fuzz target for FUZZ_SECONDS (60)
+fuzz: toolchain ## checks: run every fuzz target for FUZZ_SECONDS (60)
 	scripts/fuzz.sh $(FUZZ_SECONDS)
 
-advisories: toolchain ## check the dependencies against a local clone of the RustSec database (ADVISORY_DB)
+advisories: toolchain ## releases: check the dependencies against a local clone of the RustSec database (ADVISORY_DB)
 	@scripts/advisories.sh
 
-release: ## build the packages and images of a release (needs ROBUSTMQ_RELEASE_URL)
+release: ## releases: build the packages and images of a release (needs ROBUSTMQ_RELEASE_URL)
 	scripts/release.sh
 
-release-check: advisories clients ## before a release: check the advisories, build all packages and install them as documented
+release-check: advisories clients ## releases: before a release: check the advisories, build all packages and install them as documented
 	scripts/release.sh --snapshot
 	scripts/test-release.sh
 	$(PYTEST) tests/release/test_pgo.py tests/release/test_building.py
 
-bench: ## compare with other brokers in about twenty minutes (installs them; BENCH_ARGS=--help)
+bench: ## benchmarks: compare with other brokers in about twenty minutes (installs them; BENCH_ARGS=--help)
 	bench/compare.py $(BENCH_ARGS)
 	$(if $(BENCH_ARGS),,bench/latency.py)
 
-bench-instructions: build python-clients ## fail if the instructions per message have risen by more than 5 % (installs Valgrind; BENCH_ARGS=--help)
+bench-instructions: build python-clients ## benchmarks: fail if the instructions per message have risen by more than 5 % (installs Valgrind; BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/instructions.py $(CARGO_TARGET_DIR)/release/robust-server --check $(BENCH_ARGS)
 
-bench-workers: build clients ## compare the CPU time per message with 1, 4 and 16 I/O workers (BENCH_ARGS=--help)
+bench-workers: build clients ## benchmarks: compare the CPU time per message with 1, 4 and 16 I/O workers (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/resources/workers.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
 
 toolchain:
