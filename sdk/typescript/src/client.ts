@@ -109,6 +109,7 @@ export class Client {
       ...registration
     } = options;
     if (signal?.aborted) return;
+
     const worker = new Worker(this.#connection, kind, { name, ...registration }, handler, {
       concurrency,
       leaseMs,
@@ -117,6 +118,7 @@ export class Client {
     });
     const stop = () => worker.stop();
     signal?.addEventListener("abort", stop);
+
     const running = worker.run();
     this.#workers.set(worker, running);
     try {
@@ -130,7 +132,8 @@ export class Client {
   /** Returns the registered agents, the best match for `need` first. */
   async discover(need?: string, options: { capability?: string; limit?: number } = {}): Promise<Agent[]> {
     const query = { semantic: need, ...options };
-    return (await this.#connection.request<{ agents: Agent[] }>("API.AGENT.DISCOVER", query)).agents;
+    const reply = await this.#connection.request<{ agents: Agent[] }>("API.AGENT.DISCOVER", query);
+    return reply.agents;
   }
 
   /**
@@ -167,6 +170,7 @@ export class Client {
       extend_on_progress: options.extendOnProgress,
       input_timeout_ms: options.inputTimeoutMs,
     };
+
     const task = await this.#connection.request<TaskStatus>("API.AGENT.INVOKE", body, { headers: values.headers() });
     return this.task(task.task_id);
   }
@@ -237,6 +241,7 @@ function startRequest(input: unknown, options: RunOptions): object {
     input,
     wait: false,
     timeout_ms: options.timeoutMs,
+    // With a key, a repeated request starts no second task or run.
     idempotency_key: options.idempotencyKey || randomUUID(),
     traceparent: options.traceparent ?? currentTraceparent.getStore(),
   };
@@ -254,6 +259,7 @@ async function follow<Handle extends { cancel(): Promise<void> }, Output>(
     return await result(await abortable(starting, signal));
   } catch (error) {
     if (signal?.aborted && !idempotencyKey) {
+      // An abort during the start needs the id from its reply.
       const canceling = starting.then((handle) => handle.cancel());
       await abortable(canceling, AbortSignal.timeout(CANCEL_TIMEOUT_MS)).catch(() => {});
     }

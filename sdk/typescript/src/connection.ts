@@ -35,20 +35,32 @@ export function abortable<T>(promise: Promise<T>, signal?: AbortSignal): Promise
 
 /** Limits the number of calls in progress. The others wait in order. */
 export class Semaphore {
+  /** The calls in progress and those that wait. */
   #calls = 0;
   readonly #waiting: (() => void)[] = [];
 
   constructor(readonly limit: number) {}
 
   async run<Result>(call: () => Promise<Result>): Promise<Result> {
-    if (this.#calls++ >= this.limit) await new Promise<void>((start) => this.#waiting.push(start));
+    this.#calls++;
+    if (this.#calls > this.limit) await new Promise<void>((start) => this.#waiting.push(start));
+
     try {
       return await call();
     } finally {
       this.#calls--;
-      this.#waiting.shift()?.();
+      const startNext = this.#waiting.shift();
+      startNext?.();
     }
   }
+}
+
+/** Converts a failure of the NATS client or of the connection. */
+function throwRequestError(cause: Error): never {
+  if (cause instanceof InvalidArgumentError || cause instanceof InvalidSubjectError) {
+    throw new RequestError(400, `cannot send the request: ${cause.message}`, { cause });
+  }
+  throw new RequestError(503, `the server has not replied: ${cause.message}`, { cause });
 }
 
 export class Connection {
@@ -66,10 +78,12 @@ export class Connection {
 
   async #followStatus(): Promise<void> {
     for await (const { type } of this.nats.status()) {
-      if (type === "reconnect") this.#isConnected = true;
-      if (type !== "disconnect") continue;
-      this.#isConnected = false;
-      for (const interrupt of this.#interrupts) interrupt(new Error("the connection was lost"));
+      if (type === "reconnect") {
+        this.#isConnected = true;
+      } else if (type === "disconnect") {
+        this.#isConnected = false;
+        for (const interrupt of this.#interrupts) interrupt(new Error("the connection was lost"));
+      }
     }
   }
 
@@ -78,37 +92,43 @@ export class Connection {
     const { waitMs = 0, retryForMs = this.retryForMs, headers, signal } = options;
     const payload = body instanceof Uint8Array ? body : stringify(body);
     const attempt = () => this.#attempt(subject, payload, waitMs + REQUEST_TIMEOUT_MS, headers);
+    const isChunk = subject.startsWith("API.CHUNK.");
+
+    let delayMs = RETRY_DELAY_MIN_MS;
     let deadline: number | undefined;
-    for (let delayMs = RETRY_DELAY_MIN_MS; ; delayMs = Math.min(2 * delayMs, RETRY_DELAY_MAX_MS)) {
+    for (;;) {
       signal?.throwIfAborted();
       try {
-        return (await (subject.startsWith("API.CHUNK.") ? this.#chunks.run(attempt) : attempt())) as Reply;
+        const reply = isChunk ? await this.#chunks.run(attempt) : await attempt();
+        return reply as Reply;
       } catch (error) {
+        // The time for retries starts at the first failure.
         deadline ??= performance.now() + retryForMs;
         if (!hasCode(error, 503) || performance.now() >= deadline) throw error;
       }
-      await sleep((delayMs * (1 + Math.random())) / 2);
+
+      const jitter = (1 + Math.random()) / 2;
+      await sleep(delayMs * jitter);
+      delayMs = Math.min(2 * delayMs, RETRY_DELAY_MAX_MS);
     }
   }
 
+  /** Sends a request once. A lost connection or a missing reply throws the error 503. */
   async #attempt(subject: string, payload: string | Uint8Array, timeout: number, headers?: MsgHdrs): Promise<unknown> {
     if (this.nats.isClosed()) {
       throw new ConnectionClosed("the connection is closed", { cause: await this.nats.closed() });
     }
     if (!this.#isConnected) throw new RequestError(503, "the client is not connected to a server");
+
     let interrupt: (error: Error) => void = () => {};
     const response = await new Promise<{ string(): string }>((resolve, reject) => {
       interrupt = reject;
       this.#interrupts.add(interrupt);
       this.nats.request(PREFIX + subject, payload, { timeout, headers }).then(resolve, reject);
     })
-      .catch((cause: Error) => {
-        const isInvalid = cause instanceof InvalidArgumentError || cause instanceof InvalidSubjectError;
-        throw isInvalid
-          ? new RequestError(400, `cannot send the request: ${cause.message}`, { cause })
-          : new RequestError(503, `the server has not replied: ${cause.message}`, { cause });
-      })
+      .catch(throwRequestError)
       .finally(() => this.#interrupts.delete(interrupt));
+
     const reply = parse(response.string()) as { error?: string; code?: number };
     if (reply.error) throw new RequestError(reply.code ?? 400, reply.error);
     return reply;

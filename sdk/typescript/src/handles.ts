@@ -71,9 +71,11 @@ export class TaskHandle<Output = unknown> {
       const status = onPartial
         ? await this.#readPartials(onPartial, signal)
         : await this.#waits.settled(this.id, signal);
+
       if (status.state === "input_required") {
         const question = await this.#values.load(status.question);
         if (!onQuestion) throw new InputRequired(this, question);
+
         const answer = await abortable(Promise.resolve(onQuestion(question)), signal);
         await this.answer(answer, { turn: status.turn }).catch(ignoreConflict);
       } else if (status.state !== "queued" && status.state !== "working") {
@@ -82,6 +84,7 @@ export class TaskHandle<Output = unknown> {
     }
   }
 
+  /** Waits for a change, passes the new partial results to the callback, and returns the status. */
   async #readPartials(onPartial: (partial: unknown) => unknown, signal?: AbortSignal): Promise<TaskStatus> {
     type Reply = TaskStatus & { partials: unknown[]; next_partial: number };
     const fields = { partials_from: this.#nextPartial };
@@ -131,6 +134,7 @@ export class RunHandle<Output = unknown> {
       if (status.state === "input_required" && step) {
         const question = await this.#values.load(step.question);
         if (!onQuestion) throw new InputRequired(this, question, step.name);
+
         const answer = await abortable(Promise.resolve(onQuestion(question, step.name)), signal);
         await this.answer(answer, { step: step.name, turn: step.turn ?? undefined }).catch((error) => {
           // If the answer was lost, the next status has the question again.

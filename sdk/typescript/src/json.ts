@@ -28,7 +28,8 @@ export class ExactNumber extends Number {
 
 /** Returns the digits of a number without its exponent and without leading and trailing zeros. */
 function significantDigits(text: string): string {
-  return /[1-9](?:\d*[1-9])?/.exec(text.replace(/[eE].*|\./g, ""))?.[0] ?? "";
+  const digits = text.replace(/[eE].*|\./g, "");
+  return /[1-9](?:\d*[1-9])?/.exec(digits)?.[0] ?? "";
 }
 
 function fitsNumber(text: string): boolean {
@@ -39,15 +40,22 @@ function fitsNumber(text: string): boolean {
 
 /** Parses JSON. An integer beyond 2^53 becomes a `bigint`, and a decimal that would be rounded an `ExactNumber`. */
 export function parse(json: string): unknown {
-  const marked = json.replace(STRING_OR_NUMBER, (token) =>
-    token.startsWith('"') || token.startsWith("\\") || fitsNumber(token) ? token : `"${PREFIX}${token}"`,
-  );
-  if (marked.length === json.length) return JSON.parse(json);
+  const marked = json.replace(STRING_OR_NUMBER, (token) => {
+    const isString = token.startsWith('"') || token.startsWith("\\");
+    return isString || fitsNumber(token) ? token : `"${PREFIX}${token}"`;
+  });
+  const hasMarks = marked.length !== json.length;
+  if (!hasMarks) return JSON.parse(json);
+
   return JSON.parse(marked, (_, value) => {
     if (typeof value !== "string" || !value.startsWith(PREFIX)) return value;
     const text = value.slice(PREFIX.length);
     return INTEGER.test(text) ? BigInt(text) : new ExactNumber(text);
   });
+}
+
+function hasBytesMember(value: unknown): boolean {
+  return typeof value === "object" && value !== null && Object.values(value).some((item) => item instanceof Uint8Array);
 }
 
 function toBase64(value: unknown): unknown {
@@ -58,13 +66,15 @@ function toBase64(value: unknown): unknown {
 export function stringify(root: object): string {
   const marked = JSON.stringify(root, function (this: Record<string, unknown>, key, value) {
     // This happens in the parent, because `Buffer.toJSON` would first build an array with a number for each byte.
-    if (typeof value === "object" && value !== null && Object.values(value).some((it) => it instanceof Uint8Array)) {
+    if (hasBytesMember(value)) {
       if (Array.isArray(value)) return value.map(toBase64);
       return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, toBase64(item)]));
     }
+
     // Some programs define `BigInt.prototype.toJSON`, which has then been applied to `value`.
     const original = this[key];
     if (typeof original === "bigint" || original instanceof ExactNumber) return PREFIX + original.toString();
+
     if (typeof value !== "number") return value;
     if (!Number.isFinite(value)) throw new TypeError(`JSON cannot represent ${value}`);
     if (Object.is(value, -0)) return `${PREFIX}-0.0`;
@@ -72,4 +82,9 @@ export function stringify(root: object): string {
     return Math.abs(value) > Number.MAX_SAFE_INTEGER ? PREFIX + value.toExponential() : value;
   });
   return marked.replace(PREFIXED, "$1");
+}
+
+/** Encodes any value as `stringify` does an item of an array, so `undefined` becomes `null`. */
+export function encode(value: unknown): string {
+  return stringify([value]).slice(1, -1);
 }

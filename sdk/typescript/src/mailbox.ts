@@ -3,7 +3,7 @@
 import { headers as createHeaders } from "@nats-io/transport-node";
 import type { Connection } from "./connection.js";
 import { hasCode } from "./errors.js";
-import { parse, stringify } from "./json.js";
+import { encode, parse } from "./json.js";
 
 export type Priority = "critical" | "urgent" | "normal" | "low";
 
@@ -87,10 +87,12 @@ export class Mailbox {
     for (const [name, option] of Object.entries(options)) {
       if (option !== undefined) headers.set(`mq9-${name}`, String(option));
     }
+
     const isRaw = typeof value === "string" || value instanceof Uint8Array;
-    const body = Buffer.from(isRaw ? value : stringify([value]).slice(1, -1));
-    const sent = { headers: headers.keys().length ? headers : undefined };
-    const reply = await this.#connection.request<{ msg_id: number }>(`MSG.SEND.${this.address}`, body, sent);
+    const body = Buffer.from(isRaw ? value : encode(value));
+    const reply = await this.#connection.request<{ msg_id: number }>(`MSG.SEND.${this.address}`, body, {
+      headers: headers.keys().length > 0 ? headers : undefined,
+    });
     return reply.msg_id < 0 ? undefined : reply.msg_id;
   }
 
@@ -120,7 +122,8 @@ export class Mailbox {
   /** Returns the settings, the counts and the groups. */
   async info(): Promise<Record<string, unknown>> {
     const subject = `MAILBOX.INFO.${this.address}`;
-    return (await this.#connection.request<{ mailbox: Record<string, unknown> }>(subject, {})).mailbox;
+    const reply = await this.#connection.request<{ mailbox: Record<string, unknown> }>(subject, {});
+    return reply.mailbox;
   }
 
   /** Deletes a message if it exists. */
@@ -140,7 +143,8 @@ export class Mailbox {
 
   async #read(verb: string, body: object, waitMs?: number): Promise<Message[]> {
     const subject = `MSG.${verb}.${this.address}`;
-    return (await this.#connection.request<{ messages: Fields[] }>(subject, body, { waitMs })).messages.map(toMessage);
+    const reply = await this.#connection.request<{ messages: Fields[] }>(subject, body, { waitMs });
+    return reply.messages.map(toMessage);
   }
 
   async #delete(subject: string, body = {}): Promise<void> {

@@ -23,6 +23,7 @@ function describe({ path = [], message }: Issue): string {
   return `${["input", ...keys].join(".")}: ${message}`;
 }
 
+/** Returns a handler that checks and converts the input before it calls `handler`. */
 export function checking<Input>(handler: Handler<Input>, schema?: Schema<Input>): Handler {
   if (!schema) return handler as Handler;
   return async (task) => {

@@ -3,7 +3,7 @@
 import { headers, type MsgHdrs } from "@nats-io/transport-node";
 import type { Connection, RequestOptions } from "./connection.js";
 import { RequestError } from "./errors.js";
-import { ExactNumber, parse, stringify } from "./json.js";
+import { ExactNumber, encode, parse } from "./json.js";
 
 const CHUNK_BYTES = 256 << 10;
 const VALUE_BYTES_MAX = 140_000_000;
@@ -22,11 +22,11 @@ const MEMBER_BYTES_MIN = 256;
 /** The number of chunks of one value that are in flight. */
 const WINDOW = 4;
 
+/** A reference lists the ids of its chunks without a separator. */
+const CHUNK_ID_LENGTH = 24;
 const TEXT = /\$mq9\.text\.((?:[0-9a-f]{24})+)\$/;
 const ITEMS = /^\$mq9\.items\.((?:[0-9a-f]{24})+)\$$/;
 const FIELDS = /^\$mq9\.fields\.((?:[0-9a-f]{24})+)\$$/;
-
-const encode = (value: unknown) => stringify([value]).slice(1, -1);
 
 /** Text that looks like a reference must go into a chunk. The server would refuse it in a request. */
 export const ANY_REFERENCE = /\$mq9\.(?:text|items|fields)\./;
@@ -62,29 +62,37 @@ export class Values {
     return receipts;
   }
 
+  /** Replaces parts of a value by references, to fit it into about `room` bytes. `text` is its JSON. */
   async #shrink(value: unknown, room: number, text = encode(value)): Promise<unknown> {
-    const kind = text.charAt(0);
-    if (fits(text, room) || !'"[{'.includes(kind)) return value;
-    if (kind === '"') return `$mq9.text.${await this.#put(text)}$`;
+    const isStringOrContainer = '"[{'.includes(text.charAt(0));
+    if (fits(text, room) || !isStringOrContainer) return value;
+    if (text.startsWith('"')) return `$mq9.text.${await this.#put(text)}$`;
+
+    // A container with few members divides the room among them. The members are those that its JSON has.
     const source = value as { toJSON?: unknown };
     const plain: object = typeof source.toJSON === "function" ? source.toJSON() : source;
     if (Array.isArray(plain)) {
-      if (plain.length > Math.min(ITEMS_MAX, room / MEMBER_BYTES_MIN)) return [`$mq9.items.${await this.#put(text)}$`];
-      text = "";
+      const hasManyItems = plain.length > Math.min(ITEMS_MAX, room / MEMBER_BYTES_MIN);
+      if (hasManyItems) return [`$mq9.items.${await this.#put(text)}$`];
+
+      text = ""; // The large text can be freed while the items are stored.
       const items = [];
       for (const item of plain) items.push(await this.#shrink(item, room / plain.length));
       return items;
     }
+
     const keys = Object.keys(plain);
     const share = (room - Buffer.byteLength(encode(keys))) / keys.length;
     const keepsKeys = share >= MEMBER_BYTES_MIN && !ANY_REFERENCE.test(encode(keys));
     if (!keepsKeys) return { [`$mq9.fields.${await this.#put(text)}$`]: 0 };
-    text = "";
+
+    text = ""; // The large text can be freed while the fields are stored.
     const fields = [];
     for (const [key, item] of Object.entries(plain)) fields.push([key, await this.#shrink(item, share)]);
     return Object.fromEntries(fields);
   }
 
+  /** Stores JSON without its outer quotes, brackets or braces, and returns the concatenated ids of the chunks. */
   async #put(text: string): Promise<string> {
     const content = Buffer.from(text).subarray(1, -1);
     const ids = await inWindows(Math.ceil(content.length / CHUNK_BYTES), async (index) => {
@@ -97,10 +105,11 @@ export class Values {
     return ids.join("");
   }
 
+  /** Returns the text that `#put` has stored. */
   async #get(ids: string): Promise<string> {
     let bytes = 0;
-    const chunks = await inWindows(ids.length / 24, async (index) => {
-      const subject = `API.CHUNK.GET.${ids.slice(24 * index, 24 * (index + 1))}`;
+    const chunks = await inWindows(ids.length / CHUNK_ID_LENGTH, async (index) => {
+      const subject = `API.CHUNK.GET.${ids.slice(CHUNK_ID_LENGTH * index, CHUNK_ID_LENGTH * (index + 1))}`;
       const { data } = await this.connection.request<{ data: string }>(subject, this.scope, this.options);
       bytes += Buffer.byteLength(data, "base64");
       if (bytes > VALUE_BYTES_MAX) throw new RequestError(400, `the value has more than ${VALUE_BYTES_MAX} bytes`);
@@ -114,18 +123,26 @@ export class Values {
     if (typeof value === "string") {
       let text = "";
       for (const [index, piece] of value.split(TEXT).entries()) {
-        text += index % 2 ? JSON.parse(`"${await this.#get(piece)}"`) : piece;
+        // The pieces alternate between plain text and the ids of a reference.
+        const isReference = index % 2 === 1;
+        text += isReference ? JSON.parse(`"${await this.#get(piece)}"`) : piece;
       }
       return text as Value;
     }
+
     if (Array.isArray(value)) {
-      const ids = value.length === 1 && typeof value[0] === "string" && ITEMS.exec(value[0])?.[1];
-      if (ids) return parse(`[${await this.#get(ids)}]`) as Value;
+      if (value.length === 1 && typeof value[0] === "string") {
+        const ids = ITEMS.exec(value[0])?.[1];
+        if (ids) return parse(`[${await this.#get(ids)}]`) as Value;
+      }
       const items = [];
       for (const item of value) items.push(await this.load(item));
       return items as Value;
     }
-    if (typeof value !== "object" || value === null || value instanceof ExactNumber) return value;
+
+    const isScalar = typeof value !== "object" || value === null || value instanceof ExactNumber;
+    if (isScalar) return value;
+
     const fields = [];
     let stored = {};
     for (const [key, item] of Object.entries(value)) {
@@ -137,11 +154,13 @@ export class Values {
   }
 }
 
+/** Calls `send` for each index below `count`, `WINDOW` at a time, and returns the results in order. */
 async function inWindows<Result>(count: number, send: (index: number) => Promise<Result>): Promise<Result[]> {
   const results: Result[] = [];
   for (let start = 0; start < count; start += WINDOW) {
     const length = Math.min(WINDOW, count - start);
-    results.push(...(await Promise.all(Array.from({ length }, (_, index) => send(start + index)))));
+    const requests = Array.from({ length }, (_, index) => send(start + index));
+    results.push(...(await Promise.all(requests)));
   }
   return results;
 }

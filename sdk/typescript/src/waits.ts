@@ -46,28 +46,34 @@ export class Waits {
       // The delay lets the tasks of one turn of the event loop share a request.
       setImmediate(() => this.#pollBatches());
     }
+
     // If the batch has no status for the task, a request of its own gets the status or the exact error.
     return (await abortable(status, signal)) ?? this.poll<TaskStatus>(`API.TASK.STATUS.${id}`, {}, signal);
   }
 
+  /** Polls for one batch of tasks, and refills it, until no task is left. */
   async #pollBatches(): Promise<void> {
     let batch: Waiter[] = [];
     while (batch.length > 0 || this.#unassigned.length > 0) {
-      batch = await this.#pollBatch([...batch, ...this.#unassigned.splice(0, BATCH_SIZE_MAX - batch.length)]);
+      const added = this.#unassigned.splice(0, BATCH_SIZE_MAX - batch.length);
+      batch = await this.#pollBatch([...batch, ...added]);
     }
     this.#batchPolls--;
   }
 
-  /** Returns the waiters that still wait. */
+  /** Sends one request, and returns the waiters that still wait. The waiter of a missing task gets `undefined`. */
   async #pollBatch(batch: Waiter[]): Promise<Waiter[]> {
     type Reply = { tasks: TaskStatus[]; missing: string[] };
     const body = { task_ids: [...new Set(batch.map(({ id }) => id))], wait_ms: BATCH_POLL_MS };
     try {
       const { tasks, missing } = await this.connection.request<Reply>("API.TASK.WAIT", body, { waitMs: BATCH_POLL_MS });
-      const found = new Map<string, TaskStatus | undefined>(tasks.map((task) => [task.task_id, task]));
-      for (const id of missing) found.set(id, undefined);
-      for (const { id, resolve } of batch) if (found.has(id)) resolve(found.get(id));
-      return batch.filter(({ id, signal }) => !found.has(id) && !signal?.aborted);
+      const statuses = new Map<string, TaskStatus | undefined>(tasks.map((task) => [task.task_id, task]));
+      for (const id of missing) statuses.set(id, undefined);
+
+      for (const { id, resolve } of batch) {
+        if (statuses.has(id)) resolve(statuses.get(id));
+      }
+      return batch.filter(({ id, signal }) => !statuses.has(id) && !signal?.aborted);
     } catch (error) {
       // The server rejects a whole batch for one task that the user may not read.
       const isRejected = error instanceof RequestError && error.code !== 503;

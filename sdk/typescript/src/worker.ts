@@ -18,6 +18,10 @@ const HEARTBEAT_INTERVAL_MS = 1000;
 const RELEASE_TIMEOUT_MS = 3000;
 /** It then waits this long for its own last fetch, which can receive them again. */
 const LAST_FETCH_TIMEOUT_MS = 500;
+/** The time between fetches while the server is unavailable or at a limit. */
+const FETCH_RETRY_DELAY_MS = 250;
+/** The text of a handler's exception is cut to this many characters. */
+const ERROR_LENGTH_MAX = 1024;
 /** These codes in the response to a reply mean that the task has ended or belongs to another worker. */
 const TASK_IS_GONE = [403, 404, 409];
 const ONCE = { retryForMs: 0 };
@@ -95,6 +99,17 @@ interface TaskMessage {
   reply_to: string;
 }
 
+/** The state of one call of the handler. */
+interface Execution {
+  fields: TaskMessage;
+  readonly values: Values;
+  readonly signal: AbortSignal;
+  /** The keys of the steps that are running or have completed. */
+  readonly steps: Set<string>;
+  /** The reply for the first question that has no answer yet. */
+  question?: Reply;
+}
+
 /** The workers share one listener, because Node.js warns about more than ten. */
 const drains = new Set<AbortController>();
 
@@ -105,7 +120,8 @@ function drainAll(): void {
 /** Waits until a promise settles, a time has passed or a signal aborts. */
 async function waitFor(promise: Promise<unknown>, timeMs: number, signal?: AbortSignal): Promise<void> {
   const timer = new AbortController();
-  await abortable(Promise.race([promise, sleep(timeMs, undefined, { signal: timer.signal })]), signal).catch(() => {});
+  const timeout = sleep(timeMs, undefined, { signal: timer.signal });
+  await abortable(Promise.race([promise, timeout]), signal).catch(() => {});
   timer.abort();
 }
 
@@ -135,30 +151,54 @@ export class Worker {
 
   async run(): Promise<void> {
     const { concurrency, drainMs } = this.options;
-    const { signal } = this.#drain;
     if (!(concurrency >= 1)) throw new RangeError("concurrency must be at least 1");
-    // A second signal has its usual effect.
-    if (drainMs !== null && drains.add(this.#drain).size === 1) process.once("SIGTERM", drainAll);
+
+    if (drainMs !== null) {
+      drains.add(this.#drain);
+      // A second signal has its usual effect.
+      if (drains.size === 1) process.once("SIGTERM", drainAll);
+    }
+
     try {
-      await abortable(this.#register(), signal);
-      for (;;) {
-        const free = concurrency - this.#running.size;
-        // The server cannot cancel a fetch. After a stop, `#fetch` returns the messages that still arrive.
-        if (free > 0) this.#fetching = this.#fetch(free);
-        await abortable(free > 0 ? this.#fetching : this.#executionEnd(), signal);
-      }
+      await this.#takeTasks();
     } catch (error) {
-      if (!signal.aborted) throw error;
-      await waitFor(this.#idle(), this.#running.size > 0 ? (drainMs ?? 0) : LAST_FETCH_TIMEOUT_MS, this.#stop.signal);
+      if (!this.#drain.signal.aborted) throw error;
+      // After SIGTERM, the handlers and the last fetch get time to finish. `stop` ends this wait at once.
+      const timeoutMs = this.#running.size > 0 ? (drainMs ?? 0) : LAST_FETCH_TIMEOUT_MS;
+      await waitFor(this.#idle(), timeoutMs, this.#stop.signal);
     } finally {
       this.stop();
-      const unfinished = [...this.#running.keys()];
-      for (const controller of this.#running.values()) controller.abort();
-      await Promise.allSettled(unfinished.map((message) => this.#release(message)));
-      if (unfinished.length > 0) await waitFor(this.#fetching, LAST_FETCH_TIMEOUT_MS);
+      await this.#abortExecutions();
+
       drains.delete(this.#drain);
       if (drains.size === 0) process.off("SIGTERM", drainAll);
     }
+  }
+
+  /** Registers the worker and fetches tasks. It ends only by throwing, after a failure or when `#drain` aborts. */
+  async #takeTasks(): Promise<never> {
+    const { signal } = this.#drain;
+    await abortable(this.#register(), signal);
+
+    for (;;) {
+      const free = this.options.concurrency - this.#running.size;
+      if (free > 0) {
+        // The server cannot cancel a fetch. After a stop, `#fetch` returns the messages that still arrive.
+        this.#fetching = this.#fetch(free);
+        await abortable(this.#fetching, signal);
+      } else {
+        await abortable(this.#executionEnd(), signal);
+      }
+    }
+  }
+
+  /** Aborts the handlers and returns their tasks. */
+  async #abortExecutions(): Promise<void> {
+    const unfinished = [...this.#running.keys()];
+    for (const controller of this.#running.values()) controller.abort();
+
+    await Promise.allSettled(unfinished.map((message) => this.#release(message)));
+    if (unfinished.length > 0) await waitFor(this.#fetching, LAST_FETCH_TIMEOUT_MS);
   }
 
   #executionEnd(): Promise<void> {
@@ -178,25 +218,33 @@ export class Worker {
   }
 
   async #register(): Promise<void> {
-    const [subject, options] = [`API.${this.kind}.REGISTER`, { retryForMs: Infinity, signal: this.#drain.signal }];
-    this.#mailbox = (await this.connection.request<{ mailbox: string }>(subject, this.registration, options)).mailbox;
+    const subject = `API.${this.kind}.REGISTER`;
+    const options = { retryForMs: Infinity, signal: this.#drain.signal };
+    const reply = await this.connection.request<{ mailbox: string }>(subject, this.registration, options);
+    this.#mailbox = reply.mailbox;
   }
 
+  /** Leases up to `limit` messages, and starts an execution for each. */
   async #fetch(limit: number): Promise<void> {
     const config = { num_msgs: limit, max_wait_ms: LONG_POLL_MS, lease_ms: this.options.leaseMs };
     const body = { group_name: GROUP, encoding: "text", config };
-    let messages: Message[];
+    const options = { ...ONCE, waitMs: LONG_POLL_MS };
+
+    let reply: { messages: Message[] };
     try {
-      const [subject, options] = [`MSG.FETCH.${this.#mailbox}`, { ...ONCE, waitMs: LONG_POLL_MS }];
-      ({ messages } = await this.connection.request<{ messages: Message[] }>(subject, body, options));
+      reply = await this.connection.request(`MSG.FETCH.${this.#mailbox}`, body, options);
     } catch (error) {
       // The mailbox was deleted or has expired.
       if (hasCode(error, 404)) return this.#register();
       if (!hasCode(error, 429, 503)) throw error;
-      return sleep(HEARTBEAT_INTERVAL_MS / 4, undefined, { signal: this.#drain.signal });
+      return sleep(FETCH_RETRY_DELAY_MS, undefined, { signal: this.#drain.signal });
     }
-    if (this.#drain.signal.aborted) await Promise.allSettled(messages.map((message) => this.#release(message)));
-    else for (const message of messages) void this.#execute(message);
+
+    if (this.#drain.signal.aborted) {
+      await Promise.allSettled(reply.messages.map((message) => this.#release(message)));
+      return;
+    }
+    for (const message of reply.messages) void this.#execute(message);
   }
 
   async #execute(message: Message): Promise<void> {
@@ -204,6 +252,7 @@ export class Worker {
     // A handler can pass the signal to any number of calls.
     setMaxListeners(0, controller.signal);
     this.#running.set(message, controller);
+
     try {
       const fields = await this.#accept(message, controller.signal);
       if (!fields) return;
@@ -214,6 +263,7 @@ export class Worker {
     } catch (error) {
       if (!controller.signal.aborted && !(error instanceof ConnectionClosed)) this.options.onError(error);
     } finally {
+      // This also ends the heartbeats.
       controller.abort();
       this.#running.delete(message);
       this.#onExecutionEnd();
@@ -232,78 +282,25 @@ export class Worker {
     } catch (error) {
       // The server removes the message of a task that it knows.
       if (hasCode(error, 409)) return undefined;
-      if (signal.aborted || error instanceof ConnectionClosed || hasCode(error, 403, 429)) throw error;
+      const mayBeTask = signal.aborted || error instanceof ConnectionClosed || hasCode(error, 403, 429);
+      if (mayBeTask) throw error;
     }
+
     await this.#settle(message.msg_id, "ack");
     throw new Error(`skipping message ${message.msg_id} of ${this.#mailbox}, which is not a task`);
   }
 
+  /** Reads the large values of a task, runs the handler and sends its reply. */
   async #handle(fields: TaskMessage, message: Message, signal: AbortSignal): Promise<void> {
     const values = new Values(this.connection, { reply_to: fields.reply_to }, { retryForMs: Infinity, signal });
-    const send = async (body: Reply) => {
-      const stored = {
-        output: await values.store(body.output),
-        question: await values.store(body.question, TURN_BYTES),
-        error: await values.store(body.error),
-      };
-      await this.#send(fields, { ...body, ...stored }, { retryForMs: Infinity, signal }).catch((error) => {
-        if (!hasCode(error, ...TASK_IS_GONE)) throw error;
-      });
-    };
+    const execution: Execution = { fields, values, signal, steps: new Set() };
     try {
-      fields = await values.load(fields);
+      execution.fields = await values.load(fields);
     } catch (error) {
-      return send({ error: `the worker cannot read the task: ${error}` });
+      return this.#reply(execution, { error: `the worker cannot read the task: ${error}` });
     }
-    const history = fields.history ?? [];
-    const answers = history.filter(({ role }) => role === "caller");
-    const steps = new Set<string>();
-    let question: Reply | undefined;
-    const task: Task = {
-      id: fields.task_id,
-      input: fields.input,
-      instruction: fields.task,
-      caller: fields.caller,
-      contextId: fields.context_id ?? undefined,
-      metadata: fields.metadata ?? undefined,
-      traceparent: fields.traceparent ?? undefined,
-      history,
-      deliveries: message.deliveries,
-      signal,
-      step: async <Result>(name: string, run: () => Result | Promise<Result>) => {
-        let number = 1;
-        while (steps.has(`${name}#${number}`)) number++;
-        const [step, options] = [`${name}#${number}`, { retryForMs: Infinity, signal }];
-        steps.add(step);
-        try {
-          const saved = (await this.#send(fields, { step }, options)) as { result?: Result };
-          if (saved.result !== undefined) return await values.load(saved.result);
-          const result = (await run()) ?? null;
-          await this.#send(fields, { step, result: await values.store(result) }, options);
-          return (parse(stringify({ result })) as { result: Result }).result;
-        } catch (error) {
-          // The handler can try the step again.
-          steps.delete(step);
-          throw error;
-        }
-      },
-      partial: async (value) => {
-        signal.throwIfAborted();
-        if (ANY_REFERENCE.test(stringify([value]))) {
-          const reason = "which has a reference to a large value";
-          return this.options.onError(new Error(`dropping a partial result of task ${fields.task_id}, ${reason}`));
-        }
-        await this.#send(fields, { partial: value ?? null }, ONCE).catch((error) => {
-          if (!hasCode(error, ...TASK_IS_GONE, 429, 503)) throw error;
-        });
-      },
-      ask: <Answer>(value: unknown) => {
-        const answer = answers.shift();
-        if (answer) return answer.content as Answer;
-        question ??= { question: value ?? null };
-        throw new Error("the handler runs again when the caller has answered");
-      },
-    };
+
+    const task = this.#createTask(execution, message.deliveries);
     let reply: Reply;
     try {
       reply = { output: (await this.handler(task)) ?? null };
@@ -312,26 +309,110 @@ export class Worker {
       if (error instanceof RetryLater) {
         reply = { retry_ms: Math.round(error.delayMs) };
       } else {
-        if (!question) this.options.onError(error);
-        reply = { error: String(error).slice(0, 1024) || "the handler has failed" };
+        if (!execution.question) this.options.onError(error);
+        reply = { error: String(error).slice(0, ERROR_LENGTH_MAX) || "the handler has failed" };
       }
     }
-    // The question also counts if a framework has caught or wrapped the exception of `ask`.
-    await send(question ?? reply).catch((error) => send({ error: `the worker cannot send its reply: ${error}` }));
+
+    try {
+      // The question also counts if a framework has caught or wrapped the exception of `ask`.
+      await this.#reply(execution, execution.question ?? reply);
+    } catch (error) {
+      await this.#reply(execution, { error: `the worker cannot send its reply: ${error}` });
+    }
+  }
+
+  #createTask(execution: Execution, deliveries: number): Task {
+    const { fields, signal } = execution;
+    const history = fields.history ?? [];
+    const answers = history.filter(({ role }) => role === "caller");
+
+    return {
+      id: fields.task_id,
+      input: fields.input,
+      instruction: fields.task,
+      caller: fields.caller,
+      contextId: fields.context_id ?? undefined,
+      metadata: fields.metadata ?? undefined,
+      traceparent: fields.traceparent ?? undefined,
+      history,
+      deliveries,
+      signal,
+      step: (name, run) => this.#runStep(execution, name, run),
+      partial: (value) => this.#sendPartial(execution, value),
+      ask: <Answer>(value: unknown) => {
+        const answer = answers.shift();
+        if (answer) return answer.content as Answer;
+        execution.question ??= { question: value ?? null };
+        throw new Error("the handler runs again when the caller has answered");
+      },
+    };
+  }
+
+  /** Implements `Task.step`. */
+  async #runStep<Result>(execution: Execution, name: string, run: () => Result | Promise<Result>): Promise<Result> {
+    const { fields, values, signal, steps } = execution;
+    let number = 1;
+    while (steps.has(`${name}#${number}`)) number++;
+    const step = `${name}#${number}`;
+    steps.add(step);
+
+    const options = { retryForMs: Infinity, signal };
+    try {
+      const saved = (await this.#send(fields, { step }, options)) as { result?: Result };
+      if (saved.result !== undefined) return await values.load(saved.result);
+
+      const result = (await run()) ?? null;
+      await this.#send(fields, { step, result: await values.store(result) }, options);
+      // A later execution reads the result from JSON, and this one must see the same value.
+      return (parse(stringify({ result })) as { result: Result }).result;
+    } catch (error) {
+      // The handler can try the step again.
+      steps.delete(step);
+      throw error;
+    }
+  }
+
+  /** Implements `Task.partial`. */
+  async #sendPartial({ fields, signal }: Execution, value: unknown): Promise<void> {
+    signal.throwIfAborted();
+    if (ANY_REFERENCE.test(stringify([value]))) {
+      const reason = "which has a reference to a large value";
+      return this.options.onError(new Error(`dropping a partial result of task ${fields.task_id}, ${reason}`));
+    }
+
+    await this.#send(fields, { partial: value ?? null }, ONCE).catch((error) => {
+      if (!hasCode(error, ...TASK_IS_GONE, 429, 503)) throw error;
+    });
+  }
+
+  /** Stores the large values of a reply, and sends it. */
+  async #reply({ fields, values, signal }: Execution, reply: Reply): Promise<void> {
+    const stored = {
+      output: await values.store(reply.output),
+      question: await values.store(reply.question, TURN_BYTES),
+      error: await values.store(reply.error),
+    };
+    await this.#send(fields, { ...reply, ...stored }, { retryForMs: Infinity, signal }).catch((error) => {
+      if (!hasCode(error, ...TASK_IS_GONE)) throw error;
+    });
   }
 
   /** Sends heartbeats and extends the lease, and aborts the execution when the task is gone. */
   async #keepAlive(fields: TaskMessage, id: number, controller: AbortController): Promise<void> {
     const { leaseMs } = this.options;
     const { signal } = controller;
-    let extended = performance.now();
+
+    let extendedAt = performance.now();
     while (!signal.aborted) {
       try {
         await sleep(Math.min(HEARTBEAT_INTERVAL_MS, leaseMs / 3), undefined, { signal });
         await this.#send(fields, { heartbeat: true }, ONCE);
-        if (signal.aborted || performance.now() - extended < leaseMs / 4) continue;
-        extended = performance.now();
-        await this.#settle(id, "extend");
+
+        if (!signal.aborted && performance.now() - extendedAt >= leaseMs / 4) {
+          extendedAt = performance.now();
+          await this.#settle(id, "extend");
+        }
       } catch (error) {
         if (hasCode(error, ...TASK_IS_GONE) || error instanceof ConnectionClosed) controller.abort(error);
       }

@@ -16,7 +16,9 @@ from ._connection import REQUEST_TIMEOUT, RETRY_DELAY_MAX, RETRY_DELAY_MIN, Conn
 from ._errors import ConnectionClosed, RequestError
 
 # The error codes of JetStream.
-NO_MESSAGE, STREAM_EXISTS, NO_STREAM = 10037, 10058, 10059
+NO_MESSAGE = 10037
+STREAM_EXISTS = 10058
+NO_STREAM = 10059
 # A failover can lose a request without notice, so the first attempt waits only this many seconds.
 FIRST_TIMEOUT = 2.0
 
@@ -30,7 +32,8 @@ class Entry:
 class Bucket:
     def __init__(self, connection: Connection, name: str, ttl: float | None) -> None:
         self._connection = connection
-        self._stream, self._prefix = f"KV_{name}", f"$KV.{name}."
+        self._stream = f"KV_{name}"
+        self._prefix = f"$KV.{name}."
         self._ttl = ttl
         self._creating = asyncio.Lock()
         self._exists = False
@@ -59,8 +62,13 @@ class Bucket:
         await self._api("PURGE", {"filter": self._prefix + pattern}, NO_STREAM)
 
     async def _create(self) -> None:
+        """Creates the stream of the bucket, unless it exists."""
         async with self._creating:
-            if not self._exists and "error" in await self._api("INFO", {}, NO_STREAM):
+            if self._exists:
+                return
+
+            info = await self._api("INFO", {}, NO_STREAM)
+            if "error" in info:
                 config = {
                     "name": self._stream,
                     "subjects": [self._prefix + ">"],
@@ -71,6 +79,7 @@ class Bucket:
                     "allow_direct": True,
                     "deny_delete": True,
                 }
+                # Another client can have created the stream in the meantime.
                 await self._api("CREATE", config, STREAM_EXISTS)
             self._exists = True
 
@@ -79,23 +88,33 @@ class Bucket:
 
     async def _request(self, subject: str, payload: bytes, *accepted: int) -> Any:
         """Returns the reply, which can have one of the `accepted` errors."""
-        client, deadline = self._connection.nats, time.monotonic() + self._connection.retry_for
-        delay, timeout = RETRY_DELAY_MIN, FIRST_TIMEOUT
-        while not client.is_closed:
-            try:
-                # nats-py would buffer the request, and send it when its caller no longer waits.
-                if not client.is_connected:
-                    raise nats.errors.ConnectionReconnectingError
-                reply = json.loads((await client.request(subject, payload, timeout)).data)
-            except nats.errors.MaxPayloadError as cause:
-                reply = {"error": {"code": 400, "description": str(cause)}}
-            except (nats.errors.Error, OSError) as cause:
-                reply = {"error": {"code": 503, "description": f"the server has not replied: {cause}"}}
+        deadline = time.monotonic() + self._connection.retry_for
+        delay = RETRY_DELAY_MIN
+        timeout = FIRST_TIMEOUT
+
+        while not self._connection.nats.is_closed:
+            reply = await self._attempt(subject, payload, timeout)
             error = reply.get("error")
             if not error or error.get("err_code") in accepted:
                 return reply
             if error["code"] < 500 or time.monotonic() >= deadline:
                 raise RequestError(error["code"], f"cannot use the stream {self._stream}: {error['description']}")
+
             await asyncio.sleep(delay)
-            delay, timeout = min(2 * delay, RETRY_DELAY_MAX), min(2 * timeout, REQUEST_TIMEOUT)
+            delay = min(2 * delay, RETRY_DELAY_MAX)
+            timeout = min(2 * timeout, REQUEST_TIMEOUT)
         raise ConnectionClosed("the connection is closed")
+
+    async def _attempt(self, subject: str, payload: bytes, timeout: float) -> Any:
+        """Sends a request once. A failure of the client is returned in the form of a JetStream error."""
+        client = self._connection.nats
+        try:
+            # nats-py would buffer the request, and send it when its caller no longer waits.
+            if not client.is_connected:
+                raise nats.errors.ConnectionReconnectingError
+            response = await client.request(subject, payload, timeout)
+            return json.loads(response.data)
+        except nats.errors.MaxPayloadError as cause:
+            return {"error": {"code": 400, "description": str(cause)}}
+        except (nats.errors.Error, OSError) as cause:
+            return {"error": {"code": 503, "description": f"the server has not replied: {cause}"}}

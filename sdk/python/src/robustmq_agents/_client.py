@@ -18,7 +18,7 @@ from ._errors import Error
 from ._handles import OnPartial, OnQuestion, OnStepQuestion, RunHandle, TaskHandle
 from ._types import Agent, CallOptions, Capability, Registration, RunOptions, Step, Target, Tool, ToolRegistration
 from ._waits import Waits
-from ._worker import Handler, Worker, current_traceparent
+from ._worker import Handler, Worker, current_traceparent, is_being_canceled
 
 # The time in seconds for which a canceled call tries to cancel its task.
 CANCEL_TIMEOUT = 2.0
@@ -78,7 +78,8 @@ class Client:
         After SIGTERM, the handlers have `drain` seconds to finish, and then this call returns. With `None`, the worker
         leaves the signal to the application.
         """
-        await self._serve(self._worker("AGENT", {"name": name, **registration}, handler, lease), concurrency, drain)
+        worker = self._worker("AGENT", {"name": name, **registration}, handler, lease)
+        await self._serve(worker, concurrency, drain)
 
     async def serve_tool(
         self,
@@ -91,7 +92,8 @@ class Client:
         **registration: Unpack[ToolRegistration],
     ) -> None:
         """Serves a tool as `serve` does an agent. The parameters of `handler` are its arguments and give its schema."""
-        await self._serve(self._worker("TOOL", {"name": name, **registration}, handler, lease), concurrency, drain)
+        worker = self._worker("TOOL", {"name": name, **registration}, handler, lease)
+        await self._serve(worker, concurrency, drain)
 
     def _worker(self, kind: str, registration: dict[str, Any], handler: Handler, lease: float) -> Worker:
         function = Function(handler, is_tool=kind == "TOOL")
@@ -101,17 +103,19 @@ class Client:
         running = asyncio.create_task(worker.run(concurrency, drain))
         self._workers.add(running)
         running.add_done_callback(self._workers.discard)
+
         try:
             await running
         except asyncio.CancelledError:
             # A cancellation by `close` is a normal end.
-            if (current := asyncio.current_task()) and current.cancelling():
+            if is_being_canceled():
                 raise
 
     async def discover(self, need: str | None = None, *, capability: str | None = None, limit: int = 20) -> list[Agent]:
         """Returns the registered agents, the best match for `need` first."""
         query = without_none(semantic=need, capability=capability, limit=limit)
-        return cast(list[Agent], (await self._connection.request("API.AGENT.DISCOVER", query))["agents"])
+        reply = await self._connection.request("API.AGENT.DISCOVER", query)
+        return cast(list[Agent], reply["agents"])
 
     async def call(
         self,
@@ -147,6 +151,7 @@ class Client:
             extend_on_progress=options.get("extend_on_progress"),
             input_timeout_ms=milliseconds(options.get("input_timeout")),
         )
+
         reply = await self._connection.request("API.AGENT.INVOKE", body, headers=upload.headers())
         return self.task(reply["task_id"])
 
@@ -174,7 +179,8 @@ class Client:
             dead_letter=dead_letter,
             idempotent=True,
         )
-        return self.mailbox((await self._connection.request("MAILBOX.CREATE", body))["mail_address"])
+        reply = await self._connection.request("MAILBOX.CREATE", body)
+        return self.mailbox(reply["mail_address"])
 
     def mailbox(self, address: str) -> Mailbox:
         """Returns the handle of an existing mailbox."""
@@ -226,6 +232,7 @@ def _start_request(input: Any, options: RunOptions) -> dict[str, Any]:
         input=input,
         wait=False,
         timeout_ms=milliseconds(options.get("timeout")),
+        # With a key, a repeated request starts no second task or run.
         idempotency_key=options.get("idempotency_key") or uuid.uuid4().hex,
         traceparent=options.get("traceparent") or current_traceparent.get(),
     )
@@ -235,6 +242,7 @@ async def _follow(start: Awaitable[Handle], result: Callable[[Handle], Awaitable
     """Starts a task or run and waits for its result. A cancellation cancels it, unless the caller can resume it."""
     if options.get("idempotency_key"):
         return await result(await start)
+
     # A cancellation during the start needs the id from its reply.
     starting = asyncio.ensure_future(start)
     try:
@@ -242,5 +250,6 @@ async def _follow(start: Awaitable[Handle], result: Callable[[Handle], Awaitable
     except asyncio.CancelledError:
         with suppress(Error, TimeoutError):
             async with asyncio.timeout(CANCEL_TIMEOUT):
-                await (await starting).cancel()
+                handle = await starting
+                await handle.cancel()
         raise

@@ -19,7 +19,8 @@ PREFIX = "$mq9.AI."
 # All times are in seconds.
 REQUEST_TIMEOUT = 10.0
 LONG_POLL = 5.0
-RETRY_DELAY_MIN, RETRY_DELAY_MAX = 0.05, 1.0
+RETRY_DELAY_MIN = 0.05
+RETRY_DELAY_MAX = 1.0
 # With more chunks in flight, the pings and heartbeats on a slow link would arrive too late.
 CHUNKS_MAX = 4
 
@@ -51,11 +52,13 @@ class Connection:
             log.warning("the NATS connection has failed: %r", error)
 
         defaults = {"error_cb": on_error, "reconnect_time_wait": 0.5, "ping_interval": 2}
-        reconnects = {"allow_reconnect": True, "max_reconnect_attempts": -1}
-        # nats-py applies these settings to the first connection too, where a wrong password would never be reported.
-        first = {"allow_reconnect": False, "max_reconnect_attempts": 1, "disconnected_cb": on_disconnect}
-        arguments: dict[str, Any] = {**defaults, **options, **first}
+        # nats-py applies the reconnect settings to the first connection too, where a wrong password would never be
+        # reported. They are therefore set once the client has connected.
+        overrides = {"allow_reconnect": False, "max_reconnect_attempts": 1, "disconnected_cb": on_disconnect}
+        arguments: dict[str, Any] = {**defaults, **options, **overrides}
         await self.nats.connect(servers, **arguments)
+
+        reconnects = {"allow_reconnect": True, "max_reconnect_attempts": -1}
         self.nats.options.update({name: options.get(name, value) for name, value in reconnects.items()})
 
     async def request(
@@ -69,24 +72,34 @@ class Connection:
     ) -> Any:
         """Sends a request that is safe to repeat, and returns its reply. The server may hold it for `wait` seconds."""
         payload = bytes(body) if isinstance(body, bytes | bytearray | memoryview) else _json.encode(body)
-        delay, deadline = RETRY_DELAY_MIN, None
+        limiter = self._chunks if subject.startswith("API.CHUNK.") else nullcontext()
+        if retry_for is None:
+            retry_for = self.retry_for
+
+        delay = RETRY_DELAY_MIN
+        deadline = None
         while True:
             try:
-                async with self._chunks if subject.startswith("API.CHUNK.") else nullcontext():
+                async with limiter:
                     return await self._attempt(subject, payload, headers, wait + REQUEST_TIMEOUT)
             except RequestError as error:
-                deadline = deadline or time.monotonic() + (self.retry_for if retry_for is None else retry_for)
+                # The time for retries starts at the first failure.
+                if deadline is None:
+                    deadline = time.monotonic() + retry_for
                 if error.code != 503 or time.monotonic() >= deadline:
                     raise
+
             await asyncio.sleep(delay * random.uniform(0.5, 1))
             delay = min(2 * delay, RETRY_DELAY_MAX)
 
     async def _attempt(self, subject: str, payload: bytes, headers: dict[str, str] | None, timeout: float) -> Any:
+        """Sends a request once. A lost connection or a missing reply raises the error 503."""
         if self.nats.is_closed:
             raise ConnectionClosed("the connection is closed") from self.nats.last_error
         # nats-py would buffer the request, and send it when its caller no longer waits.
         if not self.nats.is_connected:
             raise RequestError(503, "the client is not connected to a server")
+
         interrupt: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._interrupts.add(interrupt)
         response = asyncio.create_task(self.nats.request(PREFIX + subject, payload, timeout, headers=headers))
@@ -102,6 +115,7 @@ class Connection:
         finally:
             self._interrupts.discard(interrupt)
             response.cancel()
+
         if reply.get("error"):
             raise RequestError(reply.get("code", 400), reply["error"])
         return reply

@@ -11,14 +11,42 @@ from ._worker import Task
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Returns the named parameters that a call can fill."""
     try:
         signature = inspect.signature(function, eval_str=True, locals={"Task": Task})
     except NameError:  # A hint, such as that of the result, is imported for type checkers only.
         signature = inspect.signature(function)
+
     # A caller must not see or replace a bound argument.
     bound = function.keywords if isinstance(function, functools.partial) else {}
-    named = [it for it in signature.parameters.values() if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)]
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    named = [parameter for parameter in signature.parameters.values() if parameter.kind not in variadic]
     return [parameter for parameter in named if parameter.name not in bound]
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    return parameter.default is parameter.empty
+
+
+def _split_parameters(parameters: list[inspect.Parameter]) -> tuple[list[str], list[inspect.Parameter]]:
+    """Returns the names of the parameters that get the task, and the parameters that can get input."""
+    required = [parameter for parameter in parameters if _is_required(parameter)]
+    if len(required) == 1 and required[0].annotation in (inspect.Parameter.empty, Any):
+        return [required[0].name], []
+
+    # The hints are still strings if one of them could not be evaluated.
+    task_names = [parameter.name for parameter in parameters if parameter.annotation in (Task, "Task")]
+    return task_names, [parameter for parameter in parameters if parameter.name not in task_names]
+
+
+def _agent_input(candidates: list[inspect.Parameter], *, takes_task: bool) -> list[inspect.Parameter]:
+    """Returns a list with the one parameter that gets the input of an agent, or an empty list."""
+    if takes_task:
+        # The handler can read the input from the task, so its optional parameters keep their defaults.
+        candidates = [parameter for parameter in candidates if _is_required(parameter)]
+    if any(_is_required(parameter) for parameter in candidates[1:]):
+        raise TypeError("the handler of an agent takes only the task and the input; use serve_tool instead")
+    return candidates[:1]
 
 
 class Function:
@@ -30,19 +58,14 @@ class Function:
     def __init__(self, function: Callable[..., Any], *, is_tool: bool) -> None:
         self._function = function
         parameters = _parameters(function)
-        required = [it for it in parameters if it.default is it.empty]
-        self._task_names = [it.name for it in parameters if it.annotation in (Task, "Task")]
-        others = [it for it in parameters if it.name not in self._task_names]
-        if len(required) == 1 and required[0].annotation in (inspect.Parameter.empty, Any):
-            self._task_names, others = [required[0].name], []
+        self._positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_ONLY]
+
+        self._task_names, inputs = _split_parameters(parameters)
         if not is_tool:
-            others = [it for it in others if it in required or not self._task_names]
-            if any(it in required for it in others[1:]):
-                raise TypeError("the handler of an agent takes only the task and the input; use serve_tool instead")
-            del others[1:]
-        self._positional = [it.name for it in parameters if it.kind is it.POSITIONAL_ONLY]
-        self._input_name = others[0].name if others and not is_tool else None
-        self._arguments = Arguments(others) if others else None
+            inputs = _agent_input(inputs, takes_task=bool(self._task_names))
+        self._input_name = inputs[0].name if inputs and not is_tool else None
+        self._arguments = Arguments(inputs) if inputs else None
+
         self.registration: dict[str, Any] = {}
         """The fields of the registration that the function implies."""
         if inspect.isroutine(function) and (description := inspect.getdoc(function)):
@@ -53,7 +76,10 @@ class Function:
     async def __call__(self, task: Task) -> Any:
         arguments: dict[str, Any] = dict.fromkeys(self._task_names, task)
         if self._arguments:
-            arguments |= self._arguments.convert({self._input_name: task.input} if self._input_name else task.input)
+            # The input of an agent is one argument, and that of a tool is an object with all arguments.
+            inputs = {self._input_name: task.input} if self._input_name else task.input
+            arguments |= self._arguments.convert(inputs)
+
         positional = [arguments.pop(name) for name in self._positional if name in arguments]
         call = functools.partial(self._function, *positional, **arguments)
         result = call() if inspect.iscoroutinefunction(self._function) else await in_thread(call)

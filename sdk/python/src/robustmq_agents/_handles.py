@@ -79,10 +79,12 @@ class TaskHandle:
                 status = await self._read_partials(on_partial)
             else:
                 status = await self._waits.settled(self.id)
+
             if status["state"] == "input_required":
                 question = await _values.load(self._read_chunk, status.get("question"))
                 if not on_question:
                     raise InputRequired(self, question)
+
                 answer = await _resolve(on_question(question))
                 with _ignore(MOVED_ON):
                     await self.answer(answer, turn=status["turn"])
@@ -90,6 +92,7 @@ class TaskHandle:
                 return await _output(self._read_chunk, status, output_type)
 
     async def _read_partials(self, on_partial: OnPartial) -> TaskStatus:
+        """Waits for a change, passes the new partial results to the callback, and returns the status."""
         reply = await self._waits.poll(f"API.TASK.STATUS.{self.id}", partials_from=self._next_partial)
         self._next_partial = reply["next_partial"]
         for partial in reply["partials"]:
@@ -135,6 +138,7 @@ class RunHandle:
                 question = await _values.load(self._read_chunk, step.get("question"))
                 if not on_question:
                     raise InputRequired(self, question, step["name"])
+
                 answer = await _resolve(on_question(question, step["name"]))
                 # If the answer was lost, the next status has the question again.
                 with _ignore(MOVED_ON, 503):

@@ -31,9 +31,11 @@ class Arguments:
         fields: dict[str, Any] = {}
         for field, parameter in zip(self._names, parameters, strict=True):
             hint: Any = Any if parameter.annotation is parameter.empty else parameter.annotation
+            # Pydantic marks a required field with an ellipsis.
             default = ... if parameter.default is parameter.empty else parameter.default
             # The server adds the defaults to a call, and many functions have hints such as `name: str = None`.
             fields[field] = (Optional[hint] if default is None else hint, default)  # noqa: UP045
+
         config = CONFIG | {"alias_generator": lambda field: self._names.get(field, field)}
         self._model = create_model("arguments", __config__=config, **fields)
 

@@ -31,6 +31,7 @@ def _parse_float(text: str) -> float:
             return number
     except InvalidOperation:  # The exponent is too large even for a Decimal.
         pass
+
     exact = ExactFloat(number)
     exact.text = text
     return exact
@@ -55,6 +56,7 @@ def plain(value: Any) -> Any:
         return base64.b64encode(value).decode()
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+
     # Pydantic would consume an iterator, and a value can be encoded more than once.
     if not isinstance(value, Iterator):
         from pydantic_core import to_jsonable_python

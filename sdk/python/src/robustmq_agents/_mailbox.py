@@ -76,8 +76,10 @@ class Mailbox:
         headers = {f"mq9-{name}": str(option) for name, option in options.items()}
         if any("\r" in text or "\n" in text for text in headers.values()):
             raise RequestError(400, "a key or a tag cannot contain a line break")
+
         body = value.encode() if isinstance(value, str) else value
-        id: int = (await self._request(f"MSG.SEND.{self.address}", body, headers=headers or None))["msg_id"]
+        reply = await self._request(f"MSG.SEND.{self.address}", body, headers=headers or None)
+        id: int = reply["msg_id"]
         return None if id < 0 else id
 
     async def fetch(
@@ -101,11 +103,13 @@ class Mailbox:
     ) -> list[Message]:
         """Returns the oldest messages that meet all conditions, without affecting a group."""
         body = without_none(key=key, tags=list(tags), from_id=from_id, limit=limit)
-        return [_message(fields) for fields in (await self._request(f"MSG.QUERY.{self.address}", body))["messages"]]
+        reply = await self._request(f"MSG.QUERY.{self.address}", body)
+        return [_message(fields) for fields in reply["messages"]]
 
     async def info(self) -> dict[str, Any]:
         """Returns the settings, the counts and the groups."""
-        return dict((await self._request(f"MAILBOX.INFO.{self.address}", {}))["mailbox"])
+        reply = await self._request(f"MAILBOX.INFO.{self.address}", {})
+        return dict(reply["mailbox"])
 
     async def delete_message(self, id: int) -> None:
         """Deletes a message if it exists."""

@@ -33,13 +33,15 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 
 @contextmanager
-def sigterm(is_enabled: bool) -> Iterator[asyncio.Future[None]]:
+def sigterm(*, is_enabled: bool) -> Iterator[asyncio.Future[None]]:
     """Provides a future that completes at the signal. Only the main thread can receive signals."""
     global _previous
     waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     if not is_enabled or threading.current_thread() is not threading.main_thread():
         yield waiter
         return
+
+    # The first waiter installs the signal handler, and the last one removes it.
     if not _waiters and signal.getsignal(signal.SIGTERM) is not _on_signal:
         _previous = signal.signal(signal.SIGTERM, _on_signal)
     _waiters.add(waiter)

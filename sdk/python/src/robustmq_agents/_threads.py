@@ -23,6 +23,7 @@ def blocking(call: Awaitable[Result]) -> Result:
         running = asyncio.ensure_future(call)
         if not outcome.done():
             await asyncio.wait([running, outcome], return_when=asyncio.FIRST_COMPLETED)
+        # This affects only a call that is still running when the handler has ended.
         running.cancel()
         return await running
 
@@ -32,6 +33,7 @@ def blocking(call: Awaitable[Result]) -> Result:
 async def in_thread(function: Callable[[], Any]) -> Any:
     """Calls a function in a new thread. A pool would limit `concurrency`, and delay the exit of the process."""
     future: concurrent.futures.Future[Any] = concurrent.futures.Future()
+    # A running future cannot be canceled, so the thread can always set its result.
     future.set_running_or_notify_cancel()
     outcome = asyncio.wrap_future(future)
 

@@ -102,9 +102,9 @@ class TaskStatus(TypedDict):
     state: State
     agent: str | None
     turn: int
+    """The number of questions that were answered."""
     lost_deliveries: int
     saved_steps: int
-    """The number of questions that were answered."""
     question: NotRequired[Any]
     output: NotRequired[Any]
     reason: NotRequired[str | None]

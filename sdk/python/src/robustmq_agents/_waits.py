@@ -39,10 +39,14 @@ class Waits:
         self._unassigned.append((task_id, future))
         if len(self._batch_polls) < BATCH_POLLS_MAX:
             self._batch_polls.add(asyncio.create_task(self._poll_batches()))
+
+        if status := await future:
+            return status
         # If the batch has no status for the task, a request of its own gets the status or the exact error.
-        return await future or cast(TaskStatus, await self.poll(f"API.TASK.STATUS.{task_id}"))
+        return cast(TaskStatus, await self.poll(f"API.TASK.STATUS.{task_id}"))
 
     async def _poll_batches(self) -> None:
+        """Polls for one batch of tasks, and refills it, until no task is left."""
         batch: list[Waiter] = []
         while batch or self._unassigned:
             free = BATCH_SIZE_MAX - len(batch)
@@ -50,22 +54,26 @@ class Waits:
             del self._unassigned[:free]
             await self._poll_batch(batch)
             batch = [(task_id, future) for task_id, future in batch if not future.done()]
+
         # A done callback would run later, when `settled` can have counted on this poll.
         self._batch_polls.discard(asyncio.current_task())
 
     async def _poll_batch(self, batch: list[Waiter]) -> None:
+        """Sends one request, and completes the futures of the tasks in its reply. A missing task gets `None`."""
         body = {"task_ids": list({task_id for task_id, _ in batch}), "wait_ms": milliseconds(BATCH_POLL)}
         try:
             reply = await self.connection.request("API.TASK.WAIT", body, wait=BATCH_POLL)
         except Exception as error:
-            if not isinstance(error, RequestError) or error.code == 503:
+            is_rejected = isinstance(error, RequestError) and error.code != 503
+            if not is_rejected:
                 for _, future in batch:
                     if not future.done():
                         future.set_exception(error)
                 return
             # The server rejects a whole batch for one task that the user may not read.
             reply = {"tasks": [], "missing": body["task_ids"]}
-        found = dict.fromkeys(reply["missing"]) | {task["task_id"]: task for task in reply["tasks"]}
+
+        statuses = dict.fromkeys(reply["missing"]) | {task["task_id"]: task for task in reply["tasks"]}
         for task_id, future in batch:
-            if task_id in found and not future.done():
-                future.set_result(found[task_id])
+            if task_id in statuses and not future.done():
+                future.set_result(statuses[task_id])

@@ -3,7 +3,6 @@
 import asyncio
 import functools
 import inspect
-import itertools
 import math
 import time
 import uuid
@@ -27,12 +26,22 @@ HEARTBEAT_INTERVAL = 1.0
 RELEASE_TIMEOUT = 3.0
 # It then waits this many seconds for its own last fetch, which can receive them again.
 LAST_FETCH_TIMEOUT = 0.5
+# The time in seconds between fetches while the server is unavailable or at a limit.
+FETCH_RETRY_DELAY = 0.25
+# The text of a handler's exception is cut to this many characters.
+ERROR_LENGTH_MAX = 1024
 # These codes in the response to a reply mean that the task has ended or belongs to another worker.
 TASK_IS_GONE = (403, 404, 409)
 # The errors of reading a message that another sender has put into the mailbox.
 NOT_A_TASK = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 current_traceparent: ContextVar[str | None] = ContextVar("traceparent", default=None)
+
+
+def is_being_canceled() -> bool:
+    """Returns whether the current asyncio task was canceled, rather than only something that it has awaited."""
+    current = asyncio.current_task()
+    return current is not None and current.cancelling() > 0
 
 
 class _Suspended(BaseException):
@@ -46,6 +55,7 @@ class Task:
         fields = _json.loads(message["payload"])
         if not fields["reply_to"].startswith(REPLY_PREFIX):
             raise ValueError("the message has no reply subject of a task")
+
         self.id: str = fields["task_id"]
         self.input: Any = fields["input"]
         self.instruction: str = fields["task"]
@@ -58,6 +68,7 @@ class Task:
         """The questions and answers so far."""
         self.deliveries: int = message["deliveries"]
         """The number of times that a worker has received this turn of the task, from 1. Drains do not count."""
+
         self._connection = connection
         self._reply_subject: str = fields["reply_to"].removeprefix(PREFIX)
         self._answers = iter([turn for turn in self.history if turn["role"] == "caller"])
@@ -78,16 +89,17 @@ class Task:
         The result is always returned as it is read from JSON. An exception is not stored. The uses of one name are
         numbered, so a loop can repeat it. A plain function runs in a thread.
         """
-        key = next(key for number in itertools.count(1) if (key := f"{name}#{number}") not in self._steps)
-        self._steps.add(key)
+        key = self._reserve_step(name)
         try:
             saved = await self._connection.request(self._reply_subject, {"step": key}, retry_for=math.inf)
             if "result" in saved:
                 return await _values.load(self._request_chunk, saved["result"])
+
             call = functools.partial(function, *args, **kwargs)
             result = call() if inspect.iscoroutinefunction(function) else await in_thread(call)
             if inspect.isawaitable(result):
                 result = await result
+
             stored = await _values.store(self._request_chunk, result)
             await self._request(self._reply_subject, {"step": key, "result": stored})
             return _json.loads(_json.dumps(result))
@@ -96,11 +108,21 @@ class Task:
             self._steps.discard(key)
             raise
 
+    def _reserve_step(self, name: str) -> str:
+        """Returns the first unused key of the form `name#number`, and marks it as used."""
+        number = 1
+        while f"{name}#{number}" in self._steps:
+            number += 1
+        key = f"{name}#{number}"
+        self._steps.add(key)
+        return key
+
     async def partial(self, value: Any) -> None:
         """Sends a partial result. It is dropped if the server is unavailable, because a repeat could duplicate it."""
         if _values.ANY_REFERENCE.search(_json.encode(value)):
             log.warning("dropping a partial result of task %s, which has a reference to a large value", self.id)
             return
+
         try:
             await self._connection.request(self._reply_subject, {"partial": value}, retry_for=0)
         except RequestError as error:
@@ -113,9 +135,13 @@ class Task:
         If there is no answer yet, the handler ends here. After the answer, it runs again from its start, on any
         worker, and each `ask` returns its answer in order. The code before an `ask` must be safe to repeat.
         """
-        for answer in self._answers:
+        answer = next(self._answers, None)
+        if answer is not None:
             return answer.get("content")
-        self._question = self._question or {"question": question}
+
+        # If the handler catches the exception and asks again, its first question counts.
+        if self._question is None:
+            self._question = {"question": question}
         raise _Suspended
 
 
@@ -131,6 +157,7 @@ class Worker:
         self._registration = registration
         self._handler = handler
         self._lease = lease
+
         self._mailbox = ""
         # The message of each execution.
         self._running: dict[asyncio.Task[None], dict[str, Any]] = {}
@@ -140,14 +167,23 @@ class Worker:
     async def run(self, concurrency: int, drain: float | None) -> None:
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
-        with sigterm(drain is not None) as terminated:
+
+        with sigterm(is_enabled=drain is not None) as terminated:
             try:
+                # `_take_tasks` never returns, so only SIGTERM leads to the drain.
                 await _race(self._take_tasks(concurrency), terminated)
-                self._is_stopped = True
-                if unfinished := [task for task in (*self._running, self._fetching) if task]:
-                    await asyncio.wait(unfinished, timeout=drain if self._running else LAST_FETCH_TIMEOUT)
+                await self._drain(drain)
             finally:
                 await self._stop()
+
+    async def _drain(self, timeout: float | None) -> None:
+        """Gives the handlers and the last fetch time to finish."""
+        self._is_stopped = True
+        unfinished = list(self._running)
+        if self._fetching:
+            unfinished.append(self._fetching)
+        if unfinished:
+            await asyncio.wait(unfinished, timeout=timeout if self._running else LAST_FETCH_TIMEOUT)
 
     async def _take_tasks(self, concurrency: int) -> None:
         await self._register()
@@ -162,10 +198,12 @@ class Worker:
     async def _stop(self) -> None:
         """Cancels the handlers and returns their tasks."""
         self._is_stopped = True
+        # An execution removes itself when it ends, so the copy keeps its message.
         running = dict(self._running)
         for execution in running:
             execution.cancel()
         await asyncio.gather(*running, return_exceptions=True)
+
         await asyncio.gather(*map(self._release, running.values()))
         if running and self._fetching:
             await asyncio.wait([self._fetching], timeout=LAST_FETCH_TIMEOUT)
@@ -181,19 +219,23 @@ class Worker:
         self._mailbox = reply["mailbox"]
 
     async def _fetch(self, limit: int) -> None:
+        """Leases up to `limit` messages, and starts an execution for each."""
         config = {"num_msgs": limit, "max_wait_ms": milliseconds(LONG_POLL), "lease_ms": milliseconds(self._lease)}
         body = {"group_name": GROUP, "encoding": "text", "config": config}
         try:
             reply = await self._connection.request(f"MSG.FETCH.{self._mailbox}", body, wait=LONG_POLL, retry_for=0)
         except Error as error:
-            code = error.code if isinstance(error, RequestError) else None
             if self._is_stopped:
                 return
+            code = error.code if isinstance(error, RequestError) else None
             if code == 404:  # The mailbox was deleted or has expired.
-                return await self._register()
-            if code not in (429, 503):
+                await self._register()
+            elif code in (429, 503):
+                await asyncio.sleep(FETCH_RETRY_DELAY)
+            else:
                 raise
-            return await asyncio.sleep(HEARTBEAT_INTERVAL / 4)
+            return
+
         if self._is_stopped:
             await asyncio.gather(*map(self._release, reply["messages"]))
             return
@@ -226,29 +268,36 @@ class Worker:
                 raise
         except NOT_A_TASK:
             pass
+
         log.warning("skipping message %d of %s, which is not a task", message["msg_id"], self._mailbox)
         await self._settle(message["msg_id"], "ack")
         return None
 
     async def _handle(self, task: Task) -> None:
+        """Runs the handler and sends its reply."""
         current_traceparent.set(task.traceparent)
-        try:
-            await task._load_values()
-            reply = {"output": await self._handler(task)}
-        except RetryLater as retry:
-            reply = {"retry_ms": milliseconds(retry.delay)}
-        except (Exception, BaseExceptionGroup, _Suspended, asyncio.CancelledError) as error:
-            # A handler that has only awaited something canceled has failed.
-            if isinstance(error, asyncio.CancelledError) and (own := asyncio.current_task()) and own.cancelling():
-                raise
-            if not task._question:
-                log.exception("the handler of task %s has failed", task.id)
-            reply = {"error": f"{type(error).__name__}: {error}"[:1024]}
+        reply = await self._run_handler(task)
+
         try:
             # The question also counts if a framework has caught or wrapped the exception of `ask`.
             await self._reply(task, task._question or reply)
         except (RequestError, TypeError, ValueError, RecursionError) as error:
             await self._reply(task, {"error": f"the worker cannot send its reply: {error}"})
+
+    async def _run_handler(self, task: Task) -> dict[str, Any]:
+        """Returns the reply for the handler's output or exception."""
+        try:
+            await task._load_values()
+            return {"output": await self._handler(task)}
+        except RetryLater as retry:
+            return {"retry_ms": milliseconds(retry.delay)}
+        except (Exception, BaseExceptionGroup, _Suspended, asyncio.CancelledError) as error:
+            # A handler that has only awaited something canceled has failed.
+            if isinstance(error, asyncio.CancelledError) and is_being_canceled():
+                raise
+            if not task._question:
+                log.exception("the handler of task %s has failed", task.id)
+            return {"error": f"{type(error).__name__}: {error}"[:ERROR_LENGTH_MAX]}
 
     async def _reply(self, task: Task, reply: dict[str, Any]) -> None:
         limit = _values.TURN_BYTES if "question" in reply else _values.INLINE_BYTES
@@ -261,7 +310,7 @@ class Worker:
 
     async def _keep_alive(self, task: Task, message_id: int) -> None:
         """Sends heartbeats and extends the lease, until the task is gone."""
-        extended = time.monotonic()
+        extended_at = time.monotonic()
         while True:
             await asyncio.sleep(min(HEARTBEAT_INTERVAL, self._lease / 3))
             try:
@@ -269,10 +318,11 @@ class Worker:
             except RequestError as error:
                 if error.code in TASK_IS_GONE:
                     return
-            else:
-                if time.monotonic() - extended >= self._lease / 4:
-                    extended = time.monotonic()
-                    await self._settle(message_id, "extend")
+                continue
+
+            if time.monotonic() - extended_at >= self._lease / 4:
+                extended_at = time.monotonic()
+                await self._settle(message_id, "extend")
 
     async def _settle(self, message_id: int, action: str) -> None:
         """Changes a lease. If that fails, the lease ends by itself and the task is delivered again."""
@@ -290,4 +340,6 @@ async def _race(*awaitables: Awaitable[None]) -> None:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    # This raises the exception of the first one, if it has failed.
     done.pop().result()

@@ -48,7 +48,8 @@ def _thread(config: RunnableConfig) -> str:
 
 def _key(kind: str, config: RunnableConfig) -> str:
     """Returns the key for a checkpoint, or a pattern if `config` has no id. Hexadecimal keeps the order of ids."""
-    namespace, id = config["configurable"].get("checkpoint_ns", ""), get_checkpoint_id(config)
+    namespace = config["configurable"].get("checkpoint_ns", "")
+    id = get_checkpoint_id(config)
     return f"{_thread(config)}.{kind}.{_hash(namespace)}.{id.encode().hex() if id else '*'}"
 
 
@@ -57,7 +58,8 @@ def _id_in(key: str) -> str:
 
 
 def _with_id(config: RunnableConfig, id: str) -> RunnableConfig:
-    thread, namespace = config["configurable"]["thread_id"], config["configurable"].get("checkpoint_ns", "")
+    thread = config["configurable"]["thread_id"]
+    namespace = config["configurable"].get("checkpoint_ns", "")
     return {"configurable": {"thread_id": thread, "checkpoint_ns": namespace, "checkpoint_id": id}}
 
 
@@ -88,13 +90,16 @@ class RobustMQSaver(BaseCheckpointSaver[int]):
                 chunk = data[start : start + CHUNK_BYTES]
                 hashes.append(_hash(bytes(chunk)))
                 await self._bucket.put(f"{thread}.chunk.{hashes[-1]}", chunk)
-        return json.dumps([kind, hashes]).encode() + b"\n" + (b"" if hashes else data)
+            data = b""
+        return json.dumps([kind, hashes]).encode() + b"\n" + data
 
     async def _unpack(self, thread: str, packed: bytes) -> Any:
         line, _, data = packed.partition(b"\n")
         kind, hashes = json.loads(line)
+
         chunks = [data]
-        for key in (f"{thread}.chunk.{hash}" for hash in hashes):
+        for chunk_hash in hashes:
+            key = f"{thread}.chunk.{chunk_hash}"
             if not (entry := await self._bucket.get(key)):
                 raise RequestError(404, f"cannot read a checkpoint, because its key {key} has expired or was deleted")
             chunks.append(entry.value)
@@ -107,7 +112,8 @@ class RobustMQSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        thread, saved = _thread(config), _with_id(config, checkpoint["id"])
+        thread = _thread(config)
+        saved = _with_id(config, checkpoint["id"])
         values = {name: await self._pack(thread, value) for name, value in checkpoint["channel_values"].items()}
         record = {
             "config": saved,
@@ -115,6 +121,7 @@ class RobustMQSaver(BaseCheckpointSaver[int]):
             "metadata": get_checkpoint_metadata(config, metadata),
             "parent": get_checkpoint_id(config),
         }
+
         await self._bucket.put(_key("checkpoint", saved), await self._pack(thread, record))
         return saved
 
@@ -125,30 +132,37 @@ class RobustMQSaver(BaseCheckpointSaver[int]):
         await self._bucket.put(f"{_key('writes', config)}.{_hash(packed)}", packed)
 
     async def _read_writes(self, config: RunnableConfig) -> Sequence[PendingWrite]:
-        entries = [await self._bucket.get(key) for key in await self._bucket.keys(_key("writes", config) + ".*")]
-        found: dict[tuple[str, str, int], PendingWrite] = {}
+        keys = await self._bucket.keys(_key("writes", config) + ".*")
+        entries = [await self._bucket.get(key) for key in keys]
+
+        pending: dict[tuple[str, str, int], PendingWrite] = {}
+        # Entries sort by revision, which is the order in which they were written.
         for entry in sorted(entry for entry in entries if entry):
             path, task_id, writes = await self._unpack(_thread(config), entry.value)
             for index, (channel, value) in enumerate(writes):
                 position = (path, task_id, WRITES_IDX_MAP.get(channel, index))
                 # LangGraph keeps the first result of a task, but its last error or interrupt.
-                if channel in WRITES_IDX_MAP or position not in found:
-                    found[position] = (task_id, channel, value)
-        return [found[position] for position in sorted(found)]
+                if channel in WRITES_IDX_MAP or position not in pending:
+                    pending[position] = (task_id, channel, value)
+        return [pending[position] for position in sorted(pending)]
 
     async def _read(self, key: str, metadata: dict[str, Any]) -> CheckpointTuple | None:
         """Returns a checkpoint if it exists and has this metadata."""
         if not (entry := await self._bucket.get(key)):
             return None
+
         thread = key.partition(".")[0]
         record = await self._unpack(thread, entry.value)
         if any(record["metadata"].get(name) != value for name, value in metadata.items()):
             return None
-        config, checkpoint = record["config"], record["checkpoint"]
+
+        config = record["config"]
+        checkpoint = record["checkpoint"]
         for name, packed in checkpoint["channel_values"].items():
             checkpoint["channel_values"][name] = await self._unpack(thread, packed)
         parent = _with_id(config, record["parent"]) if record["parent"] else None
-        return CheckpointTuple(config, checkpoint, record["metadata"], parent, [*await self._read_writes(config)])
+        writes = await self._read_writes(config)
+        return CheckpointTuple(config, checkpoint, record["metadata"], parent, [*writes])
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return await self._read(_key("checkpoint", config), {})
@@ -163,15 +177,21 @@ class RobustMQSaver(BaseCheckpointSaver[int]):
     ) -> AsyncIterator[CheckpointTuple]:
         pattern = _key("checkpoint", config) if config else "*.checkpoint.*.*"
         if config and config["configurable"].get("checkpoint_ns") is None:
+            # A missing namespace selects all of them here, whereas `_key` takes it for the empty
+            # one.
             thread, kind, _, id = pattern.split(".")
             pattern = f"{thread}.{kind}.*.{id}"
-        end, count = get_checkpoint_id(before) if before else None, 0
+
+        before_id = get_checkpoint_id(before) if before else None
+        count = 0
         for key in sorted(await self._bucket.keys(pattern), key=_id_in, reverse=True):
             if count == limit:
                 return
-            if (not end or _id_in(key) < end) and (found := await self._read(key, filter or {})):
+            if before_id and _id_in(key) >= before_id:
+                continue
+            if checkpoint := await self._read(key, filter or {}):
                 count += 1
-                yield found
+                yield checkpoint
 
     async def adelete_thread(self, thread_id: str) -> None:
         await self._bucket.purge(f"{_hash(thread_id)}.>")
@@ -199,8 +219,8 @@ class RobustMQSaver(BaseCheckpointSaver[int]):
 
     def list(self, config: RunnableConfig | None, **options: Any) -> Iterator[CheckpointTuple]:
         checkpoints = self.alist(config, **options)
-        while found := self._wait(anext(checkpoints, None)):
-            yield found
+        while checkpoint := self._wait(anext(checkpoints, None)):
+            yield checkpoint
 
     def delete_thread(self, thread_id: str) -> None:
         self._wait(self.adelete_thread(thread_id))
